@@ -15,9 +15,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.config.composition import compose_config
 from rlzoo.config.templates import choose_template
-from rlzoo.engines.base import SamplingParams
-from rlzoo.engines.stop_strings import make_stop_strings
-from rlzoo.evaluation.model import candidate
+from rlzoo.evaluation.model import candidate, find_model, sampling_params
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.models.gradnorms import norm_parameters
@@ -51,17 +49,18 @@ def pool_of(policy: str, prompts: int, responses: int, overrides: Sequence[str])
     tokenizer = load_tokenizer(policy)
     source = instantiate(cfg.data)
     encoded = source.template.encode(source.load("train"), tokenizer, sizes.max_prompt_tokens)
-    stop = make_stop_strings(sizes.stop, tokenizer)
-    params = SamplingParams(1.0, sizes.max_response_tokens, stop=stop)
+    params = sampling_params(sizes, tokenizer)
     with candidate(cfg, tokenizer, ProgressBars()) as generator:
         budgets = [responses] * prompts
         rollouts = generator.generate(encoded[:prompts], budgets, "val", 0, params=params)
     model = instantiate(cfg.model)()
     distinct, places = first_occurrences(rollouts).unique(return_inverse=True)
     indices = distinct.tolist()
-    sketches = [*gradients(model, rollouts, indices)]
+    sketches = [*gradients(model, rollouts, indices, params.temperature)]
     norms = {name: torch.tensor([norm[name] for _, norm in sketches]) for name in BACKWARD}
-    norms["head"] = gradient_norms(model, rollouts, indices, temperature=1.0, max_tokens=8192)
+    norms["head"] = gradient_norms(
+        model, rollouts, indices, temperature=params.temperature, max_tokens=8192
+    )
     shape = prompts, responses
     return Pool(
         rollouts.correct.view(shape),
@@ -82,9 +81,11 @@ def first_occurrences(rollouts: Rollouts) -> Tensor:
 def load_pool(
     folder: Path, policy: str, prompts: int, responses: int, overrides: Sequence[str]
 ) -> tuple[str, Pool]:
-    """What a policy is called, and its pool: as made before, or now."""
+    """What a policy is called, and its pool; read from the folder if these weights and settings
+    have one there."""
     name = "_".join(Path(policy).parts[-2:]).strip("/")
-    digest = hashlib.blake2b(" ".join(overrides).encode(), digest_size=4).hexdigest()
+    key = " ".join([find_model(policy).weights_id(), *overrides])
+    digest = hashlib.blake2b(key.encode(), digest_size=4).hexdigest()
     path = folder / f"{name}_{prompts}x{responses}_{digest}.pt"
     if not path.exists():
         folder.mkdir(parents=True, exist_ok=True)
@@ -93,7 +94,7 @@ def load_pool(
 
 
 def gradients(
-    model: PreTrainedModel, rollouts: Rollouts, indices: Sequence[int]
+    model: PreTrainedModel, rollouts: Rollouts, indices: Sequence[int], temperature: float
 ) -> Iterator[tuple[Tensor, dict[str, float]]]:
     """The gradient of each of some responses, sketched, and its norm over each set of parameters.
 
@@ -110,7 +111,7 @@ def gradients(
     with ProgressBars().phase("differentiating", len(indices), "responses") as advance:
         for i in indices:
             batch = collate(rollouts.rows([i]))
-            summed = response_scores(model, batch, 1.0).logprobs.sum()
+            summed = response_scores(model, batch, temperature).logprobs.sum()
             grads = torch.autograd.grad(summed, parameters)
             squares = {}
             parts = zip(signs.split(sizes), signed[:total].split(sizes), strict=True)

@@ -21,9 +21,8 @@ from hydra.utils import instantiate
 
 from rlzoo.config.composition import compose_config
 from rlzoo.config.templates import choose_template
-from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import check_at_least
-from rlzoo.evaluation.model import candidate
+from rlzoo.evaluation.model import candidate, sampling_params
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.policy import load_tokenizer
 from rlzoo.samplers import Auto
@@ -56,14 +55,17 @@ def kinds(policy: str, overrides: list[str], prompts: int, responses: int) -> tu
     """The prompts that `auto` chooses, and those that it chooses from."""
     cfg = compose_config(["engine=transformers", *overrides, f"model.path={policy}"], "train")
     choose_template(cfg, resumed=None)
-    tokenizer, auto = load_tokenizer(policy), Auto()
-    source, longest = instantiate(cfg.data), cfg.datamodule.max_prompt_tokens
+    tokenizer = load_tokenizer(policy)
+    auto = Auto()
+    source = instantiate(cfg.data)
+    longest = cfg.datamodule.max_prompt_tokens
     prompts_ = source.template.encode(source.load("train"), tokenizer, longest, "drop")
     count = 4 * prompts
     check_at_least("the number of questions", len(prompts_), count + auto.pool * prompts)
     shuffled = [prompts_[i] for i in np.random.default_rng(cfg.seed).permutation(len(prompts_))]
-    first_prompts, others = shuffled[:count], shuffled[count : count + auto.pool * prompts]
-    params = SamplingParams(1.0, cfg.datamodule.max_response_tokens)
+    first_prompts = shuffled[:count]
+    others = shuffled[count : count + auto.pool * prompts]
+    params = sampling_params(cfg.datamodule, tokenizer)
     with candidate(cfg, tokenizer, ProgressBars()) as generator:
         first = generator.generate(
             first_prompts, [FIRST] * len(first_prompts), "val", 0, params=params

@@ -14,9 +14,9 @@ from transformers import PreTrainedModel
 
 from rlzoo.cli.study_tables import read_validations
 from rlzoo.data.rollout_files import read_rollouts
-from rlzoo.engines.base import Request, SamplingParams
-from rlzoo.engines.stop_strings import make_stop_strings
+from rlzoo.engines.base import Request
 from rlzoo.engines.transformers import TransformersEngine
+from rlzoo.evaluation.model import sampling_params
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.cpu import has_bfloat16_products
 from rlzoo.models.logprobs import response_scores
@@ -93,8 +93,7 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     )
     engine.load_weights(engine.weights.items(), version=0)
     requests = [Request(p.token_ids, (response_seed(0, "val", 0, 0, p.id, 0),)) for p in prompts]
-    stop = make_stop_strings(sizes.get("stop"), tokenizer)
-    params = SamplingParams(sizes.temperature, sizes.max_response_tokens, stop=stop)
+    params = sampling_params(sizes, tokenizer)
     pairs = zip(prompts, engine.generate(requests, params, 0), strict=True)
     return [BatchRow(prompt.token_ids, response.token_ids) for prompt, (response,) in pairs]
 

@@ -11,6 +11,7 @@ from omegaconf import DictConfig, ListConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.engines.base import Engine, SamplingParams
+from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.export import run_config
 from rlzoo.logs.ledger import Ledger
@@ -94,6 +95,17 @@ def find_model(name: str) -> ModelSource:
         return ModelSource(model, str(path), f"the weights of {name}", config)
     model_directory(name, "model")  # raises a UserError if it does not exist
     return ModelSource(name, None, name)
+
+
+def sampling_params(datamodule: DictConfig, tokenizer: PreTrainedTokenizerBase) -> SamplingParams:
+    """How a run with these settings of `datamodule` samples its training responses."""
+    return SamplingParams(
+        temperature=datamodule.temperature,
+        max_response_tokens=datamodule.max_response_tokens,
+        top_p=datamodule.top_p,
+        top_k=datamodule.top_k,
+        stop=make_stop_strings(datamodule.get("stop"), tokenizer),  # runs of 0.1.0 have none
+    )
 
 
 @contextmanager
