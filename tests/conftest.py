@@ -79,6 +79,7 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
 
 
 os.environ["OMP_NUM_THREADS"] = "1"  # as `one_thread` below, of all processes that are started
+os.environ["VLLM_NO_USAGE_STATS"] = "1"  # or each engine reports itself to vLLM's makers
 if "HF_DATASETS_CACHE" not in os.environ:  # of this process and all that it starts
     os.environ["HF_DATASETS_CACHE"] = tempfile.mkdtemp(prefix="rlzoo-tests-")
     atexit.register(shutil.rmtree, os.environ["HF_DATASETS_CACHE"], ignore_errors=True)

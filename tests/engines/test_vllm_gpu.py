@@ -5,7 +5,7 @@ They compute in bfloat16: a mean gap of up to GAP nats is rounding, stale weight
 """
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ import torch.multiprocessing as mp
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.models.policy import load_policy
 from tests.engines.test_vllm import EOS, GAP, PARAMS, gaps, make_policy, requests
+from tests.forked import forks_for_spawn
 from tests.servers.test_vllm_server import NCCL, drawn_tokens, make, served
 from tests.servers.test_vllm_server import requests as server_requests
 
@@ -74,7 +75,8 @@ def sleep_and_wake(rank: int, folder: str, level: int, eager: bool) -> None:
 def after_sleeps(folder: Path, level: int, eager: bool) -> dict[str, list[float]]:
     make_policy().save_pretrained(folder)
     arguments = (str(folder), level, eager)
-    mp.start_processes(sleep_and_wake, arguments, nprocs=1, start_method="spawn")
+    with nullcontext() if torch.cuda.is_available() else forks_for_spawn():
+        mp.start_processes(sleep_and_wake, arguments, nprocs=1, start_method="spawn")
     found = torch.load(folder / "found.pt", weights_only=True)
     assert len(found["gaps"]) == 4 and max(found["gaps"]) < GAP
     return found

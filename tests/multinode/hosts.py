@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tests import forked
 from tests.forked import free_port
+from tests.forked_popen import ForkedPopen
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 240  # seconds for a whole run
@@ -161,6 +162,7 @@ def machines(hosts: tuple[Host, ...], *overrides: str, cwd: Path) -> list[Progra
         start(
             [*host.prefix, *command],
             cwd / f"terminal{rank}.txt",
+            ForkedPopen,
             GLOO_SOCKET_IFNAME=host.interface,
             NODE_RANK=str(rank),
             MASTER_ADDR=hosts[0].address,

@@ -23,11 +23,15 @@ from tests.engines.conversations import converse
 from tests.engines.stops import check_stop_strings
 from tests.forked import Program, free_port
 
-pytestmark = [pytest.mark.vllm, pytest.mark.slow]  # two servers take four minutes of a processor
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 LENGTHS = {"max_prompt_tokens": 64, "max_response_tokens": 64}
 OPTIONS = ("--dtype", "float32", "--enforce-eager", "--no-enable-chunked-prefill")
 OPTIONS += ("--kv-cache-memory-bytes", str(2**28))
 NCCL = ("--weight-transfer-config", '{"backend": "nccl"}')
+QUICK_START = {
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the worker needs no process of its own, as on one GPU
+    "TORCHDYNAMO_DISABLE": "1",  # or the first request compiles vLLM's sampler
+}
 PARAMS = SamplingParams(1.0, 24)
 
 
@@ -43,7 +47,7 @@ def replicas(policy_path, tmp_path_factory):
     folder = tmp_path_factory.mktemp("servers")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("VLLM_API_KEY", "a key")  # of the servers, and of the engines in these tests
-        with served(policy_path, folder, [(*OPTIONS, *NCCL), OPTIONS]) as found:
+        with served(policy_path, folder, [(*OPTIONS, *NCCL), OPTIONS], **QUICK_START) as found:
             yield found
 
 

@@ -15,6 +15,7 @@ from rlzoo.models.policy import load_policy
 from tests.conftest import make_tiny_model
 from tests.devices import CUDA, TWO_GPUS
 from tests.forked import free_port
+from tests.forked_popen import ForkedPopen
 from tests.loop.test_runs import ROOT, finish, start, start_anew, summary_of
 from tests.strategies.loading import write_policy
 from tests.strategies.on_device import CASE, EXCHANGED, TRIED
@@ -38,7 +39,8 @@ def found_by(ranks: int, device: str, folder: Path) -> tuple[dict[str, dict[str,
 
 
 def run_ranks(module: str, ranks: int, device: str, folder: Path) -> None:
-    """Runs a module in processes of their own: a fork may have no part in CUDA."""
+    """Runs a module in processes of their own. They are forks only on a CPU: CUDA allows none."""
+    popen = ForkedPopen if device == "cpu" else subprocess.Popen
     shared = {"DS_ACCELERATOR": "cpu"} if device == "cpu" else {}
     shared |= {"TORCHELASTIC_RUN_ID": "test", "MASTER_ADDR": "127.0.0.1", "GROUP_RANK": "0"}
     shared |= {"MASTER_PORT": str(free_port()), "OMP_NUM_THREADS": "1"}
@@ -50,7 +52,7 @@ def run_ranks(module: str, ranks: int, device: str, folder: Path) -> None:
         variables = os.environ | shared | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
         with file.open("w") as out:
             streams = {"stdout": out, "stderr": subprocess.STDOUT}
-            processes.append(subprocess.Popen(command, cwd=ROOT, env=variables, **streams))
+            processes.append(popen(command, cwd=ROOT, env=variables, **streams))
     codes = [process.wait(timeout=300) for process in processes]
     assert not any(codes), "".join(file.read_text()[-3000:] for file in said)
 
