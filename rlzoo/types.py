@@ -459,7 +459,17 @@ class RolloutBatch:
 
     def replaced(self, **tensors: Tensor) -> RolloutBatch:
         """A copy of the microbatch with some tensors replaced."""
-        return RolloutBatch(self.tensors() | tensors, self.divisor)
+        return type(self)(self.tensors() | tensors, self.divisor)
+
+
+class EmptyStepBatch(RolloutBatch):
+    """The microbatch of a rollout step without responses. No `compute_advantages` has named the
+    targets that the loss reads, so every value that it lacks is 0, as its weights are."""
+
+    def __getattr__(self, name: str) -> Tensor:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return self.weights.new_zeros(self.weights.shape)
 
 
 class Update:

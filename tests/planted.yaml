@@ -12,6 +12,7 @@
 - [GAE without lambda, generalized_advantages, gamma * lam * later, gamma * later, tests/algos/test_ppo.py tests/learning/test_advantages.py]
 - [whitening keeps the mean, whiten, (wide - mean) / (variance + epsilon).sqrt(), wide / (variance + epsilon).sqrt(), tests/algos/test_ppo.py tests/algos/test_algorithms.py]
 - [whitening counts rollouts and not tokens, ReinforcePPBaseline.compute_advantages, rollouts.lengths * rollouts.selected, rollouts.selected.long(), tests/algos/test_algorithms.py]
+- [compute_advantages gets a step without responses, PolicyAlgorithm.credit, not len(rollouts), "False", tests/learning/test_empty_steps.py]
 - [groups cut unevenly, split_groups, torch.arange(len(members)) * pieces // len(members), torch.arange(len(members)) // size, tests/learning/test_advantages.py]
 - [RAFT trains on wrong rollouts, RAFTPlusPlus.select, rollouts.right, "rollouts.rewards >= 0", tests/algos/test_algorithms.py]
 - [any positive reward is right, is_correct, "1 - ROUNDING", "0", tests/rewards/test_base.py]

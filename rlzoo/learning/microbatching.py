@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.rng import derive_seed
-from rlzoo.types import Credit, RolloutBatch, Rollouts, collate
+from rlzoo.types import Credit, EmptyStepBatch, RolloutBatch, Rollouts, collate
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
@@ -293,6 +293,8 @@ def microbatch(rollouts: Rollouts, plan: Plan, credit: Credit, pad_token_id: int
         tokens = {**row.tokens, **row_scores, "weights": weight, "advantages": credit.advantages[i]}
         rows.append(row._replace(tokens=tokens))
     batch = collate(rows, pad_token_id, plan.divisor, scores)
+    if not len(rollouts):
+        batch = EmptyStepBatch(batch.tensors(), batch.divisor)
     return batch if "correct" in credit.targets else batch.replaced(correct=batch.correct.bool())
 
 

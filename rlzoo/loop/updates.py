@@ -32,7 +32,7 @@ def prepare_updates(
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     algo.begin_step(batch)
     groups = algo.training_groups(batch)
-    if (weights := sampler.weigh(batch)) is not None:
+    if len(batch) and (weights := sampler.weigh(batch)) is not None:
         batch.weights = weights
     credit = score_and_credit(batch, groups, algo, on_progress)
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
@@ -79,7 +79,7 @@ def filter_rollouts(
     rollouts.drop_truncated |= algo.overlong_filter
     indices = (~rollouts.excluded).nonzero()[:, 0].tolist()
     batch = rollouts.included()
-    batch.sampler_mask = sampler.keep(batch)
+    batch.sampler_mask = sampler.keep(batch) if len(batch) else None
     kept = [indices[i] for i in kept_indices(batch)]
     compares_with_all = sampler.baseline == "drawn" and algo.uses_advantages
     if batch.sampler_mask is not None and not compares_with_all:

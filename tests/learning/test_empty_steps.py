@@ -8,13 +8,14 @@ import pyarrow.parquet
 import pytest
 import torch
 
-from rlzoo.algos import PolicyAlgorithm
+from rlzoo.algos import GRPO, PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.learning.optimization import clip_limit, skip_reason
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
-from rlzoo.types import NoSuchScore, Rollouts, Update
+from rlzoo.samplers.base import Sampler
+from rlzoo.types import Credit, NoSuchScore, Rollouts, Update
 from tests import warm
 from tests.recorded import judged, recorded_rollouts
 from tests.zoo import build, each_kind, flat, prepared
@@ -80,6 +81,48 @@ def test_any_step_is_prepared_and_trained_on_without_a_fault(name):
                     assert all(grad.isfinite().all() for grad in grads), (changes, what)
                     if what == "nothing drawn":
                         assert batch.divisor == 0 and not any(grad.any() for grad in grads)
+
+
+class NeedsResponses(GRPO):
+    """Each hook fails without responses, and the loss reads a target of its own."""
+
+    def select(self, rollouts):
+        return rollouts.lengths <= rollouts.lengths.max()
+
+    def shape_rewards(self, rollouts):
+        return rollouts.rewards - rollouts.rewards.min()
+
+    def compute_advantages(self, rollouts):
+        return Credit(rollouts.rewards, {"gap": rollouts.rewards.max() - rollouts.rewards})
+
+    def auxiliary_loss(self, scores, batch):
+        return LossOutput((batch.weights * batch.gap * scores["logprobs"]).sum(), {})
+
+
+class KeepsByLength(Sampler):
+    def keep(self, rollouts):
+        return rollouts.lengths >= rollouts.lengths.min()
+
+    def weigh(self, rollouts):
+        return rollouts.lengths / rollouts.lengths.max()
+
+
+def all_dropped() -> Rollouts:
+    return dataclasses.replace(filled(1.0, truncated=True), drop_truncated=True)
+
+
+@pytest.mark.parametrize("made", [nothing_drawn, all_dropped])
+@pytest.mark.parametrize(
+    "kind, sampler", [(NeedsResponses, Sampler()), (GRPO, KeepsByLength())], ids=["algo", "sampler"]
+)
+def test_hooks_are_not_called_without_responses(kind, sampler, made):
+    """As in the first step of partial rollouts."""
+    algo = build("grpo", _target_=f"{kind.__module__}.{kind.__name__}", max_logprob_gap=1e9)
+    prepared(algo, filled(1.0))
+    (update,) = prepare_updates(made(), algo, sampler=sampler)
+    algo.training_step(update, 0).backward()
+    assert algo.divisor == 0
+    assert not any(parameter.grad.any() for parameter in algo.parameters())
 
 
 def test_an_update_whose_gradient_is_zero_is_empty():
