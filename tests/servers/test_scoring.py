@@ -11,16 +11,16 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy, load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from tests.forked import Program, free_port
-from tests.servers.test_vllm_server import OPTIONS, kill, wait_for
+from tests.servers.test_vllm_server import OPTIONS, QUICK_START, kill, wait_for
 
-pytestmark = [pytest.mark.vllm, pytest.mark.slow]  # a server takes two minutes of a processor
+pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 
 def test_a_served_teacher_has_the_logprobs_of_one_in_memory(tmp_path):
     port = free_port()
     address = f"http://127.0.0.1:{port}"
     arguments = ["--model", str(TINY), "--port", str(port), "--max-model-len", "128", *OPTIONS]
-    variables = os.environ | {"OMP_NUM_THREADS": "1"}
+    variables = os.environ | {"OMP_NUM_THREADS": "1"} | QUICK_START
     module = "vllm.entrypoints.openai.api_server"
     process = Program(module, arguments, tmp_path / "server.log", variables=variables)
     try:
