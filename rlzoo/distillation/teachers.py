@@ -1,11 +1,12 @@
 """Teachers of on-policy distillation: models in memory, or behind `vllm serve MODEL`."""
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from rlzoo.algos.base import PolicyAlgorithm
@@ -68,9 +69,9 @@ class Teachers:
         self.coef = coef
         self.models: dict[str, Teacher] = {}
         if isinstance(teacher, Mapping):
-            self.models = {f"teacher/{value}": model for value, model in teacher.items()}
+            self.models = {f"teacher/{value}": as_teacher(x) for value, x in teacher.items()}
         elif teacher is not None:
-            self.models = {"teacher": teacher}
+            self.models = {"teacher": as_teacher(teacher)}
         self.servers: dict[str, ScoringServer] = {}
         self.least_truncated: float | None = 1.0  # smallest share so far; None after the warning
         self.check_temperature(temperature)
@@ -186,6 +187,16 @@ class Teachers:
                 f" responses with another token than the policy. {SAME_END}"
             )
             self.least_truncated = None
+
+
+def as_teacher(given: Teacher | os.PathLike[str]) -> Teacher:
+    """A name as text, or a function; a UserError for a loaded model, which is callable too."""
+    if isinstance(given, nn.Module):
+        raise UserError(
+            f"algo.teacher is a loaded {type(given).__name__}. Pass its name or directory, or for a"
+            " single teacher a function that returns it: teacher=lambda: model."
+        )
+    return os.fspath(given) if isinstance(given, os.PathLike) else given
 
 
 def check_recorded(rollouts: Rollouts) -> None:

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM
 
+from rlzoo import GRPO, RolloutDataModule
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.distillation import OPSD
@@ -21,6 +23,7 @@ from rlzoo.models.policy import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from rlzoo.types import BatchRow, Prompt, collate
 from tests import warm
+from tests.api.test_lightning import plain_trainer
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.recorded import judged, recorded_rollouts
 from tests.servers.test_weight_transfer import recorder
@@ -111,6 +114,28 @@ def test_a_teacher_of_another_vocabulary_is_refused():
     tokenizer.add_tokens(["<new>"])
     with pytest.raises(UserError, match="1 of .* tokens differ, such as '<new>'"):
         check_tokenizers(tokenizer, TINY)
+
+
+def test_vocabulary_of_a_teacher_given_as_a_path_object_is_checked():
+    tokenizer = load_tokenizer(TINY)
+    tokenizer.add_tokens(["<new>"])
+    algo = GRPO("tiny", teacher=TINY, teacher_coef=0.1)
+    with pytest.raises(UserError, match="another vocabulary"):
+        algo.teachers.connect(tokenizer)
+
+
+def test_loaded_teacher_is_refused_with_a_fix_that_trains(tmp_path):
+    model = AutoModelForCausalLM.from_pretrained(TINY)
+    model.model.norm.weight.data *= 0.5
+    with pytest.raises(UserError, match="loaded Qwen2ForCausalLM.*teacher=lambda: model"):
+        GRPO("tiny", teacher=model, teacher_coef=0.1)
+    algo = GRPO("tiny", teacher=lambda: model, teacher_coef=0.1, updates=1)
+    sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 4}
+    data = RolloutDataModule(max_response_tokens=4, num_train=4, **sizes)  # all are wrong
+    with warm.process_kept():
+        trainer = plain_trainer(tmp_path, max_epochs=1, limit_val_batches=0)
+        trainer.fit(algo, datamodule=data)
+    assert trainer.callback_metrics["grad_norm"] > 0
 
 
 def test_teacher_with_another_end_token_is_reported(tmp_path, caplog):
