@@ -78,21 +78,23 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
         """A value of each prompt for each of its rollouts."""
         return pyarrow.array(values, type_).take(groups)
 
+    # Every column has a declared type: readers of a folder take the types of its first file, which
+    # may have no rows, or only missing values.
     columns = {
-        "rollout_step": [rollouts.rollout_step] * len(rollouts),
-        "policy_version": [rollouts.policy_version] * len(rollouts),
+        "rollout_step": pyarrow.repeat(pyarrow.scalar(rollouts.rollout_step), len(rollouts)),
+        "policy_version": pyarrow.repeat(pyarrow.scalar(rollouts.policy_version), len(rollouts)),
         "prompt_id": repeat([prompt.id for prompt in prompts], pyarrow.string()),
         "question": repeat([p.question + (p.observation or "") for p in prompts], pyarrow.string()),
         "answer": repeat([prompt.answer for prompt in prompts], pyarrow.string()),
         ROW: repeat([json.dumps(dict(p.row), default=str) for p in prompts], pyarrow.string()),
-        "response": [tokenizer.decode(r) for r in rollouts.responses],
-        "reward": rollouts.rewards.tolist(),
+        "response": pyarrow.array(map(tokenizer.decode, rollouts.responses), pyarrow.string()),
+        "reward": pyarrow.array(rollouts.rewards.tolist(), pyarrow.float64()),
         "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
         READ: pyarrow.array(rollouts.answers, pyarrow.string()),
         **({} if rollouts.advantages is None else {"advantage": rollouts.advantages.numpy()}),
         **{f"{PART}{name}": values.numpy() for name, values in rollouts.parts.items()},
-        "length": rollouts.lengths.tolist(),
-        "truncated": rollouts.truncated.tolist(),
+        "length": pyarrow.array(rollouts.lengths.tolist(), pyarrow.int64()),
+        "truncated": pyarrow.array(rollouts.truncated.tolist(), pyarrow.bool_()),
         "prompt_ids": repeat([p.token_ids for p in prompts], TOKENS["prompt_ids"]),
         "response_ids": to_lists(rollouts.responses, torch.int32),
         "sampler_logprobs": to_lists(rollouts.engine_logprobs, torch.float32),
@@ -105,7 +107,8 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
         columns[AGES] = to_lists(rollouts.token_ages, torch.int32)
     if any(episode is not None for episode in rollouts.episodes):
         columns["tool_calls"] = [0 if e is None else e.calls for e in rollouts.episodes]
-        columns["environment_error"] = [None if e is None else e.failed for e in rollouts.episodes]
+        errors = [None if e is None else e.failed for e in rollouts.episodes]
+        columns["environment_error"] = pyarrow.array(errors, pyarrow.string())
     if trainer_logprobs := rollouts.scores.get("old_logprobs"):
         pairs = zip(trainer_logprobs, rollouts.engine_logprobs, strict=True)
         columns[GAP] = to_lists([a - b if len(a) else a for a, b in pairs], torch.float16)

@@ -262,6 +262,14 @@ def whole(tmp_path_factory):
     return run_dir, warm.passed(run_dir, *RUN, "sampler=auto")
 
 
+def test_pandas_reads_the_rollouts_of_a_run_whose_first_step_has_none(whole):
+    run_dir, _ = whole
+    responses = pd.read_parquet(run_dir / "rollouts")
+    assert responses.rollout_step.min() > 0
+    assert len(responses) == metrics(run_dir)["num_rollouts"].sum()
+    assert responses.length.tolist() == responses.response_ids.map(len).tolist()
+
+
 def test_run_counts_every_response_and_token(whole):
     run_dir, output = whole
     rows = metrics(run_dir)
