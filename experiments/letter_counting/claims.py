@@ -46,9 +46,8 @@ def prompts_per_step(run_dir: Path) -> dict[str, float]:
     for file in run_dir.glob("rollouts/step_*.parquet"):
         rewards = pd.read_parquet(file).groupby("prompt_id").reward
         budgets = rewards.size()
-        if len(budgets):  # no group ends in the first step of partial rollouts
-            effective = budgets.sum() ** 2 / (budgets**2).sum()
-            counts.append((len(budgets), (rewards.nunique() > 1).sum(), effective))
+        effective = budgets.sum() ** 2 / (budgets**2).sum()
+        counts.append((len(budgets), (rewards.nunique() > 1).sum(), effective))
     return dict(zip(PROMPT_COUNTS, np.mean(counts, axis=0), strict=True))
 
 
@@ -88,13 +87,6 @@ def sampler_table(details: pd.DataFrame) -> str:
     return markdown(rows)
 
 
-def decoding_ratio() -> str:
-    points = pd.read_csv(FOLDER / "curves.csv").to_dict("records")
-    curves = curves_by_variant(points, AXES, K, "decoding_steps")
-    ratios, _ = cost_ratios(curves["grpo", "uniform"], curves["grpo", "partial"])
-    return format_ratio(ratios)
-
-
 def grpo_table(details: pd.DataFrame, variants: list[tuple[str, str]], columns: list[str]) -> str:
     """Some variants beside GRPO with uniform budgets."""
     grpo = "grpo", "uniform"
@@ -116,9 +108,8 @@ def main() -> None:
     algorithms = [(name, "uniform") for name in ("raft_pp", "reinforce", "reinforce_rej")]
     print(sampler_table(details))
     print(grpo_table(details, algorithms, ["accuracy", "entropy", "kl_to_start"]))
-    variants = [("grpo", name) for name in ("hard", "gvm", "partial")]
+    variants = [("grpo", name) for name in ("hard", "gvm")]
     print(grpo_table(details, variants, ["accuracy", "hard_words", "other_words"]))
-    print(f"Partial rollouts need {decoding_ratio()} times fewer decoding steps.")
 
 
 if __name__ == "__main__":

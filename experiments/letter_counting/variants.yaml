@@ -55,7 +55,3 @@ grid:
       - sampler=uniform
       - data._target_=experiments.letter_counting.parts.HardPrompts
       - callbacks.export=null
-    partial:           # for experiments/partial_rollouts: a quarter of the limit in each step
-      - sampler=uniform
-      - partial_rollout_tokens=1
-      - callbacks.export=null
