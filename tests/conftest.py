@@ -23,6 +23,7 @@ if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
     from transformers import Qwen2ForCausalLM
 
 VOCABULARY = 40
+LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE")
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("same")
 DEAREST = (  # files of half a minute and more, so that the processes end together
@@ -110,9 +111,10 @@ pytest_runtest_setup = pytest_runtest_call
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown() -> None:
-    """Lightning's launchers leave their port in the environment. Later runs would inherit it, when
-    the system may have given it to another program."""
-    os.environ.pop("MASTER_PORT", None)
+    """Lightning's launchers and DeepSpeed leave variables in the environment. Later runs would take
+    themselves for a rank of another run, or use a port that is no longer free."""
+    for name in LAUNCHER_VARIABLES:
+        os.environ.pop(name, None)
 
 
 def pytest_collection_finish() -> None:
