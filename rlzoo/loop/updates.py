@@ -32,7 +32,8 @@ def prepare_updates(
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     algo.begin_step(batch)
     groups = algo.training_groups(batch)
-    if len(batch) and (weights := sampler.weigh(batch)) is not None:
+    weights = sampler.weigh(batch) if len(batch) else None
+    if weights is not None:
         batch.weights = weights
     credit = score_and_credit(batch, groups, algo, on_progress)
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
