@@ -28,9 +28,9 @@ CONF = TESTS.parent / "conf"
 LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 RELEASED = {  # by commit
     commit: yaml.load((TESTS / f"fixtures/public_{commit}.yaml").read_text(), LOADER)
-    for commit in ("aa0b002", "029a03f", "d7a761c8")
+    for commit in ("aa0b002", "029a03f", "d7a761c8", "6e5b424b")
 }
-COMPLETE = ("aa0b002", "d7a761c8")  # whose settings and commands are recorded too
+COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b")  # whose settings and commands are recorded too
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # --- names --------------------------------------------------------------------------------------
