@@ -47,7 +47,7 @@ CLASSES = {  # on the page of classes and functions, by heading
     " rlzoo.rewards.weighted.WeightedReward rlzoo.rewards.math.verifier.MathReward",
     "Engines": "rlzoo.engines.base.Engine rlzoo.engines.base.Request rlzoo.engines.base.Response"
     " rlzoo.engines.base.SamplingParams",
-    "Callbacks": "rlzoo.loop.state.Run rlzoo.callbacks.Validation rlzoo.callbacks.RolloutLog"
+    "Callbacks": "rlzoo.callbacks.state.Run rlzoo.callbacks.Validation rlzoo.callbacks.RolloutLog"
     " rlzoo.callbacks.Checkpoint rlzoo.callbacks.WeightSync",
 }
 

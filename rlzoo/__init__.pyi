@@ -11,6 +11,7 @@ from rlzoo.algos import RLOO as RLOO
 from rlzoo.algos import SAPO as SAPO
 from rlzoo.algos import IterativeDPO as IterativeDPO
 from rlzoo.algos import MaxRL as MaxRL
+from rlzoo.algos import PolicyAlgorithm as PolicyAlgorithm
 from rlzoo.algos import RAFTPlusPlus as RAFTPlusPlus
 from rlzoo.algos import Reinforce as Reinforce
 from rlzoo.algos import ReinforcePPBaseline as ReinforcePPBaseline
@@ -18,7 +19,8 @@ from rlzoo.algos import ReinforceRej as ReinforceRej
 from rlzoo.api.train import load as load
 from rlzoo.api.train import train as train
 from rlzoo.api.trained_run import TrainedRun as TrainedRun
-from rlzoo.data.datamodule import RolloutDataModule as RolloutDataModule
+from rlzoo.assembly.rewards import as_reward as as_reward
+from rlzoo.rollouts.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.samplers import GRESO as GRESO
 from rlzoo.samplers import GVM as GVM
 from rlzoo.samplers import PODS as PODS
@@ -27,6 +29,7 @@ from rlzoo.samplers import Auto as Auto
 from rlzoo.samplers import Dynamic as Dynamic
 from rlzoo.samplers import Knapsack as Knapsack
 from rlzoo.samplers import Neyman as Neyman
+from rlzoo.samplers import Sampler as Sampler
 from rlzoo.samplers import Uniform as Uniform
 from rlzoo.sources import Source as Source
 from rlzoo.strategies import FSDP as FSDP

@@ -20,7 +20,6 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from rlzoo.config.texts import unescape
 from rlzoo.data.files import is_hub_name
 from rlzoo.errors import UserError, one_line
 from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
@@ -43,6 +42,7 @@ from rlzoo.models.saving import (
     write_template,
 )
 from rlzoo.models.trained_template import trained_template
+from rlzoo.values import unescape
 
 log = logging.getLogger(__name__)
 

@@ -22,6 +22,7 @@ from hydra.utils import get_class, get_method
 from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
+from rlzoo.cluster.processes import check_processes, is_first, port_in_use, run_name
 from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import (
     complete_arguments,
@@ -35,7 +36,6 @@ from rlzoo.config.composition import (
 from rlzoo.config.subclasses import leave_defaults_to_class
 from rlzoo.errors import UserError, one_line, write_error
 from rlzoo.launch.inputs import check_start
-from rlzoo.launch.processes import check_processes, is_first, port_in_use, run_name
 
 FAILED = 2  # exit code of a run that was refused or failed
 INTERRUPTED = 130  # exit code of a run stopped by Ctrl-C

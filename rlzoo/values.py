@@ -28,6 +28,7 @@ class InvalidValue:
     """Annotation of an argument that a configuration may not set."""
 
 
+ESCAPED = "$\N{WORD JOINER}{"  # stands for `${` in a text; see `rlzoo.config.texts`
 IS_PATH = "path"  # metadata of text that names a file or folder, where ~ is the home folder
 
 AtLeast0 = Annotated[int, Ge(0)]
@@ -256,3 +257,8 @@ def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, 
         return
     for name, child in node.items():
         yield from leaves(child, f"{prefix}.{name}" if prefix else str(name), whole)
+
+
+def unescape(text: str) -> str:
+    """The text as the user wrote it."""
+    return text.replace(ESCAPED, "${")

@@ -17,9 +17,9 @@ from transformers import AutoModelForCausalLM, Qwen2Config
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.callbacks import WeightSync
+from rlzoo.cluster.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.auto import missing_build_tools
-from rlzoo.launch.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.models.policy import load_policy, load_tokenizer
 from rlzoo_bench._gpu_speed import (
     engine_speed,

@@ -14,7 +14,7 @@ import torch
 from lightning import Callback
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.loop.state import Run
+from rlzoo.callbacks.state import Run
 from rlzoo.ranks import rank_status
 from rlzoo.types import Prompt
 

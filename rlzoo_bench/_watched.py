@@ -12,7 +12,7 @@ from typing import Any
 
 from lightning import Callback
 
-from rlzoo.launch.processes import is_first
+from rlzoo.cluster.processes import is_first
 from rlzoo.ranks import rank_status
 
 PHASES = (

@@ -87,10 +87,10 @@ def open_and_draw(files: Sequence[Path]) -> dict[str, float]:
     Returns:
         The figures, but `import_seconds` as a point in time.
     """
-    from rlzoo.data.datamodule import RolloutDataModule
     from rlzoo.data.mixture import Mixture
     from rlzoo.data.prompts import FilePrompts
     from rlzoo.models.policy import load_tokenizer
+    from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.samplers import Uniform
     from rlzoo.sources import Source
 

@@ -30,6 +30,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedModel
 
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.base import OnResponse, Request, Response, SamplingParams
 from rlzoo.engines.transformers import TransformersEngine
@@ -37,7 +38,6 @@ from rlzoo.errors import check_at_least
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.policy import load_tokenizer
-from rlzoo.rewards.weighted import as_reward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.rollouts.segments import next_requests

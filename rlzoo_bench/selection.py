@@ -19,8 +19,8 @@ from typing import NamedTuple
 import numpy as np
 from hydra.utils import instantiate
 
+from rlzoo.assembly.templates import choose_template
 from rlzoo.config.composition import compose_config
-from rlzoo.config.templates import choose_template
 from rlzoo.errors import check_at_least
 from rlzoo.evaluation.model import candidate, sampling_params
 from rlzoo.logs.progress import ProgressBars

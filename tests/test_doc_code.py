@@ -132,6 +132,6 @@ def test_reference_programs_that_fail_are_printed(tmp_path, monkeypatch, capsys)
     rows = [row, row | {"question": "Write f!", "tests": ["assert f() == 2"]}]
     (tmp_path / "mine.jsonl").write_text("\n".join(map(json.dumps, rows)))
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("rlzoo.rewards.as_reward", {"code": CodeReward(num_workers=1)}.get)
+    monkeypatch.setattr("rlzoo.as_reward", {"code": CodeReward(num_workers=1)}.get)
     exec(code_of("docs/code_rewards.md")["python"], {})
     assert re.fullmatch(r"prompt-\w+ test 1: wrong result\n", capsys.readouterr().out)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.test_layout import ROOMS
+from tests.test_layout import LAYERS
 
 ROOT = Path(__file__).parents[1]
 HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
@@ -160,4 +160,4 @@ def test_every_invariant_has_a_test():
 
 def test_the_package_layout_lists_every_package_in_import_order():
     lines = [row.split("|")[1] for row in rows_of("docs/architecture.md", "Package layout")]
-    assert tuple(re.findall(r"`([a-z_.]+)/?`", " ".join(lines))) == ROOMS
+    assert tuple(re.findall(r"`([a-z_.]+)/?`", " ".join(lines))) == LAYERS

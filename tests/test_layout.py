@@ -1,4 +1,4 @@
-"""Who may import whom: rooms in one order, none below needs one above, and no circle of modules.
+"""Who may import whom: layers in one order, none below needs one above, and no circle of modules.
 
 All imports are read from the source: those within functions too, where a circle would hide.
 """
@@ -14,46 +14,31 @@ import rlzoo
 from rlzoo_bench.readability import OPTIONAL
 
 ROOT = Path(rlzoo.__file__).parent
-ROOMS = (  # from the lowest up; a module of the root is a room of its own, `__init__` below all
-    "old_names",  # what released versions called modules, classes and settings
-    "compatibility",  # names and settings of released versions
+LAYERS = (  # whole packages and the modules of the root, from the lowest up
+    "compatibility",  # names, settings and stored formats of released versions
     "errors",  # the one exception a user reads
     "values",  # what a setting may hold
     "introspection",  # the arguments of a class
     "rng",  # a seed for every response
     "ranks",  # what ranks exchange, and the status of each
     "types",  # prompts, rollouts, microbatches
-    "limits",  # when a run ends
-    "logs",  # costs, metrics files, plots, progress bars
-    "models.paths",  # the directory of a model
-    "models.defaults",  # learning rates and sizes that a model declares
-    "launch.processes",  # which process of a run this is
-    "config.signatures",  # the arguments of what a `_target_` names
-    "sources",  # `Source`, and the names and weights of sources
-    "config.texts",  # texts that contain `${`
-    "config.source_overrides",  # the sources of a mixture on the command line
-    "config.source_nodes",  # their nodes in a configuration
-    "config.names",  # full names of settings
-    "config.composition",  # composes the settings that all others read
-    "config.changes",  # which settings a resume may change
-    "rewards",  # from a response to a reward
+    "sources",  # `Source`, and the names and weights of sources, for data and rewards
+    "cluster",  # which process of a run this is
+    "logs",  # costs and their limits, metrics files, progress bars
     "models",  # policies, critics, adapters, checkpoints; their logits and log-probs
-    "rewards.classifier",  # a text classifier or reward model as reward
+    "rewards",  # from a response to a reward
     "learning",  # from rewards to updates: advantages, microbatches, losses, optimizer steps
     "samplers",  # budgets: how many responses each prompt gets
     "engines",  # inference engines
     "diagnosis",  # why engine and trainer disagree
     "data",  # prompts, templates, data sets
-    "rollouts.environment",  # the interface of tools
+    "config",  # from the command line and conf/ to settings
     "memory",  # the memory that a run needs
-    "config",  # checks and completes a configuration
-    "data.assembly",  # builds what a data module gets by name
-    "data.datamodule",  # `RolloutDataModule`
-    "rollouts",  # generation of scored responses
+    "assembly",  # from settings and objects to the parts of a run
+    "rollouts",  # the data module, and generation of scored responses
     "strategies",  # how ranks share the model
     "algos",  # the algorithms
     "export",  # a checkpoint as a model directory
-    "loop.state",  # what the loop passes to its components
     "callbacks",  # the components of the loop that a configuration chooses
     "loop",  # the rollout step, in order
     "launch",  # from a configuration to a trainer
@@ -66,8 +51,7 @@ ROOMS = (  # from the lowest up; a module of the root is a room of its own, `__i
     "evaluation",  # benchmarks
     "report",  # the HTML page of a run
     "cli",  # the other commands
-    "api",  # `rlzoo.train`
-    "cli.ask",  # a command that uses it
+    "api",  # `rlzoo.train`, `rlzoo.load` and `rlzoo ask`
     "__main__",  # all commands under one name
 )
 
@@ -76,7 +60,7 @@ BY_NAME = {  # where the core finds optional parts by name; elsewhere conf/ name
     "__main__": "the commands",
     "run": "what a command line of `rlzoo run` may need",
     "config.config_file": "the class of a reward model that is given by its name",
-    "old_names": "what released versions called something",
+    "compatibility.old_names": "what released versions called something",
     "rewards.calling": "the reward for a loaded classifier",
     "algos.grpo": "the default class of teachers",
 }
@@ -111,17 +95,17 @@ def in_package(name: str, root: Path) -> bool:
     return name.startswith(f"{root.name}.")
 
 
-def room(module: str) -> str:
-    return module if module in ROOMS else module.partition(".")[0]
+def layer(module: str) -> str:
+    return module.partition(".")[0]
 
 
 def arrows_up(found: dict[str, set[str]]) -> list[str]:
-    height = {name: level for level, name in enumerate(ROOMS)}
+    height = {name: level for level, name in enumerate(LAYERS)}
     return [
         f"{module} -> {other}"
         for module, others in found.items()
         for other in sorted(others)
-        if module and other and height[room(other)] > height[room(module)]
+        if module and other and height[layer(other)] > height[layer(module)]
     ]
 
 
@@ -134,8 +118,8 @@ def circle(found: dict[str, set[str]]) -> list[str]:
     return []
 
 
-def test_every_module_is_in_a_room_of_the_order():
-    assert {room(module) for module in modules(ROOT)} - {""} == set(ROOMS)
+def test_every_module_is_in_a_layer_of_the_order():
+    assert {layer(module) for module in modules(ROOT)} - {""} == set(LAYERS)
 
 
 def test_no_import_points_up():
@@ -176,7 +160,7 @@ def test_the_core_names_optional_parts_in_tables_alone():
 
 
 def test_imports_within_functions_are_read(tmp_path):
-    """An arrow up and a circle, both deferred, in a small package of the same rooms."""
+    """An arrow up and a circle, both deferred, in a small package of the same layers."""
     root = tmp_path / "rlzoo"
     for name, source in {
         "errors.py": "def fail():\n    from rlzoo.models.policy import load\n",

@@ -19,10 +19,7 @@ from omegaconf import OmegaConf
 from torch.distributed import TCPStore
 
 from rlzoo.callbacks import RankWatch, rank_watch
-from rlzoo.config.composition import flags_first
-from rlzoo.errors import UserError
-from rlzoo.launch import processes as ranks
-from rlzoo.launch.processes import (
+from rlzoo.cluster.processes import (
     check_launcher,
     check_processes,
     cluster_plugins,
@@ -31,6 +28,9 @@ from rlzoo.launch.processes import (
     log_name,
     run_name,
 )
+from rlzoo.config.composition import flags_first
+from rlzoo.errors import UserError
+from rlzoo.launch import processes as ranks
 from tests import warm
 from tests.forked import Program, Ranks
 

@@ -1,5 +1,5 @@
-# Rollout steps: how many prompts, responses and tokens; rlzoo/data/datamodule.py
-_target_: rlzoo.data.datamodule.RolloutDataModule
+# Rollout steps: how many prompts, responses and tokens; rlzoo/rollouts/datamodule.py
+_target_: rlzoo.rollouts.datamodule.RolloutDataModule
 seed: ${seed}
 prompts_per_epoch: ${sizes.prompts_per_epoch}  # prompts whose budgets are set together; sizes are set by model=
 responses_per_prompt: 8  # mean budget; more for hard questions, so that some responses are correct

@@ -9,13 +9,13 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from transformers import GenerationConfig, PreTrainedTokenizerBase, StoppingCriteria
 
+from rlzoo.data.environment import make_environment
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
 from rlzoo.engines.base import Request, Response, cut_at_stop
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
 from rlzoo.environments.episodes import Episodes
 from rlzoo.errors import UserError
 from rlzoo.models.policy import eos_token_ids, response_text
-from rlzoo.rollouts.environment import make_environment
 from rlzoo.types import Prompt
 
 

@@ -15,6 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.cluster.processes import (
+    check_processes,
+    is_first,
+    launchers_rank,
+    srun_ranks,
+    under_torchrun,
+)
 from rlzoo.config import local
 from rlzoo.config.choices import (
     algorithm_choice,
@@ -35,13 +42,6 @@ from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
 from rlzoo.launch.inputs import check_start
-from rlzoo.launch.processes import (
-    check_processes,
-    is_first,
-    launchers_rank,
-    srun_ranks,
-    under_torchrun,
-)
 from rlzoo.values import leaves
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ class ScoreBasis(NamedTuple):
 
     @classmethod
     def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> "ScoreBasis":
-        """From the state of the data module, and the record of `rlzoo.loop.state.Run`."""
+        """From the state of the data module, and the record of `rlzoo.callbacks.state.Run`."""
         fingerprint = data_state.get("fingerprint") or {}
         return cls(fingerprint.get("val"), (record or {}).get("config"))
 

@@ -21,9 +21,9 @@ from typing import Literal, NamedTuple
 import torch
 from packaging.requirements import Requirement
 
+from rlzoo.cluster.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.engines.auto import why_not_vllm
 from rlzoo.errors import install_command
-from rlzoo.launch.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.launch.run_dir import installed
 from rlzoo.logs.machine import machine_bytes
 

@@ -8,7 +8,7 @@ import torch
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 
-from rlzoo.data.consistency import check_partial_rollouts, usual_segment_tokens
+from rlzoo.assembly.checks import check_partial_rollouts, usual_segment_tokens
 from rlzoo.errors import UserError
 from rlzoo.ranks import all_gather, world
 from rlzoo.rng import derive_seed

@@ -17,6 +17,8 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedModel
 
 from rlzoo.algos.iterative_dpo import IterativeDPO
+from rlzoo.assembly.precision import resolve_precision
+from rlzoo.assembly.sizes import automatic_passes, count_prompts, measure_data, resolve_sizes
 from rlzoo.callbacks.validation import VALIDATION_SHARE, count_validations
 from rlzoo.cli.estimates import (
     GenerationWork,
@@ -25,9 +27,8 @@ from rlzoo.cli.estimates import (
     read_config,
 )
 from rlzoo.cli.partial_gain import plan_note, reread_tokens, segment_tokens_of
-from rlzoo.config.precision import resolve_precision
+from rlzoo.config.placeholders import expected_length
 from rlzoo.config.signatures import is_kind, target_of
-from rlzoo.config.sizes import automatic_passes, count_prompts, measure_data, resolve_sizes
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.sizes import DataSize
 from rlzoo.distillation.opsd import OPSD
@@ -36,7 +37,6 @@ from rlzoo.engines.base import empty_model
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.launch.resolve import freeze
-from rlzoo.limits import expected_length
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory.fitting import explain
 from rlzoo.memory.forecast import (

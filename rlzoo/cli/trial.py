@@ -12,7 +12,9 @@ import yaml
 from lightning import Callback
 from omegaconf import DictConfig
 
+from rlzoo.assembly.sizes import count_prompts
 from rlzoo.callbacks.source_metrics import accept_rate
+from rlzoo.callbacks.state import Run
 from rlzoo.cli.partial_gain import (
     Gain,
     generation_seconds,
@@ -22,20 +24,18 @@ from rlzoo.cli.partial_gain import (
     trial_note,
 )
 from rlzoo.cli.plan import count_work, table
+from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import conf_dir
-from rlzoo.config.sizes import count_prompts
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.rollout_files import readable
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.launch.processes import is_first
 from rlzoo.launch.resolve import resolve
 from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
 from rlzoo.loop.rollout import RolloutLoop
-from rlzoo.loop.state import Run
 from rlzoo.memory.workload import on_gpu
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Rollouts
 
 FOLDER = "trial"  # in the run directory

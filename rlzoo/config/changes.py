@@ -12,8 +12,8 @@ from omegaconf import DictConfig
 from rlzoo.compatibility import present_name, update_settings
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import AT_MOST, AUTO_PRECISION, PASSES
 from rlzoo.errors import UserError
-from rlzoo.limits import AT_MOST, AUTO_PRECISION, PASSES
 from rlzoo.values import leaves
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts.

@@ -23,20 +23,18 @@ from hydra.errors import (
 )
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from rlzoo import limits
+from rlzoo.cluster import processes
 from rlzoo.compatibility import OldNameWarning, accept_old_keys, is_old_key, update_settings
-from rlzoo.config import texts
+from rlzoo.config import placeholders, texts
 from rlzoo.config.names import OPTIONAL_KEYS, all_keys, class_keys, full_name, to_container
 from rlzoo.config.signatures import ancestors, signature_of
 from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.errors import UserError, one_line
-from rlzoo.launch import processes
 from rlzoo.models import defaults
 from rlzoo.values import QUOTES
 
 processes.register()
-limits.register()
-defaults.register()
+placeholders.register()
 texts.register()
 # Hydra makes the directory of a sweep before `rlzoo.config.schema` expands ~ and variables.
 OmegaConf.register_new_resolver("path", lambda path: expandvars(expanduser(path)), replace=True)

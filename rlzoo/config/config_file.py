@@ -14,11 +14,12 @@ from omegaconf import OmegaConf
 from rlzoo.config.composition import conf_dir
 from rlzoo.config.names import OPTIONAL_KEYS, to_container
 from rlzoo.config.other_libraries import translate
+from rlzoo.config.reward_names import reward_node
 from rlzoo.config.signatures import target_of
 from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
 from rlzoo.errors import UserError, convert_text, one_line
-from rlzoo.rewards.inspection import deciding_parts, reward_node
+from rlzoo.rewards.inspection import deciding_parts
 from rlzoo.values import leaves
 
 HIDDEN = "\ue000"  # stands for `$` while a file is parsed; a character for private use

@@ -5,10 +5,10 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.config.placeholders import AT_MOST, NUM_VALIDATED, PASSES
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.texts import UNLESS_TRAINED
 from rlzoo.errors import UserError
-from rlzoo.limits import AT_MOST, NUM_VALIDATED, PASSES
 from rlzoo.values import leaves
 
 OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")  # of the top level

@@ -11,6 +11,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import GrammarParseError
 
+from rlzoo.cluster.processes import run_name
 from rlzoo.config.composition import UnknownKeys, hydra_config, setting_groups, unknown_key_message
 from rlzoo.config.config_file import expand_rewards, is_choice, text
 from rlzoo.config.names import all_keys, full_name
@@ -19,7 +20,6 @@ from rlzoo.config.plain_values import plain_setting
 from rlzoo.config.subclasses import leave_defaults_to_class
 from rlzoo.config.texts import TEXT_KEYS, escape
 from rlzoo.errors import UserError
-from rlzoo.launch.processes import run_name
 from rlzoo.values import leaves
 
 _used_names: list[str] = []  # by the runs of this program

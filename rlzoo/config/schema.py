@@ -244,7 +244,7 @@ def top_level_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple
 
 
 def limit_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[str, Any]]:
-    limits = signature_of({"_target_": "rlzoo.limits.Limits"}).arguments
+    limits = signature_of({"_target_": "rlzoo.logs.limits.Limits"}).arguments
     if not isinstance(cfg.get("limits"), DictConfig):
         problems["limits"] = f"must be null or a mapping of {', '.join(limits)}."
         return

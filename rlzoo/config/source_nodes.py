@@ -2,7 +2,7 @@
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config.texts import unescape
+from rlzoo.values import unescape
 
 MIXTURE = "rlzoo.data.mixture.Mixture"
 REWARDS = "reward_by_source"  # key of the top level; null for a source with the reward of the run

@@ -19,7 +19,6 @@ from rlzoo.config.names import to_container
 from rlzoo.config.program import set_values, split_settings
 from rlzoo.config.source_nodes import REWARDS, is_mixture
 from rlzoo.config.source_overrides import CHOICES
-from rlzoo.config.texts import ESCAPED, unescape
 from rlzoo.errors import UserError
 from rlzoo.sources import (
     OTHER_NAMES,
@@ -30,7 +29,7 @@ from rlzoo.sources import (
     naming_source,
     source_keys,
 )
-from rlzoo.values import leaves
+from rlzoo.values import ESCAPED, leaves, unescape
 
 SOURCE = "rlzoo.sources.Source"
 UNSET = "own"  # value of a key of `data.shared` that leaves the setting to each source

@@ -12,9 +12,10 @@ from typing import Any
 from hydra.core.override_parser.types import Override, Quote, QuotedString
 from omegaconf import OmegaConf
 
-ESCAPED = "$\N{WORD JOINER}{"
+from rlzoo.values import ESCAPED
+
 TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")  # last parts of their names
-UNLESS_TRAINED = re.compile(r"\$\{unless_trained:.*\}")  # see `rlzoo.config.templates`
+UNLESS_TRAINED = re.compile(r"\$\{unless_trained:.*\}")  # see `rlzoo.assembly.templates`
 OPENING = re.compile(r"\\\$\{|\$\{(?:(?P<resolver>[\w.]+):|\.*(?P<key>\w+)[\w.]*\})?")
 
 
@@ -36,11 +37,6 @@ def escape(key: str, value: Any, roots: Collection[str]) -> Any:
     if isinstance(value, list):
         return [escape(key, item, roots) for item in value]
     return OPENING.sub(replace, value) if isinstance(value, str) else value
-
-
-def unescape(text: str) -> str:
-    """The text as the user wrote it."""
-    return text.replace(ESCAPED, "${")
 
 
 def text(value: Any) -> str:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from rlzoo.config.texts import unescape
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, SourceIndex, as_lazy
 from rlzoo.data.templates import PromptSource, PromptTemplate, encode_split
 from rlzoo.errors import UserError
@@ -22,6 +21,7 @@ from rlzoo.sources import (
     source_keys,
 )
 from rlzoo.types import Prompt
+from rlzoo.values import unescape
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -15,7 +15,6 @@ import numpy as np
 from omegaconf import OmegaConf
 from tqdm import tqdm
 
-from rlzoo.config.texts import unescape
 from rlzoo.data.chat_templates import (
     EXAMPLE,
     PLAIN_TEXT,
@@ -30,6 +29,7 @@ from rlzoo.data.files import LARGE, cached_arrays
 from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
+from rlzoo.values import unescape
 
 if TYPE_CHECKING:  # the verifier's workers import prompts, but need no transformers
     from transformers import PreTrainedTokenizerBase

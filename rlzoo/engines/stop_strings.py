@@ -15,9 +15,9 @@ from itertools import accumulate
 from transformers import PreTrainedTokenizerBase
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from rlzoo.config.texts import unescape
 from rlzoo.errors import UserError
 from rlzoo.models.loading import explain_errors, limits_of, model_directory, model_file
+from rlzoo.values import unescape
 
 log = logging.getLogger(__name__)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.data.environment import OnResponse
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request
 from rlzoo.environments.chat import RESULT, ToolFormat
@@ -13,7 +14,6 @@ from rlzoo.environments.episodes import Episodes
 from rlzoo.environments.tools import EnvironmentFailure, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.ranks import world
-from rlzoo.rollouts.environment import OnResponse
 from rlzoo.types import Episode, Prompt
 
 log = logging.getLogger(__name__)

@@ -12,6 +12,7 @@ from typing import Any, Literal, Self
 import torch
 from torch import Tensor
 
+from rlzoo.data.environment import OnResponse
 from rlzoo.engines.base import Request, Response
 from rlzoo.environments.chat import Call
 from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
@@ -19,7 +20,6 @@ from rlzoo.errors import UserError
 from rlzoo.models.policy import response_text
 from rlzoo.rewards.base import Verdict
 from rlzoo.rng import derive_seed
-from rlzoo.rollouts.environment import OnResponse
 from rlzoo.types import Episode, Prompt, Rollouts
 
 

@@ -10,6 +10,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
@@ -21,7 +22,6 @@ from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.lora import merged_weights
 from rlzoo.models.policy import eos_token_ids, load_frozen
-from rlzoo.rollouts.environment import Environment
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 

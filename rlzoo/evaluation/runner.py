@@ -14,8 +14,11 @@ from lightning.fabric.strategies.ddp import DDPStrategy
 from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.assembly.rewards import as_reward
+from rlzoo.assembly.templates import resolve_template
+from rlzoo.cluster.processes import check_processes, cluster_plugins, is_first, why_no_cuda
 from rlzoo.config.answers import accept_missing_answers, reads_answers
-from rlzoo.config.templates import resolve_template
+from rlzoo.data.environment import Environment, make_environment
 from rlzoo.data.lazy import check_same_on_ranks
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
@@ -39,16 +42,13 @@ from rlzoo.evaluation.suites import (
     warn_of_own_template,
 )
 from rlzoo.launch.process_state import redirect_library_logs, set_up_process
-from rlzoo.launch.processes import check_processes, cluster_plugins, is_first, why_no_cuda
 from rlzoo.launch.resolve import freeze
 from rlzoo.launch.run_dir import claim, describe, installed, make
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.fitting import resolve_engine_auto
 from rlzoo.models.policy import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import template_in, trained_template
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.math.verifier import VerifierPool
-from rlzoo.rollouts.environment import Environment, make_environment
 
 log = logging.getLogger(__name__)
 

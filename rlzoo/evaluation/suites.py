@@ -12,16 +12,16 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.assembly.templates import Template, difference
 from rlzoo.callbacks.validation import part_means
-from rlzoo.config.templates import Template, difference
-from rlzoo.data.datamodule import RolloutDataModule
+from rlzoo.cluster.processes import is_first
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import estimate, question_scores
-from rlzoo.launch.processes import is_first
 from rlzoo.models.loading import check_prompts, limits_of
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.sources import SOURCE_COLUMN
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.values import AtLeast0, AtLeast1, NonNegative, PathText, ShareAbove0, Text

@@ -8,17 +8,18 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.cluster.processes import is_first
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.changes import check_saved_config
 from rlzoo.config.environment_class import check_environment_class, import_path
+from rlzoo.config.placeholders import automatic_sizes
 from rlzoo.config.schema import check_settings
 from rlzoo.config.signatures import ancestors
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
 from rlzoo.errors import UserError
-from rlzoo.launch.processes import is_first
 from rlzoo.launch.run_dir import check_unused, run_inputs
-from rlzoo.limits import automatic_sizes, check_epoch
+from rlzoo.logs.limits import check_epoch
 from rlzoo.models.paths import model_directory, no_tokenizer
 from rlzoo.sources import naming_source
 

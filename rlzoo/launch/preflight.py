@@ -9,14 +9,14 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import expected_length
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, is_known
 from rlzoo.errors import UserError, first_line
-from rlzoo.launch.processes import is_first
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
-from rlzoo.limits import expected_length
 
 log = logging.getLogger(__name__)
 

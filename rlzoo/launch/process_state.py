@@ -15,7 +15,7 @@ import transformers
 from lightning.pytorch.utilities.seed import isolate_rng
 from omegaconf import DictConfig
 
-from rlzoo.launch.processes import is_first, log_name
+from rlzoo.cluster.processes import is_first, log_name
 from rlzoo.models.cpu import keep_freed_memory, limit_kernel_caches
 
 LIBRARIES = (

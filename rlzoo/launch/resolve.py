@@ -8,20 +8,20 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.assembly.precision import resolve_precision
+from rlzoo.assembly.sizes import automatic_passes, count_prompts, measure_data, resolve_sizes
+from rlzoo.assembly.templates import choose_template
+from rlzoo.cluster.processes import is_first
 from rlzoo.config.names import to_container
-from rlzoo.config.precision import resolve_precision
+from rlzoo.config.placeholders import NUM_VALIDATED, automatic_sizes
 from rlzoo.config.released_sizes import keep_released_sizes
 from rlzoo.config.signatures import is_kind, target_of
-from rlzoo.config.sizes import automatic_passes, count_prompts, measure_data, resolve_sizes
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.config.subclasses import restore_omitted_settings
-from rlzoo.config.templates import choose_template
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.data.templates import PromptSource, has_answers
-from rlzoo.launch.processes import is_first
 from rlzoo.launch.resume import check_resume, saved_record
-from rlzoo.limits import NUM_VALIDATED, automatic_sizes
 from rlzoo.memory.forecast import Forecast, resolve_auto
 from rlzoo.models.loading import load_config
 from rlzoo.models.trained_template import NO_TEXTS

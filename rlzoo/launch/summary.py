@@ -9,10 +9,10 @@ from hydra.core.hydra_config import HydraConfig
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.callbacks.state import Run
 from rlzoo.export import write_card
 from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_metrics, validated_ks
 from rlzoo.logs.run_settings import latest_settings
-from rlzoo.loop.state import Run
 
 
 def summarize(

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from rlzoo.limits import Limits as Limits
+from rlzoo.logs.limits import Limits as Limits
 from rlzoo.ranks import rank_status
 
 PAID = ("train", "pilot")  # streams whose responses count towards the limits

@@ -19,8 +19,8 @@ from rlzoo.types import NormOf, RolloutBatch, Rollouts, collate
 
 if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
-    from rlzoo.data.datamodule import RolloutDataModule
-    from rlzoo.loop.state import Run
+    from rlzoo.callbacks.state import Run
+    from rlzoo.rollouts.datamodule import RolloutDataModule
 
 
 def generate_pilots(

@@ -144,7 +144,7 @@ def data_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def run_state(state: dict[str, Any]) -> dict[str, Any]:
-    """The state of `rlzoo.loop.state.Run`; in format 1 it is with the data's.
+    """The state of `rlzoo.callbacks.state.Run`; in format 1 it is with the data's.
 
     Raises:
         UserError: see `data_state`.

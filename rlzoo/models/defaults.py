@@ -9,8 +9,6 @@ import os
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from omegaconf import DictConfig, OmegaConf
-
 from rlzoo.errors import UserError
 from rlzoo.models.paths import local_folder, training_settings
 
@@ -84,15 +82,3 @@ def base_folder(folder: Path) -> Path | None:
         return None
     folders = (local_folder(path, start) for start in (*folder.parents, Path()))
     return next(filter(None, folders), None)
-
-
-def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
-    """The value of `${declared:NAME}`: a default of the model at `model.path`."""
-    path = OmegaConf.select(_root_, "model.path")
-    value = getattr(model_defaults(path if isinstance(path, str) else None), name)
-    return fallback if value is None else value
-
-
-def register() -> None:
-    if not OmegaConf.has_resolver("declared"):
-        OmegaConf.register_new_resolver("declared", declared_value)

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rlzoo.config.texts import unescape
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import is_checkpoint, read_state
 from rlzoo.models.loading import model_file
@@ -17,6 +16,7 @@ from rlzoo.models.paths import (
     training_settings,
 )
 from rlzoo.models.saving import ORIGIN
+from rlzoo.values import unescape
 
 log = logging.getLogger(__name__)
 

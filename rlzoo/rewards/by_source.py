@@ -5,33 +5,16 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from omegaconf import DictConfig
 
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import ScoreTable
-from rlzoo.rewards.weighted import Progress, WeightedReward, as_reward
-from rlzoo.sources import naming_source, source_keys
+from rlzoo.rewards.weighted import Progress, WeightedReward
+from rlzoo.sources import source_keys
 from rlzoo.types import Prompt, Rollouts
 
 # The attributes of a `ScoreTable` that reward functions read
 INPUTS = ("texts", "truncated", "token_ids", "messages", "transcripts", "environments")
-
-
-def reward_by_source(
-    default: WeightedReward, nodes: Mapping[str, DictConfig | None]
-) -> WeightedReward:
-    """The reward of a run whose sources have these nodes; None stands for the default.
-
-    Sources with equal nodes share one object, with its models and worker processes.
-    """
-    rewards: dict[str, WeightedReward] = {}
-    for name, node in nodes.items():
-        if node is not None:
-            with naming_source(name):
-                equal = (reward for other, reward in rewards.items() if nodes[other] == node)
-                rewards[name] = next(equal, None) or as_reward(node)
-    return RewardBySource(default, rewards, len(rewards) < len(nodes)) if rewards else default
 
 
 class RewardBySource(WeightedReward):

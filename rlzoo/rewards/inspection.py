@@ -12,8 +12,6 @@ from functools import partial
 from types import CodeType
 from typing import Any, TypeVar
 
-from omegaconf import DictConfig, OmegaConf
-
 VERL_RESPONSES = ("solution_str", "model_output", "predict_str")  # names for a response
 ONE_RESPONSE = ("completion", "response")  # the same in verifiers and NeMo-RL
 ALL_RESPONSES = {"texts", "completions", "completion_ids", "queries", "solution_strs"}
@@ -46,19 +44,6 @@ OTHER_SUBJECTS = frozenset(
     " bonus".split()
 )
 T = TypeVar("T")
-
-
-def reward_node(name: str) -> DictConfig:
-    """The configuration of a reward: of a file in conf/reward, such as "code"; of a function in
-    `rlzoo.rewards.parts`; of a function or class with a dotted name; or of a model (OWNER/NAME)."""
-    from rlzoo.config.composition import compose_node  # needed for a name alone
-    from rlzoo.rewards import parts
-
-    if hasattr(getattr(parts, name, None), "by_response"):
-        name = f"rlzoo.rewards.parts.{name}"
-    if "." in name and "/" not in name:
-        return OmegaConf.create({"_target_": name})
-    return compose_node("reward", name)
 
 
 def framework(function: Callable[..., Any]) -> str | None:

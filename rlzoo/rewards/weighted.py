@@ -23,9 +23,7 @@ from rlzoo.rewards.inspection import (
     is_loose,
     missing_arguments,
     reads_answer,
-    reward_node,
 )
-from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.values import Share, Text
@@ -376,39 +374,15 @@ def make_reward(node: DictConfig) -> Callable[..., Any]:
     return instantiate(node, _partial_=is_reward)  # type: ignore[no-any-return]
 
 
-def as_reward(reward: Any) -> WeightedReward:
-    """A reward for `RolloutGenerator`, from a function of rlzoo, TRL or verl (docs/rewards.md).
-
-    Args:
-        reward: a function; an object with `__call__`, or its class; a loaded model for sequence
-            classification; a name; or a list of these. The rewards of a list are added up;
-            `deciding_parts` says which decide about correctness.
-
-    Raises:
-        UserError: there is no reward of this name.
-    """
-    if isinstance(reward, str):
-        reward = MathReward() if reward == "math" else complete_node(reward)
+def to_weighted(reward: Any) -> WeightedReward:
+    """`rlzoo.as_reward` for anything but names and lists."""
     if isinstance(reward, DictConfig):
         reward = build_reward(reward)
     if isinstance(reward, WeightedReward):
         return reward
-    if isinstance(reward, list | tuple):
-        return add_rewards([as_reward(item) for item in reward])
     if inspect.isclass(reward):
         reward = reward()
     return WeightedReward({UNNAMED: Part(reward)}, verdict=UNNAMED)
-
-
-def complete_node(name: str) -> DictConfig:
-    """The configuration of a reward by its name; a UserError if it lacks a value."""
-    node = reward_node(name)
-    if missing := sorted(OmegaConf.missing_keys(node)):
-        raise UserError(
-            f"reward={name} has no default for {', '.join(missing)}. Pass an object of its"
-            " class instead of the name."
-        )
-    return node
 
 
 def build_reward(node: DictConfig) -> Callable[..., Any]:

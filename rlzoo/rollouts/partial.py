@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.data.lazy import find_prompts
 from rlzoo.engines.base import Response, SamplingParams, ServerError
 from rlzoo.learning.microbatching import balance
@@ -22,6 +21,7 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.ranks import world
 from rlzoo.rewards.streaming import StreamingScorer
 from rlzoo.rng import response_seed
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, gather_parts
 from rlzoo.rollouts.segments import (
     Group,

@@ -6,9 +6,9 @@ import numpy as np
 from lightning import Callback, LightningModule, Trainer
 
 from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.callbacks.state import Run
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError
-from rlzoo.loop.state import Run
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from rlzoo.values import ShareAbove0, Text

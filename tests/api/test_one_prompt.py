@@ -11,15 +11,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import rlzoo
 from rlzoo.algos import GRPO
+from rlzoo.assembly.templates import choose_template
 from rlzoo.callbacks.export import Export
 from rlzoo.config.program import configured_by
-from rlzoo.config.templates import choose_template
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.export import export
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.supervised import SFTDataModule
 from rlzoo.supervised import data as supervised_data

@@ -6,8 +6,8 @@ import yaml
 from omegaconf import OmegaConf
 from transformers import LlamaConfig
 
-from rlzoo.config import precision
-from rlzoo.config.precision import resolve_precision
+from rlzoo.assembly import precision
+from rlzoo.assembly.precision import resolve_precision
 from rlzoo.errors import UserError
 from rlzoo.models import cpu
 from rlzoo.models.paths import SETTINGS

@@ -8,11 +8,11 @@ import torch
 from omegaconf.errors import ReadonlyConfigError
 from transformers import GPT2Config
 
+from rlzoo.assembly.sizes import resolve_sizes
 from rlzoo.callbacks import Validation
 from rlzoo.callbacks.validation import VALIDATION_SHARE
 from rlzoo.config.composition import hydra_config
 from rlzoo.config.schema import check_settings
-from rlzoo.config.sizes import resolve_sizes
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError

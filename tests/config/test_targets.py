@@ -10,6 +10,7 @@ from rlzoo.algos import GRPO
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import check_settings
 from rlzoo.config.signatures import target_of
+from rlzoo.data.environment import make_environment
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.launch.preflight import warn_unused
@@ -17,7 +18,6 @@ from rlzoo.launch.resume import strategy_kind
 from rlzoo.launch.training import build
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.loop import RolloutLoop
-from rlzoo.rollouts.environment import make_environment
 from rlzoo.samplers.base import Uniform
 from rlzoo.supervised.data import SFTDataModule
 from tests.test_values import compose

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from rlzoo import rng
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_tokenizer
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, generate_in_rounds
 from rlzoo.samplers import GVM, Dynamic, Observation, Sampler, TwoRounds, Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts

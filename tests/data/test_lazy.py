@@ -10,12 +10,12 @@ import pyarrow.parquet
 import pytest
 
 from rlzoo.data import files, prompts, rows
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, normalize_spaces, uniform
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_tokenizer
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from tests.data.test_datamodule import begin_epoch
 

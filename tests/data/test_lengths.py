@@ -2,10 +2,10 @@
 
 import torch
 
+from rlzoo.callbacks.state import Run
 from rlzoo.engines.base import Request, Response, Responses, SamplingParams, longest_first
 from rlzoo.logs.ledger import Ledger, Limits
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.loop.state import Run
 from rlzoo.models.policy import load_tokenizer
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt

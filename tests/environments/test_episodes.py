@@ -15,6 +15,7 @@ import torch
 from hydra.utils import instantiate
 
 from rlzoo.config.composition import compose_config
+from rlzoo.data.environment import make_environment
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request, Response, SamplingParams
@@ -30,7 +31,6 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy, load_tokenizer
 from rlzoo.rewards.base import Verdict
-from rlzoo.rollouts.environment import make_environment
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts, collate
 from tests.zoo import build

@@ -4,9 +4,9 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
+from rlzoo.cluster.processes import check_processes
 from rlzoo.errors import UserError
 from rlzoo.launch import processes as devices
-from rlzoo.launch.processes import check_processes
 
 
 @pytest.mark.parametrize(

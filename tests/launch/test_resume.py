@@ -15,12 +15,12 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from rlzoo.callbacks.preemption import Preempted
+from rlzoo.callbacks.state import Run
 from rlzoo.config.composition import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.launch.training import train
 from rlzoo.logs.loggers import read_rows
-from rlzoo.loop.state import Run
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.report.runs import rank_seconds

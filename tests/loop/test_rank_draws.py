@@ -9,11 +9,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rlzoo.callbacks.state import Prefetcher
 from rlzoo.engines.base import SamplingParams, ServerError
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.loop.state import Prefetcher
 from rlzoo.rewards.base import Scores
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt

@@ -8,13 +8,13 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 from rlzoo.algos import GRPO
+from rlzoo.assembly.sizes import automatic_passes
+from rlzoo.assembly.templates import choose_template
 from rlzoo.config.choices import model_choice
 from rlzoo.config.composition import compose_config
-from rlzoo.config.sizes import automatic_passes
-from rlzoo.config.templates import choose_template
+from rlzoo.config.placeholders import automatic_sizes
 from rlzoo.errors import UserError
 from rlzoo.export import export
-from rlzoo.limits import automatic_sizes
 from rlzoo.models.defaults import ModelDefaults, model_defaults
 from rlzoo.models.paths import TINY
 from tests import warm

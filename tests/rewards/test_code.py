@@ -16,8 +16,8 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.code import isolation, sandbox
 from rlzoo.rewards.code.isolation import Limits

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.judge import Judge, proxy_for, read_score
 from rlzoo.rewards.weighted import WeightedReward

@@ -9,10 +9,10 @@ import torch
 import transformers
 
 import rlzoo
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.config.choices import tool_choice
 from rlzoo.environments import Environment
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.classifier import Classifier, LoadedClassifier
 from rlzoo.rewards.trainer_state import RunLength, TrainerState

@@ -15,9 +15,9 @@ import torch
 from omegaconf import OmegaConf
 
 import rlzoo
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.config.composition import conf_dir
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verifier import MathReward, VerifierPool
 from rlzoo.rewards.pool import WorkerPool

@@ -11,10 +11,10 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
+from rlzoo.assembly.checks import check_reward
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.config.composition import conf_dir
-from rlzoo.data.consistency import check_reward
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import MAX_TIMEOUTS, Part
 from rlzoo.rewards.checks import try_reward

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from rlzoo.config.composition import conf_dir
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import TOKEN_USES
@@ -15,6 +14,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
 from rlzoo.models.policy import load_tokenizer
 from rlzoo.rng import STREAMS
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate
 from rlzoo.samplers import PODS, Sampler
 from rlzoo.tasks.arithmetic import ArithmeticPrompts

@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 import torch
 
-from rlzoo.data.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_tokenizer
+from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.tasks.curriculum import Curriculum

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
+from rlzoo.assembly.rewards import as_reward
 from rlzoo.errors import UserError
-from rlzoo.rewards import as_reward
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.tasks import grading

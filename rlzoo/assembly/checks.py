@@ -7,7 +7,7 @@ from typing import Any
 
 from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
-from rlzoo.limits import Limits
+from rlzoo.logs.limits import Limits
 from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.samplers.base import Sampler, Uniform

@@ -10,8 +10,10 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.config.components import Choices, build, build_engine, component_config
+from rlzoo.assembly.components import Choices, build, build_engine, component_config
+from rlzoo.assembly.rewards import as_reward, reward_by_source
 from rlzoo.config.source_nodes import all_reward_parts, reward_nodes
+from rlzoo.data.environment import make_environment
 from rlzoo.data.sizes import DataSize, Sizes, fit_sizes, measure_prompts
 from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
@@ -22,9 +24,6 @@ from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config, longest_sequence
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.policy import eos_token_ids, load_tokenizer
-from rlzoo.rewards import as_reward
-from rlzoo.rewards.by_source import reward_by_source
-from rlzoo.rollouts.environment import make_environment
 
 log = logging.getLogger(__name__)
 

@@ -13,13 +13,13 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from rlzoo.cluster.processes import is_first
 from rlzoo.config.names import to_container
 from rlzoo.config.source_nodes import data_nodes, is_mixture
-from rlzoo.config.texts import ESCAPED, UNLESS_TRAINED, unescape
+from rlzoo.config.texts import UNLESS_TRAINED
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import PromptSource, has_answers
 from rlzoo.errors import UserError
-from rlzoo.launch.processes import is_first
 from rlzoo.models.trained_template import (
     NO_TEXTS,
     PLAIN,
@@ -29,6 +29,7 @@ from rlzoo.models.trained_template import (
     trained_template,
 )
 from rlzoo.sources import naming_source
+from rlzoo.values import ESCAPED, unescape
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,7 @@ from importlib.util import find_spec, spec_from_file_location
 from types import CodeType, ModuleType
 from typing import Any, TypeVar, cast
 
-from rlzoo.old_names import (
+from rlzoo.compatibility.old_names import (
     DECLARATIONS,
     DEFAULT_PILOTS,
     MODULES,

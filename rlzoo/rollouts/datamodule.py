@@ -10,17 +10,17 @@ import lightning
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.compatibility import OldNameWarning, renamed_attribute
-from rlzoo.config.choices import is_source, mixed_sources
-from rlzoo.config.components import Choices, check_component_settings
-from rlzoo.data.arguments import (
+from rlzoo.assembly.arguments import (
     check_arguments,
     check_not_described,
     plain_arguments,
     take_dotted_arguments,
 )
-from rlzoo.data.assembly import Assembly, find_model
-from rlzoo.data.consistency import check_parts
+from rlzoo.assembly.checks import check_parts
+from rlzoo.assembly.components import Choices, check_component_settings
+from rlzoo.assembly.trainer import Assembly, find_model
+from rlzoo.compatibility import OldNameWarning, renamed_attribute
+from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
@@ -42,7 +42,7 @@ from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AUTO_TOKENS
-from rlzoo.limits import Limits, check_epoch
+from rlzoo.logs.limits import Limits, check_epoch
 from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.ranks import world
 from rlzoo.rewards.weighted import WeightedReward

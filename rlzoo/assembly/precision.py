@@ -12,8 +12,8 @@ import torch
 from omegaconf import DictConfig
 from transformers import PretrainedConfig
 
-from rlzoo.launch.processes import is_first
-from rlzoo.limits import AUTO_PRECISION, raw_text
+from rlzoo.cluster.processes import is_first
+from rlzoo.config.placeholders import AUTO_PRECISION, raw_text
 from rlzoo.memory.workload import on_gpu, sharding_of
 from rlzoo.models.cpu import has_bfloat16_products, is_wide
 from rlzoo.models.loading import load_config

@@ -2,7 +2,7 @@
 
 A script that renames things in this repository must leave the old names here alone: it adds a line
 for each released name that it changes. A new name may itself be renamed later; the tables are
-followed to the end (`rlzoo/compatibility.py`).
+followed to the end (`rlzoo/compatibility/__init__.py`).
 """
 
 # Modules and packages that moved under the same name, by the old package and the new one.
@@ -15,9 +15,7 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo", "rlzoo.tools"): "bench curate evaluate study",
     ("rlzoo.algos", "rlzoo.distillation"): "hdpo opd opsd sdpo",
     ("rlzoo.algos", "rlzoo.supervised"): "sft",
-    ("rlzoo.api", "rlzoo.cli"): "ask",
     ("rlzoo.api", "rlzoo.config"): "local",
-    ("rlzoo.callbacks", "rlzoo.loop"): "state",
     ("rlzoo.callbacks", "rlzoo.tasks"): "curriculum",
     ("rlzoo.cli", "rlzoo.config"): "config_file other_libraries",
     ("rlzoo.data", "rlzoo.tasks"): "arithmetic code reasoning_gym",
@@ -33,7 +31,6 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo.launch", "rlzoo.config"): "changes names schema signatures sizes",
     ("rlzoo.launch", "rlzoo.launch.memory"): "forecast",
     ("rlzoo.launch", "rlzoo.tools"): "other_libraries plan",
-    ("rlzoo.logs", "rlzoo"): "limits",
     ("rlzoo.logs", "rlzoo.report"): "plots",
     ("rlzoo.models", "rlzoo.distillation"): "divergence",
     ("rlzoo.rewards", "rlzoo.rewards.code"): "isolation runner sandbox",
@@ -70,7 +67,16 @@ MODULES: dict[str, str] = {
     "rlzoo.callbacks.seam": "rlzoo.callbacks.loop_callback",
     "rlzoo.callbacks.sft_log": "rlzoo.callbacks.rollout_log",
     "rlzoo.callbacks.supervised": "rlzoo.supervised.loop",
+    "rlzoo.cli.ask": "rlzoo.api.ask",
+    "rlzoo.config.components": "rlzoo.assembly.components",
+    "rlzoo.config.precision": "rlzoo.assembly.precision",
+    "rlzoo.config.sizes": "rlzoo.assembly.sizes",
+    "rlzoo.config.templates": "rlzoo.assembly.templates",
     "rlzoo.data.ahead": "rlzoo.callbacks.state",
+    "rlzoo.data.arguments": "rlzoo.assembly.arguments",
+    "rlzoo.data.assembly": "rlzoo.assembly.trainer",
+    "rlzoo.data.consistency": "rlzoo.assembly.checks",
+    "rlzoo.data.datamodule": "rlzoo.rollouts.datamodule",
     "rlzoo.data.draw": "rlzoo.rollouts.generate",
     "rlzoo.data.rounds": "rlzoo.rollouts.generate",
     "rlzoo.data.sft": "rlzoo.supervised.data",
@@ -92,7 +98,10 @@ MODULES: dict[str, str] = {
     "rlzoo.launch.configuration": "rlzoo.config.composition",
     "rlzoo.launch.help": "rlzoo.tools.usage",
     "rlzoo.launch.memory_inputs": "rlzoo.launch.memory.inputs",
+    "rlzoo.launch.processes": "rlzoo.cluster.processes",
     "rlzoo.learning.metrics": "rlzoo.learning.optimization",
+    "rlzoo.limits": "rlzoo.logs.limits",
+    "rlzoo.loop.state": "rlzoo.callbacks.state",
     "rlzoo.models.backward": "rlzoo.models.gradnorms",
     "rlzoo.models.critic": "rlzoo.models.policy",
     "rlzoo.models.frozen": "rlzoo.models.policy",
@@ -109,6 +118,7 @@ MODULES: dict[str, str] = {
     "rlzoo.rewards.names": "rlzoo.rewards.inspection",
     "rlzoo.rewards.processes": "rlzoo.rewards.verifier",
     "rlzoo.rewards.reasoning_gym": "rlzoo.tasks.grading",
+    "rlzoo.rollouts.environment": "rlzoo.data.environment",
     "rlzoo.selection": "rlzoo.learning.selection",
     "rlzoo.strategies.fsdp": "rlzoo.strategies",
     "rlzoo.tools": "rlzoo.cli",
@@ -165,6 +175,8 @@ NAMES: dict[str, str] = {
         }.items()
         for name in names.split()
     },
+    "rlzoo.rewards.as_reward": "rlzoo.as_reward",
+    "rlzoo.rewards.weighted.as_reward": "rlzoo.as_reward",
     "rlzoo.rewards.math.Verdict": "rlzoo.rewards.base.Verdict",
     "rlzoo.rewards.verifier.Scores": "rlzoo.rewards.base.Scores",
 }

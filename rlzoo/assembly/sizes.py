@@ -12,10 +12,10 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig
 from transformers import PretrainedConfig
 
+from rlzoo.cluster.processes import is_first
+from rlzoo.config.placeholders import PASSES, automatic_sizes, raw_text
 from rlzoo.data.log import without_data_log
 from rlzoo.data.sizes import DataSize, Sizes, fit_sizes, measure_prompts
-from rlzoo.launch.processes import is_first
-from rlzoo.limits import PASSES, automatic_sizes, raw_text
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.policy import load_tokenizer
 

@@ -1,71 +1,23 @@
-"""When a run ends, how many rollout steps it makes until then, and settings that depend on that.
+"""Placeholders of conf/ for settings that depend on the model, the data and the length of a run.
 
 `${num_validated:256}` in conf/data is at most 256, and so few that a validation generates no more
-responses than the whole run trains on. `rlzoo.config.sizes` replaces `${at_most:1024}` and
+responses than the whole run trains on. `rlzoo.assembly.sizes` replaces `${at_most:1024}` and
 `${passes:3}` when it knows the data and the model.
 """
 
-import math
 import re
-from bisect import bisect_left
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.errors import UserError
-from rlzoo.values import AtLeast1, Positive
+from rlzoo.logs.limits import Limits, StepCosts, run_length
+from rlzoo.models.defaults import model_defaults
 
-MAX_STEPS = 10**12
 NUM_VALIDATED = re.compile(r"\$\{num_validated:(\d+)\}")
 AT_MOST = re.compile(r"\$\{at_most:.+\}")
 AUTO_PRECISION = re.compile(r"\$\{auto_precision:.+\}")
 PASSES = re.compile(r"(?:\$\{declared:\w+,)?\$\{passes:(\d+)\}+")  # unless the model has a limit
-
-
-@dataclass(frozen=True)
-class Limits:
-    """Stop conditions, checked before each rollout step; None never stops."""
-
-    max_responses: AtLeast1 | None = None  # of training, including filtered ones, and of pilots
-    max_tokens: AtLeast1 | None = None  # generated tokens of these responses
-    max_seconds: Positive | None = None  # wall time, summed over resumes
-    max_updates: AtLeast1 | None = None  # optimizer steps
-
-
-class StepCosts(NamedTuple):
-    """What a run spends in each rollout step."""
-
-    responses: int
-    updates: int
-    pilots: int = 0  # responses at the start of each epoch
-    steps_per_epoch: int = 1
-    tokens: float = 0  # of a mean response; 0 if unknown
-
-
-def run_length(
-    limits: Limits, costs: StepCosts, max_epochs: int | None = None
-) -> tuple[int, str] | None:
-    """The rollout steps of a run until its first limit, and that limit as `key=value`; None if no
-    limit ends it. Seconds are not predictable."""
-
-    def responses(steps: int) -> int:
-        return steps * costs.responses + math.ceil(steps / costs.steps_per_epoch) * costs.pilots
-
-    spent: dict[str, tuple[int | None, Callable[[int], float]]] = {  # by a number of steps
-        "limits.max_responses": (limits.max_responses, responses),
-        "limits.max_tokens": (limits.max_tokens, lambda steps: costs.tokens * responses(steps)),
-        "limits.max_updates": (limits.max_updates, lambda steps: steps * costs.updates),
-        "trainer.max_epochs": (max_epochs, lambda steps: steps // costs.steps_per_epoch),
-    }
-    ends = [
-        (1 + bisect_left(range(1, MAX_STEPS), float(limit), key=cost), f"{name}={limit:,}")
-        for name, (limit, cost) in spent.items()
-        if limit and limit > 0 and cost(MAX_STEPS)
-    ]
-    return min(ends, key=lambda end: end[0], default=None)
 
 
 def num_validated(most: int, *, _root_: DictConfig) -> int:
@@ -121,6 +73,7 @@ def updates_per_step(algo: DictConfig) -> int:
 def register() -> None:
     if not OmegaConf.has_resolver("num_validated"):
         OmegaConf.register_new_resolver("num_validated", num_validated)
+        OmegaConf.register_new_resolver("declared", declared_value)
         OmegaConf.register_new_resolver("at_most", int)
         OmegaConf.register_new_resolver("auto_precision", str)
         OmegaConf.register_new_resolver("passes", lambda number: None)
@@ -144,12 +97,8 @@ def raw_text(node: DictConfig | None, name: str) -> str:
     return str(container[name])
 
 
-def check_epoch(prompts: int, responses_per_prompt: int, responses_per_step: int) -> None:
-    """Raises a UserError unless an epoch of so many prompts is a whole number of rollout steps."""
-    total = prompts * responses_per_prompt
-    if total % responses_per_step:
-        raise UserError(
-            f"datamodule.prompts_per_epoch={prompts} times"
-            f" responses_per_prompt={responses_per_prompt} is {total} responses,"
-            f" not a multiple of responses_per_step={responses_per_step}. Change one of the three."
-        )
+def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
+    """The value of `${declared:NAME}`: a default of the model at `model.path`."""
+    path = OmegaConf.select(_root_, "model.path")
+    value = getattr(model_defaults(path if isinstance(path, str) else None), name)
+    return fallback if value is None else value

@@ -12,6 +12,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from rlzoo.assembly.templates import Template, choose_template
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.choices import (
     choose_reward,
@@ -29,7 +30,6 @@ from rlzoo.config.program import set_values, split_settings
 from rlzoo.config.schema import check_groups
 from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.sources import expand_sources
-from rlzoo.config.templates import Template, choose_template
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
 from rlzoo.rewards.weighted import WeightedReward
@@ -112,7 +112,7 @@ class Choices(NamedTuple):
 
 
 def is_environment(environment: Any) -> bool:
-    """Whether an argument is a built `rlzoo.rollouts.environment.Environment`."""
+    """Whether an argument is a built `rlzoo.data.environment.Environment`."""
     return hasattr(environment, "check_episodes") and not isinstance(environment, type)
 
 
