@@ -1,5 +1,9 @@
 """Checks, once at the end of the session, that the manual explains all files and columns that the
-runs of the tests have written."""
+runs of the tests have written.
+
+`python -m tests.documented` writes the tables of columns in docs/output.md from the table of
+metrics.
+"""
 
 import csv
 import os
@@ -9,8 +13,28 @@ from pathlib import Path
 
 import pytest
 
+from rlzoo.logs.metric_table import metric_table
+
 DOCS = Path(__file__).parents[1] / "docs"
 LIST = "RLZOO_TESTS_OUTPUTS"  # variable with the file that all processes add names to
+
+OUTPUT = DOCS / "output.md"
+COLUMN_ROWS = re.compile(r"^(\| column \| (?:meaning|counts) \|\n\|---\|---\|\n)(?:\|.*\n)*", re.M)
+HEADING = re.compile(r"^(?:## |\*\*)([^*\n]+)", re.M)
+
+
+def with_generated_tables(page: str) -> str:
+    """The text of docs/output.md with each section of the table of metrics under its heading."""
+    sections = dict(metric_table().sections)
+
+    def table(match: re.Match[str]) -> str:
+        heading = HEADING.findall(page[: match.start()])[-1]
+        rows = [f"| `{'`, `'.join(x.names)}` | {x.meaning} |\n" for x in sections.pop(heading)]
+        return match[1] + "".join(rows)
+
+    generated = COLUMN_ROWS.sub(table, page)
+    assert not sections, f"docs/output.md has no table under {[*sections]}"
+    return generated
 
 
 def note_outputs(run_dir: Path) -> None:
@@ -55,3 +79,7 @@ class OutputCheck:
         if self.undocumented:
             message = f"FAILED: docs/output.md does not explain {self.undocumented}"
             terminalreporter.write_line(message, red=True)
+
+
+if __name__ == "__main__":
+    OUTPUT.write_text(with_generated_tables(OUTPUT.read_text()))

@@ -3,10 +3,9 @@
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
 
-from rlzoo.logs.built_in_columns import is_built_in
-from rlzoo.logs.loggers import AVG, PASS, VAL_REWARD
+from rlzoo.logs.loggers import AVG, VAL_REWARD
+from rlzoo.logs.metric_table import Panel, is_built_in, metric_table
 
 COSTS = {  # columns that can be the x-axis of a chart, and their labels
     "responses": "responses generated",
@@ -20,64 +19,6 @@ COST_COLUMNS = {column.removeprefix("time/"): column for column in COSTS}  # by 
 
 Metrics = Mapping[str, Iterable[float | None]]  # values by column; None or NaN in empty cells
 
-
-class Panel(NamedTuple):
-    """A chart of some columns of metrics.csv."""
-
-    title: str
-    unit: str
-    columns: Mapping[str, str]  # label by regular expression; {} is its group, the k of avg@k
-    scale: float = 1.0
-
-
-AVG_LABELS = {
-    rf"{AVG}(\d+)": "validation, k = {}",
-    "accept_rate": "training",
-    "pilot/accept_rate": "pilots",
-}
-PASS_LABELS = {rf"{PASS}(?!1$)(\d+)": "validation, k = {}"}
-KL_LABELS = {"approx_kl": "within a rollout step", "ref_kl": "to the initial model"}
-NO_SIGNAL_LABELS = {
-    "wasted_tokens": "tokens without advantage",
-    "degenerate_groups": "groups with equal rewards",
-    "truncated": "truncated responses",
-    "unverifiable": "unverifiable responses",
-}
-CLIP_LABELS = {"clip_fraction/high": "above", "clip_fraction/low": "below", "clip_fraction": "both"}
-MISMATCH_LABELS = {"logprob_gap/mean": "mean", "logprob_gap/p99": "p99"}
-BUDGET_LABELS = {"budget/max": "maximum", "budget/mean": "mean", "budget/min": "minimum"}
-SOURCE_REWARD_LABELS = {"source/(.+)/reward": "{}", "val/source/(.+)/reward": "{}, validation"}
-TOOL_LABELS = {
-    "tools/turns": "turns",
-    "tools/calls": "calls",
-    "tools/invalid_calls": "invalid calls",
-}
-PANELS = (  # in the order in which one reads them
-    Panel("Accuracy", "%", AVG_LABELS, 100),
-    Panel("Reward", "", {"val/reward": "validation", "reward": "training"}),
-    Panel("Response length", "tokens", {"length/mean": "mean", "length/max": "maximum"}),
-    Panel("Validation accuracy by source", "%", {r"val/source/(.+)/avg_at_\d+": "{}"}, 100),
-    Panel("Training accuracy by source", "%", {"source/(.+)/accept_rate": "{}"}, 100),
-    Panel("Reward by source", "", SOURCE_REWARD_LABELS),
-    Panel("Response length by source", "tokens", {"source/(.+)/length": "{}"}),
-    Panel("Responses by source", "%", {"source/(.+)/response_share": "{}"}, 100),
-    Panel("Tokens by source", "%", {"source/(.+)/token_share": "{}"}, 100),
-    Panel("pass@k", "%", PASS_LABELS, 100),
-    Panel("Validation by task", "%", {r"val/task/(\w+)": "{}"}, 100),
-    Panel("Parts of the reward", "", {"reward/(?!failed$)([^/]+)": "{}"}),
-    Panel("Loss", "nats per token", {"loss": "training", "val/loss": "validation"}),
-    Panel("Entropy", "nats per token", {"entropy": "policy"}),
-    Panel("KL", "nats per token", KL_LABELS),
-    Panel("No training signal", "%", NO_SIGNAL_LABELS, 100),
-    Panel("Clipped", "% of tokens", CLIP_LABELS, 100),
-    Panel("Gradient norm", "", {"grad_norm": "policy", "grad_norm/critic": "critic"}),
-    Panel("Log-prob mismatch of engine and trainer", "nats per token", MISMATCH_LABELS),
-    Panel("Responses per prompt", "", BUDGET_LABELS),
-    Panel("Gain from the choice of prompts", "times fewer tokens", {"plan/gain": "estimate"}),
-    Panel("Turns and calls", "per response", TOOL_LABELS),
-    Panel("Time in tools", "seconds per response", {"tools/seconds": "mean"}),
-    Panel("Speed", "tokens per second", {"time/tokens_per_second": "sampling"}),
-)
 NUM_LEADING = 3  # panels before those of a user's columns
 NOT_PHASES = ("seconds", "tokens_per_second", "training_tflops", "mfu")  # other `time/` columns
 
@@ -102,7 +43,8 @@ def phase_group(phase: str) -> str:
 
 def tensorboard_layout() -> dict[str, dict[str, list[object]]]:
     """The panels in the format of TensorBoard's custom scalars."""
-    return {"rlzoo": {panel.title: ["Multiline", [*panel.columns]] for panel in PANELS}}
+    panels = metric_table().panels
+    return {"rlzoo": {panel.title: ["Multiline", [*panel.columns]] for panel in panels}}
 
 
 def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:
@@ -116,7 +58,7 @@ def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:
     """
     names = dict.fromkeys(name for run in runs for name in run)
     panels = []
-    for panel in PANELS:
+    for panel in metric_table().panels:
         columns = {
             name: label.format(*match.groups())
             for pattern, label in panel.columns.items()

@@ -17,7 +17,8 @@ from numpy.typing import NDArray
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import interval_name, seed_interval
 from rlzoo.logs.loggers import read_metrics
-from rlzoo.logs.panels import COSTS, Panel, filled_panels
+from rlzoo.logs.metric_table import Panel
+from rlzoo.logs.panels import COSTS, filled_panels
 
 BLUE = "#1f5fa8"
 ORANGE = "#e07b28"
@@ -61,7 +62,7 @@ def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
 
 @rc_context({"text.parse_math": False})  # names of columns and runs may contain $
 def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
-    """All panels of `rlzoo.logs.panels.PANELS`, for runs with their names.
+    """All panels of `rlzoo/logs/metrics.yaml`, for runs with their names.
 
     One run has a color for each column, several have a color for each run.
     """

@@ -2,7 +2,7 @@
 
 import re
 
-from rlzoo.logs.built_in_columns import is_built_in
+from rlzoo.logs.metric_table import is_built_in
 from rlzoo.logs.panels import filled_panels
 from rlzoo.report.plots import plot_panels, save_figure
 from tests.warm import ROOT
