@@ -12,7 +12,7 @@
 - [GAE without lambda, generalized_advantages, gamma * lam * later, gamma * later, tests/algos/test_ppo.py tests/learning/test_advantages.py]
 - [whitening keeps the mean, whiten, (wide - mean) / (variance + epsilon).sqrt(), wide / (variance + epsilon).sqrt(), tests/algos/test_ppo.py tests/algos/test_algorithms.py]
 - [whitening counts rollouts and not tokens, ReinforcePPBaseline.compute_advantages, rollouts.lengths * rollouts.selected, rollouts.selected.long(), tests/algos/test_algorithms.py]
-- [compute_advantages gets a step without responses, PolicyAlgorithm.credit, not len(rollouts), "False", tests/learning/test_empty_steps.py]
+- [compute_advantages gets a step without responses, planning.credit, not len(rollouts), "False", tests/learning/test_empty_steps.py]
 - [groups cut unevenly, split_groups, torch.arange(len(members)) * pieces // len(members), torch.arange(len(members)) // size, tests/learning/test_advantages.py]
 - [RAFT trains on wrong rollouts, RAFTPlusPlus.select, rollouts.right, "rollouts.rewards >= 0", tests/algos/test_algorithms.py]
 - [any positive reward is right, is_correct, "1 - ROUNDING", "0", tests/rewards/test_base.py]
@@ -65,7 +65,7 @@
 - [the overlong filter keeps everything, PolicyAlgorithm.excluded, "rollouts.truncated & self.overlong_filter", "torch.zeros(len(rollouts), dtype=torch.bool)", tests/algos/test_algorithms.py]
 - [the overlong penalty is added with the wrong sign, PolicyAlgorithm.shape_rewards, rewards + self.overlong_penalty * penalty, rewards - self.overlong_penalty * penalty, tests/algos/test_algorithms.py]
 - [KL in the reward is a mean over tokens, PolicyAlgorithm.shape_rewards, kl.sum(), kl.mean(), tests/algos/test_algorithms.py]
-- [rejected rollouts keep their credit, PolicyAlgorithm.credit, a if keep else 0 * a, a, tests/algos/test_algorithms.py]
+- [rejected rollouts keep their credit, planning.credit, a if train else 0 * a, a, tests/algos/test_algorithms.py]
 
 # From microbatches to the loss
 - [sequence means are sums, token_weights, "aggregation == 'seq_mean_token_mean'", "aggregation == 'seq_mean_token_mean' and (lengths := torch.ones_like(lengths)) is not None", tests/learning/test_losses.py tests/learning/test_microbatching.py tests/algos/test_algorithms.py]
@@ -282,7 +282,7 @@
 - ["validation runs with old weights", "RolloutLoop.validate_policy", "self.forget_sync()\nself.sync_weights()", "pass", "tests/loop/test_loop.py"]
 - ["a preempted run that has ended is said to go on", "LoopCallback.save_and_stop", "signal and (not self.run.ended_by) and self.preemption", "signal and self.preemption", "tests/loop/test_loop.py"]
 - ["a frozen model's score is the policy's", FrozenModels.scores, "nullcontext(self[name])", nullcontext(policy), tests/algos/test_extensions.py]
-- [credit is not told who trains, PolicyAlgorithm.training_groups, "rollouts.selected[[i for unit in units for i in unit]] = True", pass, tests/algos/test_extensions.py]
+- [credit is not told who trains, planning.training_groups, "rollouts.selected[[i for group in groups for i in group]] = True", pass, tests/algos/test_extensions.py]
 - [the entropy that is scored is another score, select_scores, "{name: found[name] for name in names}", "{name: found['old_logprobs' if name == 'entropy' else name] for name in names}", tests/algos/test_extensions.py]
 - ["a stop asked for in a boundary is lost", "LoopCallback.finish_step", "self.postpone_stop(trainer)\ntrainer.should_stop = self.run.ended_by is not None", "trainer.should_stop = self.run.ended_by is not None", "tests/loop/test_loop.py"]
 - [a score that was not declared is given all the same, PolicyAlgorithm.microbatch_loss, "as_old if 'old_logprobs' in self.logprob_passes.read_scores else batch", as_old, tests/algos/test_extensions.py]

@@ -11,6 +11,7 @@ from torch import Tensor
 from rlzoo.learning.advantages import group_stats, response_advantages
 from rlzoo.learning.microbatching import token_weights
 from rlzoo.learning.selection import kept_indices
+from rlzoo.loop import planning
 from rlzoo.models.logprobs import shared_lengths, shares_prompts
 from rlzoo.ranks import all_gather
 from rlzoo.samplers.base import Sampler
@@ -23,15 +24,15 @@ if TYPE_CHECKING:
 def prepare_updates(
     rollouts: Rollouts,
     algo: PolicyAlgorithm,
-    on_progress: Callable[[int], None] = lambda n: None,
+    on_progress: Callable[[int], None] = planning.ignore_progress,
     sampler: Sampler | None = None,
 ) -> list[Update]:
     """Turns rollouts into this rank's microbatches: filter, compute advantages, score, pack. The
     sampler may exclude responses from training and weight the others."""
     sampler = sampler or Sampler()
     batch, indices = filter_rollouts(rollouts, algo, sampler)
-    algo.begin_step(batch)
-    groups = algo.training_groups(batch)
+    planning.begin_step(algo, batch)
+    groups = planning.training_groups(algo, batch)
     weights = sampler.weigh(batch) if len(batch) else None
     if weights is not None:
         batch.weights = weights
@@ -44,7 +45,7 @@ def prepare_updates(
     record_means(batch, algo, [i for i in trained if not batch.needs_forward[i]])
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    updates = algo.plan_updates(batch, groups, credit, rank=rank, world_size=world_size)
+    updates = planning.plan_updates(algo, batch, groups, credit, rank=rank, world_size=world_size)
     if shares_prompts(algo.policy):
         batches = (batch for update in updates for batch in update.microbatches)
         shared = sum(int(shared_lengths(batch).sum()) for batch in batches)
@@ -62,10 +63,11 @@ def score_and_credit(
     """Computes scores and advantages. Advantages that need no score come first, since responses
     without an advantage may then need no score."""
     if algo.logprob_passes.advantages_need_scores:
-        algo.score(rollouts, groups, on_progress)
-        return algo.credit(rollouts)
-    credit = algo.credit(rollouts)
-    algo.score(rollouts, algo.logprob_passes.groups_to_score(rollouts, groups, credit), on_progress)
+        planning.score(algo, rollouts, groups, on_progress)
+        return planning.credit(algo, rollouts)
+    credit = planning.credit(algo, rollouts)
+    to_score = algo.logprob_passes.groups_to_score(rollouts, groups, credit)
+    planning.score(algo, rollouts, to_score, on_progress)
     return credit
 
 
