@@ -188,19 +188,24 @@ def test_trainer_of_the_example_trains(in_tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page, name, arguments",
+    "commit, page, name, arguments",
     [
-        ("readme_2", "MeanBaseline", {}),
-        ("extending_0", "Unclipped", {}),
-        ("extending_0", "Penalized", {"strength": 0.1}),
-        ("extending_1", "RunningBaseline", {}),
-        ("extremes", "Extremes", {"keep": 2}),
-        ("unsure", "Unsure", {}),
-        ("taught", "Taught", {"teacher": partial(load_policy, "tiny")}),
+        ("d7a761c8", "readme_2", "MeanBaseline", {}),
+        ("d7a761c8", "extending_0", "Unclipped", {}),
+        ("d7a761c8", "extending_0", "Penalized", {"strength": 0.1}),
+        ("d7a761c8", "extending_1", "RunningBaseline", {}),
+        ("d7a761c8", "extremes", "Extremes", {"keep": 2}),
+        ("d7a761c8", "unsure", "Unsure", {}),
+        ("d7a761c8", "taught", "Taught", {"teacher": partial(load_policy, "tiny")}),
+        ("6e5b424b", "readme_2", "MeanBaseline", {}),
+        ("6e5b424b", "extending_0", "WithNLL", {"nll_coef": 0.2}),
+        ("6e5b424b", "extending_1", "Penalized", {"strength": 0.1}),
+        ("6e5b424b", "extending_2", "RunningBaseline", {}),
+        ("6e5b424b", "unsure", "Unsure", {}),
     ],
 )
-def test_documented_subclass_trains_in_a_trainer(page, name, arguments, in_tmp_path):
-    algorithm = getattr(program(page, "d7a761c8"), name)("tiny", lr=1e-4, **arguments)
+def test_documented_subclass_trains_in_a_trainer(commit, page, name, arguments, in_tmp_path):
+    algorithm = getattr(program(page, commit), name)("tiny", lr=1e-4, **arguments)
     trainer = Trainer(max_epochs=1, logger=False, limit_val_batches=0)
     trainer.fit(algorithm, datamodule=rlzoo.RolloutDataModule("arithmetic", **SMALL))
     start = load_policy("tiny").get_input_embeddings().weight

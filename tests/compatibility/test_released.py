@@ -112,7 +112,7 @@ COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
 
 
-@pytest.fixture(scope="module", params=["format_1", "format_2", "format_3", "format_4"])
+@pytest.fixture(scope="module", params=[f"format_{number}" for number in range(1, 6)])
 def released(request, tmp_path_factory) -> Path:
     """A run directory of a released version."""
     run_dir = tmp_path_factory.mktemp("released") / request.param
@@ -155,8 +155,9 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_stored_config_of_a_released_run_repeats_it(tmp_path):
-    stored = FIXTURES / "format_4"  # its config.yaml names modules of rlzoo.extras
+@pytest.mark.parametrize("version", ["format_4", "format_5"])
+def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
+    stored = FIXTURES / version  # the config.yaml of format 4 names modules of rlzoo.extras
     with warm.process_kept():
         command = ["--config", str(stored / "config.yaml"), f"run_dir={tmp_path / 'run'}"]
         with mock.patch.object(sys, "argv", ["rlzoo", "run", *command]):
@@ -200,19 +201,24 @@ def kind(request) -> str:
     return request.param
 
 
+@pytest.fixture(scope="module", params=trainer_checkpoints.COMMITS)
+def commit(request) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def checkpoint(kind, tmp_path_factory) -> Path:
-    """A checkpoint that d7a761c8 wrote in a plain Trainer."""
+def checkpoint(commit, kind, tmp_path_factory) -> Path:
+    """A checkpoint that a released version wrote in a plain Trainer."""
     folder = tmp_path_factory.mktemp("trainer") / kind
-    fill(FIXTURES / f"trainer_{kind}", folder)
+    fill(FIXTURES / f"trainer_{commit}_{kind}", folder)
     return folder / trainer_checkpoints.CHECKPOINT
 
 
-@pytest.mark.quick("full")
-def test_a_trainer_resumes_as_the_released_version(kind, checkpoint, tmp_path):
+@pytest.mark.quick("d7a761c8-full")
+def test_a_trainer_resumes_as_the_released_version(commit, kind, checkpoint, tmp_path):
     with warm.process_kept():
         _, resumed = trainer_checkpoints.fit(kind, tmp_path, max_epochs=3, ckpt_path=checkpoint)
-    expected = json.loads((FIXTURES / f"trainer_{kind}" / "resumed.json").read_text())
+    expected = json.loads((FIXTURES / f"trainer_{commit}_{kind}" / "resumed.json").read_text())
     for now, then in zip(resumed, expected, strict=True):
         assert now == pytest.approx(then, rel=1e-4, abs=1e-7)
 

@@ -4,6 +4,7 @@ tests/fixtures/README.md has the command.
 """
 
 import json
+import sys
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,7 @@ from rlzoo import GRPO, GVM, RolloutDataModule
 from rlzoo.models.policy import load_policy
 from tests.released import FIXTURES, fill, shrink
 
+COMMITS = ("d7a761c8", "6e5b424b")
 KINDS = ("full", "lora")
 CHECKPOINT = "checkpoints/epoch_0.ckpt"
 SETTINGS = {
@@ -71,9 +73,9 @@ def fit(kind, folder, max_epochs, ckpt_path=None):
     return trainer, metrics.rows
 
 
-def record(kind, folder):
+def record(commit, kind, folder):
     """Writes the checkpoint after one epoch, and the metrics of two more epochs from it."""
-    fixture = FIXTURES / f"trainer_{kind}"
+    fixture = FIXTURES / f"trainer_{commit}_{kind}"
     trainer, _ = fit(kind, folder, max_epochs=1)
     trainer.save_checkpoint(fixture / CHECKPOINT)
     shrink(fixture)
@@ -85,4 +87,4 @@ def record(kind, folder):
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
         for name in KINDS:
-            record(name, Path(temporary))
+            record(sys.argv[1], name, Path(temporary))

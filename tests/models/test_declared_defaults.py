@@ -84,7 +84,7 @@ def test_defaults_are_handed_on_without_the_rate_of_a_supervised_run(tmp_path):
 
 
 @pytest.mark.quick("format_4")
-@pytest.mark.parametrize("version", ["format_1", "format_2", "format_3", "format_4"])
+@pytest.mark.parametrize("version", [f"format_{number}" for number in range(1, 6)])
 def test_a_released_policy_has_the_defaults_and_the_template_of_its_run(version, tmp_path):
     first = undeclared_copy_of_tiny(tmp_path / "outputs" / "first" / "policy")
     shutil.copy(FIXTURES / version / "config.yaml", first.parent)
