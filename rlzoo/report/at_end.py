@@ -4,9 +4,7 @@ import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
-
-from omegaconf import DictConfig
+from typing import Any, NamedTuple
 
 from rlzoo.report import html
 from rlzoo.report.diagnosis import diagnose
@@ -30,7 +28,7 @@ class RunReport(NamedTuple):
 
     run_dir: Path
 
-    def plot(self, cfg: DictConfig, labels: Mapping[str, object]) -> None:
+    def plot(self, cfg: Mapping[str, Any], labels: Mapping[str, object]) -> None:
         """Writes `learning.png`, and `objective.png` if there are enough groups."""
         plot_run(self.run_dir, labels)
         if weights := objective_if_known(self.run_dir, cfg):

@@ -17,7 +17,6 @@ from zlib import crc32
 import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
-from omegaconf import OmegaConf
 
 from rlzoo.data.rollout_files import GAP, GENERATED
 from rlzoo.errors import UserError, atomic_write
@@ -182,8 +181,7 @@ def step_seconds(run: Run) -> dict[str, list[float]]:
 
 def objective_data(run: Run) -> dict[str, Any] | None:
     """The weights of prompts; None if the run has too few groups."""
-    cfg = OmegaConf.create(latest_settings(run.folder))
-    weights = objective_if_known(run.folder, cfg)
+    weights = objective_if_known(run.folder, latest_settings(run.folder))
     return weights and {
         name: None if values is None else [rounded(v) for v in values.tolist()]
         for name, values in weights._asdict().items()

@@ -5,9 +5,9 @@ its accuracy p, whatever the budgets.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -161,12 +161,13 @@ def summed_advantages(algo: PolicyAlgorithm, num_correct: Sequence[int], size: i
     return sums
 
 
-def algorithm_of(cfg: DictConfig) -> PolicyAlgorithm | None:
+def algorithm_of(settings: Mapping[str, Any]) -> PolicyAlgorithm | None:
     """The algorithm of a run's configuration, without models; None for supervised training.
 
     Raises:
         UserError: its class cannot be imported, such as one of a notebook.
     """
+    cfg = DictConfig(dict(settings))
     update_settings(cfg)
     try:
         algo = instantiate(cfg.algo)
@@ -175,10 +176,10 @@ def algorithm_of(cfg: DictConfig) -> PolicyAlgorithm | None:
     return algo if isinstance(algo, PolicyAlgorithm) else None
 
 
-def objective_if_known(run_dir: Path, cfg: DictConfig) -> PromptWeights | None:
+def objective_if_known(run_dir: Path, settings: Mapping[str, Any]) -> PromptWeights | None:
     """The weights and the prediction for a run's configuration; None if there are few groups."""
     try:
-        algo = algorithm_of(cfg)
+        algo = algorithm_of(settings)
     except UserError:
         algo = None  # only the prediction needs it
     try:

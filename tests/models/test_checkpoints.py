@@ -17,9 +17,9 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from rlzoo.callbacks import Checkpoint
 from rlzoo.callbacks.checkpoint import asynchronous_io, removed_on_error, replace_link
 from rlzoo.errors import UserError
-from rlzoo.export import save_policy
 from rlzoo.models.checkpoints import checkpoint_format, read_state, training_setup
 from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.saving import save_policy
 
 
 def boundary(checkpoint: Checkpoint, step: int, score: float | None, folder: bool = False) -> None:

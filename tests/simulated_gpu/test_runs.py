@@ -13,7 +13,7 @@ import torch.distributed as dist
 import yaml
 from safetensors.torch import load_file
 
-import rlzoo.export
+import rlzoo.export.__main__
 from rlzoo.models.probe import LONG_ROW
 from tests import forked, warm, zoo
 from tests.evaluation.test_evaluate import ASKED
@@ -159,7 +159,7 @@ def export_and_evaluate(folder: Path) -> None:
     train(folder / "run", *QUICK)
     command = ["rlzoo.export", f"{folder}/run/checkpoints/last.ckpt", f"{folder}/policy"]
     with mock.patch.object(sys, "argv", command):
-        rlzoo.export.main()
+        rlzoo.export.__main__.main()
     evaluate(*EVALUATION, f"model={folder}/policy", f"run_dir={folder}/evaluation")
 
 

@@ -1,0 +1,175 @@
+"""The model card of an exported policy: how it was trained, at what cost, and how to use it."""
+
+import html
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import ModelCardData
+
+from rlzoo.data.files import is_hub_name
+from rlzoo.export.settings import setting, write_settings
+from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
+from rlzoo.values import unescape
+
+CARD = """\
+---
+{metadata}
+---
+
+# {base}, trained with {algorithm}
+
+This model was trained with rlzoo, by {method}.
+
+| | |
+|---|---|
+{rows}
+
+```python
+from transformers import pipeline
+
+generate = pipeline("text-generation", "{name}")  # the name on the hub, or the folder
+question = "What is 12 + 30?"
+{prompt}
+print(generate(prompt, max_new_tokens={max_tokens}, return_full_text=False)[0]["generated_text"])
+```
+
+`rlzoo run --config rlzoo_config.yaml` repeats the run with the settings in this folder.
+"""
+
+
+def write_card(
+    folder: Path, config: Mapping[str, Any], summary: Mapping[str, Any], name: str = "."
+) -> None:
+    """Writes README.md and the settings of the run into the folder of a model.
+
+    Args:
+        config, summary: settings of the run, and costs and scores as in `summary.json`.
+        name: that `from_pretrained` takes.
+    """
+    (folder / "README.md").write_text(model_card(config, summary, name), encoding="utf-8")
+    write_settings(folder, config)
+
+
+def data_name(config: Mapping[str, Any]) -> str:
+    """The names of the data files without their folders, or the kind of generated data."""
+    if sources := setting(config, "data.sources"):
+        return ", ".join(
+            html.escape(unescape(x["name"])).replace("|", r"\|") for x in sources.values()
+        )
+    path = setting(config, "data.path") or target_name(config, "data")
+    paths = [path] if isinstance(path, str) else path
+    return ", ".join(Path(name).name for name in paths)
+
+
+def model_card(config: Mapping[str, Any], summary: Mapping[str, Any], name: str) -> str:
+    """The text of README.md; see `write_card`."""
+    base = str(setting(config, "model.path"))
+    data = setting(config, "data.path")
+    dataset = data if isinstance(data, str) and is_hub_name(data) else None
+    algorithm = target_name(config, "algo")
+    max_tokens = "datamodule.max_response_tokens"
+    is_supervised = algorithm == "SFT"
+    metadata = ModelCardData(
+        base_model=base if is_hub_name(base) else None,
+        datasets=dataset,
+        library_name="transformers",
+        pipeline_tag="text-generation",
+        tags=["rlzoo", *([] if is_supervised else ["reinforcement-learning"])],
+    )
+    facts = {
+        "base model": base if is_hub_name(base) else "/".join(Path(base).parts[-2:]),
+        "data": dataset or data_name(config),
+        "algorithm": algorithm,
+        "reward": "" if is_supervised else reward_text(config),
+        "sampler": target_name(config, "sampler"),
+        "seed": setting(config, "seed"),
+        **costs(summary),
+        **validation(summary),
+    }
+    return CARD.format(
+        metadata=metadata.to_yaml(),
+        name=name,
+        base=facts["base model"],
+        algorithm=algorithm,
+        method="supervised training" if is_supervised else "reinforcement learning",
+        rows="\n".join(f"| {title} | {x} |" for title, x in facts.items() if x not in ("", None)),
+        prompt=prompt_code(setting(config, "data.template") or {}),
+        max_tokens=setting(config, max_tokens) or 1024,
+    )
+
+
+def target_name(config: Mapping[str, Any], group: str) -> str:
+    """The class that a group of the configuration names."""
+    return str(setting(config, f"{group}._target_") or "").rpartition(".")[2]
+
+
+def reward_text(config: Mapping[str, Any]) -> str:
+    """The parts of the reward with their weights: `MathReward + 0.5 short`."""
+    if any((setting(config, "reward_by_source") or {}).values()):
+        return "by source"
+    parts = setting(config, "reward.parts") or {"": setting(config, "reward")}
+    texts = []
+    for part in filter(None, parts.values()):
+        weight = part.get("weight", 1)
+        name = str(part.get("_target_")).rpartition(".")[2]
+        texts.append(name if weight == 1 else f"{weight:g} {name}")
+    return " + ".join(texts)
+
+
+def prompt_code(template: Mapping[str, Any]) -> str:
+    """The line of Python that puts a question into the prompt template of the run."""
+    texts = template.get("user_prefix") or "", template.get("user_suffix") or ""
+    prefix, suffix = (repr(str(text)) if text else "" for text in texts)
+    question = " + ".join(filter(None, (prefix, "question", suffix)))
+    if not template.get("apply_chat_template", True):
+        return f"prompt = {question}"
+    system = template.get("system")
+    first = f'{{"role": "system", "content": {system!r}}}, ' if system else ""
+    return f'prompt = [{first}{{"role": "user", "content": {question}}}]'
+
+
+def costs(summary: Mapping[str, Any]) -> dict[str, str]:
+    """The costs of the run, by the title of the row."""
+    names = {
+        "responses": "training responses",
+        "tokens": "generated tokens",
+        "updates": "optimizer steps",
+    }
+    rows = {title: f"{summary[name]:,.0f}" for name, title in names.items() if summary.get(name)}
+    return rows | ({"hours": f"{summary['seconds'] / 3600:.2f}"} if "seconds" in summary else {})
+
+
+def validation(summary: Mapping[str, Any]) -> dict[str, str]:
+    """Accuracy on the validation questions before and after training, by the title of its row; the
+    mean reward if no response is called correct."""
+    scores = {}
+    for key, last in summary.items():
+        if key.startswith("val_avg_at_") and key.endswith("_last"):
+            k = key.removeprefix("val_avg_at_").removesuffix("_last")
+            first = summary[key.replace("_last", "_first")]
+            scores[f"validation accuracy, {k} responses to each question"] = (
+                f"{first:.1%} before, {last:.1%} after training"
+            )
+    if not scores and "val_reward_last" in summary:
+        first = summary["val_reward_first"]
+        last = summary["val_reward_last"]
+        scores["mean reward in validation"] = f"{first:.3g} before, {last:.3g} after training"
+    return scores
+
+
+def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
+    """Costs and scores of a run after a rollout step, as in `summary.json`, from metrics.csv."""
+    rows = [x for x in read_rows(run_dir / "metrics.csv") if int(x["rollout_step"]) <= rollout_step]
+    summary: dict[str, float] = {}
+    for row in rows:
+        for column, text in row.items():
+            if not text:
+                continue
+            name = column.removeprefix("time/").replace("/", "_")
+            if column.startswith(AVG) or column == VAL_REWARD:
+                summary.setdefault(f"{name}_first", float(text))
+                summary[f"{name}_last"] = float(text)
+            else:
+                summary[name] = float(text)
+    return summary
