@@ -22,12 +22,6 @@ if TYPE_CHECKING:
 
 
 PREFETCHED = "ahead"  # stream of the costs until the rollouts are trained on
-RENAMED_FIELDS = {  # of older checkpoints
-    "num_unparsed_golds": "num_unparsed_references",
-    "sampler_logprobs": "engine_logprobs",
-    "kept": "sampler_mask",
-    "passed": "needs_forward",
-}
 
 
 class DataPosition(Protocol):
@@ -182,11 +176,11 @@ class Run:
                 " its weights: init_from=CHECKPOINT."
             )
         self.ledger.load_state_dict(state["ledger"])
-        self.partial.load_state_dict(state.get("partial"))  # absent in old checkpoints
+        self.partial.load_state_dict(state["partial"])
         if self._generator is not None:
             self._generator.load_state_dict(state)
         if self._prefetcher is not None:
-            self._prefetcher.load_state_dict(state.get("ahead"))  # absent in old ones
+            self._prefetcher.load_state_dict(state["ahead"])
 
 
 class Prefetcher:
@@ -261,6 +255,8 @@ class Prefetcher:
 def restore_rollouts(state: dict[str, Any], prompts: Sequence[Prompt]) -> Rollouts:
     ids = set(state["prompts"])
     by_id = {prompt.id: prompt for prompt in prompts if prompt.id in ids}
-    state = {RENAMED_FIELDS.get(name, name): value for name, value in state.items()}
-    state["sources_without_verdicts"] = frozenset(state.get("sources_without_verdicts", ()))
-    return Rollouts(**state | {"prompts": [by_id[i] for i in state["prompts"]]})
+    restored = {
+        "prompts": [by_id[i] for i in state["prompts"]],
+        "sources_without_verdicts": frozenset(state["sources_without_verdicts"]),
+    }
+    return Rollouts(**state | restored)

@@ -2,7 +2,7 @@
 
 A script that renames things in this repository must leave the old names here alone: it adds a line
 for each released name that it changes. A new name may itself be renamed later; the tables are
-followed to the end (`rlzoo/compatibility/__init__.py`).
+followed to the end (`rlzoo/compatibility/imports.py`).
 """
 
 # Modules and packages that moved under the same name, by the old package and the new one.

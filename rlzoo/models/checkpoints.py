@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
+from rlzoo.compatibility import find_data_state, upgrade_checkpoint
 from rlzoo.errors import UserError, import_optional
 from rlzoo.models.lora import merge_adapters
 
@@ -74,7 +75,16 @@ def match_permissions(folder: Path, config: str) -> None:
 
 
 def read_state(path: Path) -> dict[str, Any]:
-    """The state that is not sharded: counters and the callbacks' states; weights too in a file."""
+    """The state that is not sharded: counters and the callbacks' states; weights too in a file.
+
+    It has today's keys, whichever version wrote it.
+    """
+    state = read_stored_state(path)
+    upgrade_checkpoint(state)
+    return state
+
+
+def read_stored_state(path: Path) -> dict[str, Any]:
     kind = checkpoint_format(path)
     if kind == "deepspeed":
         shards = sorted((path / DEEPSPEED_TAG).glob("*.pt"))
@@ -134,27 +144,26 @@ def data_state(state: dict[str, Any]) -> dict[str, Any]:
     Raises:
         UserError: there is none.
     """
-    for value in state.values():
-        if isinstance(value, dict) and "rollout_step" in value:
-            return value
-    raise UserError(
-        "The checkpoint has no rollout step, so rlzoo cannot resume it. Load only its weights with"
-        " init_from=CHECKPOINT."
-    )
+    data = find_data_state(state)
+    if data is None:
+        raise UserError(
+            "The checkpoint has no rollout step, so rlzoo cannot resume it. Load only its weights"
+            " with init_from=CHECKPOINT."
+        )
+    return data
 
 
 def run_state(state: dict[str, Any]) -> dict[str, Any]:
-    """The state of `rlzoo.callbacks.state.Run`; in format 1 it is with the data's.
+    """The state of `rlzoo.callbacks.state.Run`.
 
     Raises:
         UserError: see `data_state`.
     """
-    run: dict[str, Any] | None = state.get("callbacks", {}).get("Loop")
-    if run is not None:
-        return run
-    data = data_state(state)
-    engine = (data.get("fingerprint") or {}).get("engine")
-    return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
+    upgrade_checkpoint(state)  # a Trainer reads its checkpoint without `read_state`
+    if "Loop" not in state.get("callbacks", {}):
+        data_state(state)  # raises if the checkpoint is not of rlzoo
+    run: dict[str, Any] = state["callbacks"]["Loop"]
+    return run
 
 
 def full_weights(path: Path) -> dict[str, Tensor]:

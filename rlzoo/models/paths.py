@@ -8,6 +8,7 @@ from typing import Any
 
 import yaml
 
+from rlzoo.compatibility import upgrade_config
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
 
@@ -37,6 +38,7 @@ def training_settings(path: Path) -> Mapping[str, Any]:
     for file in filter(os.path.isfile, files):
         settings = parse_settings(file.read_bytes())
         if isinstance(settings, dict) and "datamodule" in settings:
+            upgrade_config(settings)
             return settings
         if file.name == SETTINGS:
             raise UserError(f"{file} has no settings of a run. Restore or delete it.")

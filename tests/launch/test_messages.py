@@ -147,7 +147,7 @@ def test_settings_in_messages_exist_in_the_printing_command():
     roots = {key.partition(".")[0] for key in keys if "." in key}
     unknown = []
     for module, text in sentences():
-        if module == "compatibility.py":  # which names old settings
+        if module == "compatibility/settings.py":  # which names old settings
             continue
         command = command_of(module, text)
         for name, value in SETTING.findall(without_calls(text)):

@@ -1,0 +1,104 @@
+"""Gives the checkpoint of a released version what today's code reads, when it is read.
+
+The state of a sampler stays as it is, since only its class knows its keys.
+"""
+
+from typing import Any
+
+from rlzoo.compatibility.settings import upgrade_config
+
+RENAMED_FIELDS = {  # of prefetched rollouts
+    "num_unparsed_golds": "num_unparsed_references",
+    "sampler_logprobs": "engine_logprobs",
+    "kept": "sampler_mask",
+    "passed": "needs_forward",
+}
+
+
+def upgrade_checkpoint(state: dict[str, Any]) -> None:
+    """Gives a checkpoint today's keys, in place. A second call changes nothing."""
+    if "pytorch-lightning_version" in state:
+        upgrade_algorithm_state(state)
+    data = find_data_state(state)
+    if data is not None:
+        upgrade_data_state(data)
+    callbacks = state.get("callbacks", {})
+    if "Loop" not in callbacks and data is not None and "ledger" in data:
+        callbacks["Loop"] = run_state_of_format_1(data)
+        state["callbacks"] = callbacks
+    if "Loop" in callbacks:
+        upgrade_run_state(callbacks["Loop"])
+    for callback in callbacks.values():
+        if isinstance(callback, dict) and "ledger_csv" in callback:  # RolloutLog or a subclass
+            callback.setdefault("ranks_csv", {"rows": 0, "columns": [], "cells": []})
+
+
+def find_data_state(state: dict[str, Any]) -> dict[str, Any] | None:
+    """The state of the data module, which Lightning saves under the name of its class."""
+    for value in state.values():
+        if isinstance(value, dict) and "rollout_step" in value:
+            return value
+    return None
+
+
+def upgrade_algorithm_state(state: dict[str, Any]) -> None:
+    state.setdefault("policy_origin", {})
+    state.setdefault("first_gap", None)
+    state.setdefault("splits_groups", True)
+
+
+def upgrade_data_state(state: dict[str, Any]) -> None:
+    """Gives the state of a data module today's keys, in place. A second call changes nothing."""
+    state.setdefault("fingerprint", None)
+    shard = state.get("shard")
+    if "total_budget" in state and shard and isinstance(shard, list | tuple):
+        data_pass, position = shard
+        state["shard"] = order_state(data_pass, position)
+
+
+def add_data_position(
+    state: dict[str, Any], steps_per_epoch: int, prompts_per_epoch: int, num_prompts: int
+) -> None:
+    """Adds to the state of a `RolloutDataModule` what the first versions computed from its sizes.
+
+    `upgrade_data_state` cannot, since their checkpoints do not have these sizes.
+    """
+    state.setdefault("steps_per_plan", steps_per_epoch)
+    if not state.get("shard"):
+        epoch = state["rollout_step"] // steps_per_epoch
+        data_pass, index = divmod(epoch, num_prompts // prompts_per_epoch)
+        state["shard"] = order_state(data_pass, index * prompts_per_epoch)
+
+
+def order_state(data_pass: int, position: int) -> dict[str, Any]:
+    """The state of a `PromptOrder` that has no shard, and starts the next one at a position."""
+    import torch
+
+    places = torch.zeros(0, dtype=torch.long)
+    return {"plan": -1, "places": places, "end": [data_pass, position]}
+
+
+def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
+    """The state of the run, which format 1 keeps with the data's."""
+    engine = (data["fingerprint"] or {}).get("engine")
+    return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
+
+
+def upgrade_run_state(run: dict[str, Any]) -> None:
+    run.setdefault("record", None)
+    run.setdefault("ahead", None)
+    run.setdefault("partial", None)
+    run.setdefault("lengths", {})
+    run.setdefault("has_verdicts", None)
+    run.setdefault("source_verdicts", {})
+    if run["record"] and "config" in run["record"]:
+        upgrade_config(run["record"]["config"])
+    if run["ahead"] is not None:
+        upgrade_rollouts(run["ahead"])
+
+
+def upgrade_rollouts(rollouts: dict[str, Any]) -> None:
+    for old, new in RENAMED_FIELDS.items():
+        if old in rollouts:
+            rollouts[new] = rollouts.pop(old)
+    rollouts.setdefault("sources_without_verdicts", [])

@@ -1,0 +1,139 @@
+"""Finds modules, classes and functions under their old names, and warns once with the new name."""
+
+import ast
+import os
+import sys
+import warnings
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import find_spec, spec_from_file_location
+from types import CodeType, ModuleType
+
+from rlzoo.compatibility.deprecation import OldNameWarning
+from rlzoo.compatibility.old_names import MODULES, NAMES
+
+
+def present_name(path: str) -> str:
+    """Today's dotted name of a module, a class or a function; a name of today stays as it is."""
+    parts = path.split(".")
+    for end in range(len(parts), 1, -1):
+        old = ".".join(parts[:end])
+        new = NAMES.get(old) or MODULES.get(old, old)
+        if new != old and (old in NAMES or not file_of(old)):
+            return present_name(".".join([new, *parts[end:]]))
+    return path
+
+
+def file_of(module: str) -> str | None:
+    """The file of a module or package of rlzoo; None if there is none of this name."""
+    package, *names = module.split(".")
+    spec = find_spec(package)  # rlzoo or rlzoo_bench
+    base = os.path.join(os.path.dirname(str(spec and spec.origin)), *names)
+    files = (f"{base}.py", os.path.join(base, "__init__.py"))
+    return next(filter(os.path.isfile, files), None)
+
+
+class OldNames:
+    """Finds modules under their old names, and old names in modules that still exist."""
+
+    @staticmethod
+    def find_spec(
+        name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not name.startswith("rlzoo."):
+            return None
+        if file := file_of(name):
+            if not any(old.rpartition(".")[0] == name for old in NAMES):
+                return None
+            return spec_from_file_location(name, file, loader=PresentModule(name, file))
+        new = file_of(present_name(name))
+        if new is None and not any(old.startswith(f"{name}.") for old in (*MODULES, *NAMES)):
+            return None
+        holds_modules = any(old.startswith(f"{name}.") for old in MODULES)
+        is_package = holds_modules or str(new).endswith("__init__.py")
+        return ModuleSpec(name, OldModule(name, new or ""), is_package=is_package)
+
+
+class PresentModule(SourceFileLoader):
+    """Loads a module that exists, some names of which have changed."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = partial(old_attribute, module)
+        super().exec_module(module)
+
+
+class OldModule(SourceFileLoader):
+    """Loads a module under its old name; its attributes are those of today's module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        old = module.__name__
+        new = present_name(module.__name__)
+        vars(module)["__getattr__"] = partial(old_attribute, module)
+        if new != old:
+            names = [
+                f"; {k.rpartition('.')[2]} is {present_name(v)}"
+                for k, v in NAMES.items()
+                if k.rpartition(".")[0] == old
+            ]
+            warnings.warn(f"{old} is now {new}{''.join(names)}.", OldNameWarning, stacklevel=2)
+            import_module(new)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """What `python -m` runs."""
+        source = f"from rlzoo.compatibility import run_module; run_module({fullname!r})"
+        return compile(source, fullname, "exec")
+
+
+def run_module(old: str) -> None:
+    """Runs today's module as `python -m` does."""
+    import runpy
+
+    old = old.removesuffix(".__main__")
+    new = present_name(old)
+    warnings.warn(f"python -m {old} is now python -m {new}.", OldNameWarning, stacklevel=2)
+    runpy.run_module(new, run_name="__main__", alter_sys=True)
+
+
+def old_attribute(module: ModuleType, name: str, stacklevel: int = 2) -> object:
+    """What a module's attribute of an old name is today; the `__getattr__` of such modules.
+
+    Raises:
+        AttributeError: there is none.
+    """
+    old = f"{module.__name__}.{name}"
+    new = present_name(old)
+    if new == old or name.startswith("__"):
+        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+    holder, _, attribute = new.rpartition(".")
+    value: object = getattr(import_module(holder), attribute) if holder else import_module(new)
+    if file_of(module.__name__):  # the import of a module that is gone has warned
+        warnings.warn(f"{old} is now {new}.", OldNameWarning, stacklevel=stacklevel)
+    vars(module)[name] = value
+    return value
+
+
+def import_lazily(package: str) -> None:
+    """Imports what a package's `__init__.py` lists as `import NAME as NAME` on first use."""
+    module = sys.modules[package]
+    with open(str(module.__file__), encoding="utf-8") as file:
+        imports = [x for x in ast.walk(ast.parse(file.read())) if isinstance(x, ast.ImportFrom)]
+    modules = {
+        name.name: str(node.module) for node in imports for name in node.names if name.asname
+    }
+
+    def load(name: str) -> object:
+        if name not in modules:
+            return old_attribute(module, name, stacklevel=3)
+        value: object = getattr(import_module(modules[name]), name)
+        vars(module)[name] = value
+        return value
+
+    vars(module).update(__getattr__=load, __all__=sorted(modules), __dir__=lambda: sorted(modules))
+
+
+def install() -> None:
+    """Lets Python import old names; called by `rlzoo/__init__.py`."""
+    if OldNames not in sys.meta_path:
+        sys.meta_path.insert(0, OldNames)

@@ -1,0 +1,149 @@
+"""Moves the values of old keys to today's, in overrides and in configurations."""
+
+import re
+from collections.abc import Mapping, MutableMapping, Sequence
+from typing import Any
+
+from rlzoo.compatibility.imports import present_name
+from rlzoo.compatibility.old_names import (
+    DEFAULT_PILOTS,
+    OLD_KEYS,
+    PILOT_SETTINGS,
+    RATE_SAMPLERS,
+    SETTINGS,
+    SWITCHES,
+    UNUSED,
+)
+
+WITH_ATTRIBUTES = "rlzoo.compatibility.with_attributes"  # as saved configurations name it
+
+
+def is_old_key(key: str) -> bool:
+    """Whether `update_settings` moves the value of a key."""
+    return bool(re.match(r"sampler\.(allocator|callback)\b", key)) or any(
+        f"{key}.".startswith(f"{old}.") for old in OLD_KEYS
+    )
+
+
+def accept_old_keys(overrides: Sequence[str]) -> list[str]:
+    """Overrides that Hydra takes although the configuration has no such key any more.
+
+    `update_settings` then moves their values.
+    """
+    accepted = []
+    for override in overrides:
+        key = override.lstrip("+~").partition("=")[0]
+        if not is_old_key(key):
+            accepted.append(override)
+        elif not override.startswith("~"):
+            accepted.append("++" + override.lstrip("+"))
+        elif key not in UNUSED:
+            accepted.append(override)
+    return accepted
+
+
+def upgrade_config(config: MutableMapping[str, Any]) -> None:
+    """Gives a saved configuration today's keys, in place. A second call changes nothing.
+
+    Nobody is warned, since it is no file that a user wrote.
+    """
+    update_settings(config)
+
+
+def update_settings(config: MutableMapping[str, Any]) -> list[str]:
+    """Moves the values of old keys to today's, in place.
+
+    Returns:
+        A sentence for each key that was found.
+    """
+    wrap_math_reward(config)
+    messages = merge_sampler(config)
+    for old in OLD_KEYS:
+        path, _, name = old.rpartition(".")
+        node = node_at(config, path)
+        if node is None or name not in [*node]:  # `in` is false for a reference to nothing
+            continue
+        if old in UNUSED:
+            del node[name]
+            messages.append(f"{old} has no effect: {UNUSED[old]}.")
+            continue
+        value = node[name]
+        new, for_true = SWITCHES.get(old, (SETTINGS.get(old, ""), None))
+        target = node_at(config, new.rpartition(".")[0])
+        if target is None:  # a class of the user's own that takes an argument of this name
+            continue
+        del node[name]
+        if old in SWITCHES and value is False:
+            messages.append(f"{old} is now {new}; leave out {old}=false.")
+            continue
+        value = for_true if old in SWITCHES and value is True else value
+        target[new.rpartition(".")[2]] = value
+        messages.append(f"{old} is now {new}: use {new}={value}.")
+    return messages
+
+
+def node_at(config: MutableMapping[str, Any], path: str) -> MutableMapping[str, Any] | None:
+    """The mapping at a dotted key; None if there is none."""
+    node: Any = config
+    for name in path.split("."):
+        node = node.get(name) if isinstance(node, MutableMapping) else None
+    return node if isinstance(node, MutableMapping) else None
+
+
+def unresolved(node: Mapping[str, Any]) -> dict[str, Any]:
+    """A node's values as they are written: OmegaConf would resolve references such as ${seed}."""
+    items_ex = getattr(node, "items_ex", None)
+    return dict(node if items_ex is None else items_ex(resolve=False))
+
+
+def wrap_math_reward(config: MutableMapping[str, Any]) -> None:
+    """Makes the reward of format 1, a MathReward, the only part of a weighted sum."""
+    reward = node_at(config, "reward")
+    if reward is None or "truncated_is_wrong" not in reward or "parts" in reward:
+        return
+    part = {name: value for name, value in reward.items() if name != "truncated_is_wrong"}
+    config["reward"] = {
+        "_target_": present_name("rlzoo.rewards.weighted.WeightedReward"),
+        "verdict": "accuracy",
+        "truncated": "wrong" if reward["truncated_is_wrong"] else "score",
+        "parts": {"accuracy": {**part, "weight": 1.0}},
+    }
+
+
+def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
+    """Makes one node of a sampler's two, `allocator` and `callback`.
+
+    Returns:
+        A sentence if there were two.
+    """
+    sampler = node_at(config, "sampler")
+    if sampler is None or not {"allocator", "callback"} & {*sampler}:
+        return []
+    nodes = unresolved(sampler)
+    allocator = unresolved(sampler.get("allocator") or {})
+    callback = unresolved(sampler.get("callback") or {})
+    kind = callback.get("_target_", "").rpartition(".")[2]
+    if kind not in ("", "Replan", *DEFAULT_PILOTS):
+        return []  # a class of the user's own, which the check of the settings reports
+    merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
+    merged |= allocator
+    if merged.get("_target_", "").rpartition(".")[2] in RATE_SAMPLERS:
+        merged = {"n_max": None, "pilots": 0} | merged  # their defaults then
+    if kind in DEFAULT_PILOTS:
+        merged["pilots"] = DEFAULT_PILOTS[kind]
+    merged |= {name: callback[name] for name in PILOT_SETTINGS if name in callback}
+    if not merged.get("_target_", "rlzoo.").startswith("rlzoo."):
+        settings = {name: merged.pop(name) for name in PILOT_SETTINGS if name in merged}
+        if kind == "GVM":
+            settings["needs"] = "norms"
+        if settings:
+            merged = {"_target_": WITH_ATTRIBUTES, "sampler": merged, **settings}
+    config["sampler"] = merged
+    return ["sampler.allocator.NAME and sampler.callback.NAME are now sampler.NAME."]
+
+
+def with_attributes(sampler: Any, **attributes: Any) -> Any:
+    """A custom sampler whose class does not take the settings of its released callback."""
+    for name, value in attributes.items():
+        setattr(sampler, name, value)
+    return sampler
