@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from lightning import Trainer
@@ -20,6 +20,8 @@ from rlzoo.callbacks import WeightSync
 from rlzoo.cluster.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.auto import missing_build_tools
+from rlzoo.loop import RolloutLoop
+from rlzoo.memory.offload import Offload
 from rlzoo.models.policy import load_policy, load_tokenizer
 from rlzoo_bench._gpu_speed import (
     engine_speed,
@@ -295,7 +297,8 @@ def offloaded_trainer(
     report.figures |= {f"{name}_s": phases[name] for name in ("offload", "weight_sync")}
     report.expect(gap < GAP, f"the gap is {gap}, over {GAP} nats")
     report.expect(algo.ledger.updates > 0, "no update was made")
-    is_freed = not algo.loop.run.offload.has_warned
+    offload = cast(Offload, cast(RolloutLoop, algo.loop).run.offload)
+    is_freed = not offload.has_warned
     report.expect(is_freed, "the GPU did not get back what was moved to host memory")
 
 

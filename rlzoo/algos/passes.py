@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from typing import Any
 
+from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.learning.microbatching import update_groups
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
 from rlzoo.models.logprobs import shares_prompts
@@ -40,7 +40,7 @@ class LogprobPasses:
         is_first: see `Rollouts.is_first`.
     """
 
-    def __init__(self, algo: Any) -> None:
+    def __init__(self, algo: ScoringAlgorithm) -> None:
         self.algo = algo
         self.engine_is_exact = False
         self.has_old_tokens = False
@@ -54,7 +54,7 @@ class LogprobPasses:
     @property
     def tis_cap(self) -> float | None:
         """The largest importance weight in this rollout step; None if it has no such weights."""
-        cap: float | None = self.algo.tis_cap
+        cap = self.algo.tis_cap
         needs_weights = self.has_old_tokens and self.algo.uses_advantages
         return OLD_TOKENS_CAP if cap is None and needs_weights else cap
 
@@ -72,7 +72,7 @@ class LogprobPasses:
     @property
     def uses_engine_logprobs(self) -> bool:
         """Whether the old log-probs of the rollout step are the engine's."""
-        source: str = self.algo.old_logprobs
+        source = self.algo.old_logprobs
         return source == "engine" or (source == "auto" and self.engine_is_exact)
 
     def must_score_old(self, first: bool) -> bool:
@@ -89,7 +89,7 @@ class LogprobPasses:
         """How many updates of a rollout step, from the first on, take old log-probs from their own
         training pass: all or none, or the first one if no other score is read."""
         if not self.must_score_old(first):
-            return int(self.algo.updates_per_step)
+            return self.algo.updates_per_step
         needs_all = first or self.advantages_need_scores or self.algo.passes > 1
         if needs_all or self.algo.updates == 1 or self.read_scores != ("old_logprobs",):
             return 0

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from transformers import PreTrainedModel
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.data.rollout_files import TEACHER, column_names
 from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
@@ -122,7 +122,7 @@ class Teachers:
             if not is_address(model)
         }
 
-    def connect(self, tokenizer: Any) -> None:
+    def connect(self, tokenizer: PreTrainedTokenizerBase) -> None:
         """Connects to the servers, and compares the vocabularies with the policy's."""
         for name, model in self.models.items():
             if is_address(model):
@@ -133,7 +133,7 @@ class Teachers:
                 check_tokenizers(tokenizer, model)
 
     def score(
-        self, student: PolicyAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
+        self, student: ScoringAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
     ) -> None:
         """Computes `teacher_logprobs` of all responses, unless they are recorded or each training
         pass on `groups` computes them."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from lightning import LightningModule, Trainer
+from lightning import LightningDataModule, LightningModule, Trainer
 
+from rlzoo.callbacks.state import DataPosition
 from rlzoo.loop.trainer_checks import refuse, zero_stage
 from rlzoo.loop.trainer_state import get_callbacks
 
@@ -99,7 +100,7 @@ def check_no_validation_batches(trainer: Trainer, algo: LightningModule) -> None
                 log.warning(f"{type(callback).__name__}.{hook} is never called{where}. {advice}")
 
 
-def check_data_is_set_up(data: Any) -> None:
+def check_data_is_set_up(data: LightningDataModule) -> None:
     """Checks that a subclass's `setup` and `state_dict` have called those of the data module."""
     if overrides(data, "setup") and not getattr(data, "train_prompts", None):
         refuse_missing_super(data, "setup")
@@ -107,7 +108,7 @@ def check_data_is_set_up(data: Any) -> None:
         refuse_missing_super(data, "state_dict")
 
 
-def check_data_is_restored(data: Any, checkpoint: dict[str, Any]) -> None:
+def check_data_is_restored(data: DataPosition, checkpoint: dict[str, Any]) -> None:
     """Checks that a subclass's `load_state_dict` has restored the position in the data."""
     state = checkpoint.get(type(data).__qualname__)
     if state and overrides(data, "load_state_dict") and data.rollout_step != state["rollout_step"]:

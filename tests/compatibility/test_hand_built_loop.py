@@ -1,4 +1,4 @@
-"""The loop that a program builds by hand; `test_released.py` runs such programs."""
+"""The loop that a program builds by hand; `test_programs.py` runs such programs."""
 
 from types import SimpleNamespace
 

@@ -1,0 +1,105 @@
+"""What algorithm, data module, loop and teachers need of each other."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
+
+from rlzoo.diagnosis.causes import TrainedModule
+
+if TYPE_CHECKING:
+    import torch
+    from lightning import Trainer
+    from torch import Tensor
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+    from rlzoo.diagnosis.mismatch import MismatchMonitor
+    from rlzoo.engines.base import SamplingParams
+    from rlzoo.logs.ledger import Ledger
+    from rlzoo.logs.step_metrics import StepMetrics
+    from rlzoo.models.policy import FrozenModels
+    from rlzoo.rewards.weighted import WeightedReward
+    from rlzoo.types import Credit, RolloutBatch, Rollouts
+
+
+@runtime_checkable
+class TrainingLoop(Protocol):
+    """The callback that trains an algorithm; `rlzoo.loop.lightning.LoopCallback` explains it."""
+
+    step_metrics: StepMetrics
+    update_loss: Tensor | None
+
+    def attach(self, trainer: Trainer) -> None: ...
+
+    def release_offload(self) -> None: ...
+
+    def validate(self, trainer: Trainer) -> dict[str, float]: ...
+
+    def test(self) -> dict[str, float]: ...
+
+
+@runtime_checkable
+class LoopData(Protocol):
+    """A data module whose batches are made by a loop."""
+
+    loop_class: str  # the dotted name of a `TrainingLoop`
+
+
+class RolloutData(Protocol):
+    """What an algorithm reads of a `RolloutDataModule` that is set up."""
+
+    reward: WeightedReward | None
+    tokenizer: PreTrainedTokenizerBase
+    params: SamplingParams
+    tokens_per_microbatch: int
+
+
+class ScoringAlgorithm(TrainedModule, Protocol):
+    """What the passes without gradient read of a `PolicyAlgorithm`."""
+
+    scores: tuple[str, ...]
+    credit_scores: tuple[str, ...]
+    uses_advantages: bool
+    splits_groups: bool
+    updates: int
+    passes: int
+    kl_coef: float
+    entropy_coef: float
+    old_logprobs: Literal["auto", "trainer", "engine"]
+    tis_cap: float | None
+    tokens_per_microbatch: int
+    pad_token_id: int
+    seed: int
+    frozen: FrozenModels
+    ledger: Ledger
+    mismatch: MismatchMonitor
+
+    @property
+    def kl_in_reward(self) -> bool: ...
+
+    @property
+    def updates_per_step(self) -> int: ...
+
+    @property
+    def pads(self) -> bool: ...
+
+    def named_scores(self, batch: RolloutBatch, names: Sequence[str]) -> dict[str, Tensor]: ...
+
+
+class TeacherScores(Protocol):
+    """Models that add to the advantages; `rlzoo.distillation.teachers.Teachers` explains them."""
+
+    @property
+    def models(self) -> Mapping[str, object]: ...
+
+    def check_temperature(self, temperature: float) -> None: ...
+
+    def load(self, dtype: torch.dtype) -> dict[str, PreTrainedModel]: ...
+
+    def connect(self, tokenizer: PreTrainedTokenizerBase) -> None: ...
+
+    def score(
+        self, student: ScoringAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
+    ) -> None: ...
+
+    def add_advantages(self, credit: Credit, rollouts: Rollouts) -> Credit: ...
