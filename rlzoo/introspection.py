@@ -1,9 +1,20 @@
-"""The arguments of a class, with those that its constructor passes on to its parents."""
+"""The arguments of a class: which it takes, whether their values fit, and which an object got."""
 
+import dataclasses
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache, wraps
 from inspect import Parameter, Signature
+from types import CodeType
+from typing import Any, TypeVar
 
+from rlzoo.errors import UserError
+from rlzoo.values import argument_error, described
+
+Class = TypeVar("Class", bound=type)
+
+RECORD = "_constructor_arguments"  # the attribute that `constructor_arguments` reads
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -71,3 +82,124 @@ class ClassSignature:
 
     def __get__(self, instance: object, owner: type) -> Signature | None:
         return constructor_signature(owner) if instance is None else None
+
+
+def checked(cls: Class) -> Class:
+    """Has the constructor that a class defines call `check_arguments` and `record_arguments`."""
+    constructor = vars(cls).get("__init__")
+    if constructor is None:
+        return cls
+    signature = inspect.signature(constructor)
+
+    @wraps(constructor)
+    def checking(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        try:
+            call = signature.bind(self, *args, **kwargs)
+        except TypeError:  # the call below raises it, with the name of the class
+            pass
+        else:
+            check_arguments(type(self), constructor, call.arguments)
+            call.apply_defaults()
+            record_arguments(self, named_arguments(call) | running_arguments(self))
+        constructor(self, *args, **kwargs)
+
+    vars(checking)["__signature__"] = signature  # for `inspect.getfullargspec`, as in Lightning
+    type.__setattr__(cls, "__init__", checking)
+    return cls
+
+
+def check_arguments(
+    cls: type, constructor: Callable[..., None], arguments: Mapping[str, Any]
+) -> None:
+    """Raises a UserError for a value that does not fit its annotation in a constructor of rlzoo.
+
+    An argument of a user's constructor is the user's, whatever an ancestor means by its name.
+
+    Args:
+        cls: of the object that is built, for the message.
+    """
+    if not is_own(constructor):
+        return
+    for name, annotation in annotations_of(constructor).items():
+        if name in arguments and (problem := argument_error(annotation, arguments[name])):
+            raise UserError(f"{cls.__name__}: {name} {problem}")
+
+
+def is_own(constructor: Callable[..., None]) -> bool:
+    return str(getattr(constructor, "__module__", "")).startswith("rlzoo.")
+
+
+@cache
+def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
+    """The annotations of named arguments, without those that only a type checker can evaluate."""
+    names = vars(inspect.getmodule(constructor))
+    annotations = {}
+    for name, parameter in inspect.signature(constructor).parameters.items():
+        annotation = parameter.annotation
+        if parameter.kind in VARIADIC or annotation is Parameter.empty:
+            continue
+        with suppress(NameError):
+            is_text = isinstance(annotation, str)
+            annotations[name] = eval(annotation, names) if is_text else annotation
+    return annotations
+
+
+def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
+    """The arguments of a method's call, without `self` and `*args`, with those in `**kwargs`."""
+    values = {}
+    for name, parameter in list(call.signature.parameters.items())[1:]:
+        if parameter.kind is Parameter.VAR_KEYWORD:
+            values |= call.arguments[name]
+        elif parameter.kind is not Parameter.VAR_POSITIONAL:
+            values[name] = call.arguments[name]
+    return values
+
+
+def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[str, Any]]]:
+    """Each constructor that is building an object, with its named arguments; innermost first."""
+    by_code: dict[CodeType | None, Callable[..., None]] = {}
+    for ancestor in type(instance).__mro__[:-1]:
+        if "__init__" in vars(ancestor):
+            constructor = inspect.unwrap(vars(ancestor)["__init__"])
+            by_code[getattr(constructor, "__code__", None)] = constructor
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code in by_code:
+            call = inspect.getargvalues(frame)
+            if call.args and call.locals.get(call.args[0]) is instance:
+                yield by_code[frame.f_code], {name: call.locals.get(name) for name in call.args[1:]}
+        frame = frame.f_back
+
+
+def running_arguments(instance: object) -> dict[str, Any]:
+    """The named arguments, defaults included, of the constructors that are building an object.
+
+    As in Lightning's `save_hyperparameters`, a subclass's value replaces that of its parent.
+    """
+    values: dict[str, Any] = {}
+    for _, arguments in running_calls(instance):
+        values |= arguments
+    return values
+
+
+def record_arguments(instance: object, arguments: Mapping[str, Any]) -> None:
+    """Keeps the arguments of a constructor; those that an outer one has kept stay as they are."""
+    if dataclasses.is_dataclass(instance):  # its fields are its arguments
+        return
+    record = vars(instance).setdefault(RECORD, {})
+    record |= {name: described(x) for name, x in arguments.items() if name not in record}
+
+
+def constructor_arguments(instance: object) -> dict[str, Any]:
+    """The arguments that an object was built with, defaults included; {} if it kept none.
+
+    These are the arguments that its class takes, as `rlzoo.values.described` gives them: plain
+    values, with a text such as `<function my_reward>` for each object.
+    """
+    if dataclasses.is_dataclass(instance):
+        names = [field.name for field in dataclasses.fields(instance) if field.init]
+        return {name: described(getattr(instance, name)) for name in names}
+    record = getattr(instance, "__dict__", {}).get(RECORD, {})
+    parameters = constructor_signature(type(instance)).parameters if record else {}
+    is_open = any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters.values())
+    return {name: value for name, value in record.items() if is_open or name in parameters}

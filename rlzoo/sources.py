@@ -8,9 +8,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import PurePath
-from typing import Any
+from typing import Any, SupportsFloat
 
 from rlzoo.errors import UserError
+from rlzoo.introspection import RECORD, checked
 
 SOURCE_COLUMN = "data_source"  # as in verl
 OTHER_NAMES = ("fraction", "ratio", "probability", "share")  # of `weight`, in other libraries
@@ -20,6 +21,7 @@ SUFFIXES = re.compile(r"(\.(jsonl?|ndjson|parquet|pq|[ct]sv|arrow|txt|gz|bz2|xz|
 Arguments = dict[str, Any]  # of a `Source`
 
 
+@checked
 class Source:
     """One of several data sets of a run::
 
@@ -45,7 +47,7 @@ class Source:
     def __init__(
         self,
         data: Any,
-        weight: float | None = None,
+        weight: SupportsFloat | None = None,  # `checked_weight` names the source
         *,
         reward: Any = None,
         template: Any = None,
@@ -62,7 +64,8 @@ class Source:
     @property
     def arguments(self) -> Arguments:
         """Those that are not None, and the settings."""
-        named = {name: x for name, x in vars(self).items() if name != "settings" and x is not None}
+        names = vars(self).keys() - {"settings", RECORD}
+        named = {name: x for name, x in vars(self).items() if name in names and x is not None}
         return named | self.settings
 
 

@@ -1,15 +1,23 @@
 """Types of settings with bounds, for signatures, and messages for values that do not fit.
 
-`rlzoo.config.schema` compares a configuration with these annotations before anything is built.
+Constructors compare their arguments with these annotations (`rlzoo.introspection.checked`), and
+`rlzoo.config.schema` compares a configuration with them before anything is built.
 """
 
 import json
+import math
+import os
 import re
+import sys
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, MutableSequence, Sequence
 from contextlib import suppress
-from functools import cache
+from decimal import Decimal
+from enum import Enum
+from functools import cache, partial
+from numbers import Integral, Real
+from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Union
 
 from annotated_types import Ge, Gt, Le, Lt, MinLen
@@ -73,6 +81,18 @@ TISCap = Annotated[float, Ge(1)] | None
 OverlongBuffer = Annotated[ShareBelow1, Hint("It is a share of the length limit; DAPO uses 0.2")]
 Temperature = Annotated[Positive, Hint("Greedy decoding, at 0, is for evaluation")]
 
+# Of optimizers and schedules, whose own annotations have no bounds.
+FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
+    "optimizer": {
+        **dict.fromkeys(("lr", "weight_decay", "eps", "momentum"), NonNegative),
+        "betas": Sequence[ShareBelow1],
+    },
+    "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
+}
+
+MAX_ITEMS = 16  # of a list that is a setting; a longer one has the rows of a data set, or numbers
+DESCRIPTION = re.compile(r"<\w+ \S+>")  # of an object; see `described`
+
 
 def validation_error(annotation: Any, value: object) -> str | None:
     """The problem of a value, such as "must be a number, above 0, got nan"; None if it fits.
@@ -86,6 +106,42 @@ def validation_error(annotation: Any, value: object) -> str | None:
     hints = [f" {item.text}." for item in metadata(annotation) if isinstance(item, Hint)]
     hint = "".join(hints) or suggest_value(annotation, value)
     return f"must be {describe_type(annotation)}, got {value_text(value)}.{hint}"
+
+
+def argument_error(annotation: Any, value: object) -> str | None:
+    """`validation_error` for a value of a program. Objects, and arguments that take objects, are
+    left to the code that uses them."""
+    if annotation is Any or takes_objects(annotation):
+        return None
+    plain = described(value)
+    holds_objects = DESCRIPTION.search(repr(plain)) is not None
+    if holds_objects or any(fits(annotation, x) for x in equal_values(plain)):
+        return None
+    return validation_error(annotation, plain)
+
+
+def equal_values(value: object) -> Iterator[object]:
+    """Values that work alike in Python: 1 and True, 1e3 and 1000, infinity and a huge number."""
+    yield value
+    if type(value) is int and value in (0, 1):
+        yield bool(value)
+    if isinstance(value, float) and value.is_integer():
+        yield int(value)
+    if value == math.inf:
+        yield from (sys.float_info.max, sys.maxsize)
+
+
+def takes_objects(annotation: Any) -> bool:
+    """Whether an annotation names a function or a class other than those of plain values."""
+    origin = typing.get_origin(annotation)
+    parts = typing.get_args(annotation)
+    if origin is Literal:
+        return False
+    if origin is Annotated:
+        return takes_objects(parts[0])
+    if origin in (Union, types.UnionType, Sequence, Mapping, list, tuple, dict):
+        return any(map(takes_objects, parts))
+    return (origin or annotation) not in (*NAMES, Ellipsis, Path, os.PathLike)
 
 
 def fits(annotation: Any, value: object) -> bool:
@@ -205,7 +261,8 @@ def suggest_value(annotation: Any, value: object) -> str:
     if isinstance(value, float) and value.is_integer() and fits(annotation, int(value)):
         return f" Write {int(value)}."
     if isinstance(value, str):
-        if fits(annotation, number := spelled_number(value)):
+        number = spelled_number(value)
+        if number is not None and fits(annotation, number):
             return f" Write {number}."
         for text in (value.strip().lower(), value.strip()):
             for parsed in parse_text(text):
@@ -262,3 +319,74 @@ def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, 
 def unescape(text: str) -> str:
     """The text as the user wrote it."""
     return text.replace(ESCAPED, "${")
+
+
+def plain_value(value: Any, *, lossless: bool = False) -> Any:
+    """A value that consists of dicts, lists, texts, numbers, booleans and None.
+
+    Args:
+        lossless: whether the result has to work in place of the value in any constructor. Then
+            tuples stay tuples, and arrays and enums count as objects.
+
+    Raises:
+        TypeError: the value is an object, or holds one.
+    """
+    if value is None or type(value) in (bool, str):
+        return value
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Real) and not isinstance(value, Enum):  # of NumPy too
+        return int(value) if isinstance(value, Integral) else float(value)
+    convert = partial(plain_value, lossless=lossless)
+    if isinstance(value, Mapping):
+        return {convert(key): convert(item) for key, item in value.items()}
+    if isinstance(value, MutableSequence):
+        return [convert(item) for item in value]
+    if lossless and type(value) is tuple:
+        return tuple(convert(item) for item in value)
+    if lossless:
+        raise TypeError(f"{type(value).__name__} is no plain type")
+    return plain_equivalent(value)
+
+
+def plain_equivalent(value: Any) -> Any:
+    """`plain_value` of the types whose plain values have the same content, but other methods."""
+    if isinstance(value, Enum):
+        return plain_value(value.value)
+    if hasattr(type(value), "tolist"):  # an array, a tensor or one of their items
+        return plain_value(value.tolist())
+    if isinstance(value, Decimal):
+        return float(value)
+    if isinstance(value, str | bytes):
+        return value
+    if isinstance(value, Sequence):
+        return [plain_value(item) for item in value]
+    raise TypeError(f"{type(value).__name__} is no plain type")
+
+
+def described(value: Any) -> Any:
+    """A plain value, in which each object is a text such as `<function my_reward>`. The rows of a
+    data set count as one object."""
+    if isinstance(value, Mapping):
+        return {str(key): described(item) for key, item in value.items()}
+    if isinstance(value, MutableSequence | tuple):
+        if len(value) <= MAX_ITEMS or all(isinstance(item, Real) for item in value):
+            return [described(item) for item in value]
+    elif isinstance(value, str) or not has_items(value):
+        with suppress(TypeError):
+            return plain_value(value)
+    return f"<{type(value).__name__} {getattr(value, '__name__', 'object')}>"
+
+
+def has_items(value: object) -> bool:
+    """Whether a value is a sequence or an array, and not one number of NumPy or torch."""
+    is_array = hasattr(type(value), "tolist") and getattr(value, "shape", None) != ()
+    return is_array or isinstance(value, Sequence)
+
+
+def is_described(value: Any) -> bool:
+    """Whether a value holds what `described` makes of an object."""
+    if isinstance(value, dict):
+        return any(map(is_described, value.values()))
+    items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]
+    return any(isinstance(item, str) and DESCRIPTION.fullmatch(item) for item in items)

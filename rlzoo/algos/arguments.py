@@ -2,16 +2,24 @@
 
 import difflib
 import inspect
-import os
-from collections.abc import Iterable, Mapping, MutableSequence
-from enum import Enum
-from numbers import Integral, Real
+import math
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from rlzoo import introspection
 from rlzoo.errors import UserError
-from rlzoo.introspection import VARIADIC, constructor_signature, constructors
+from rlzoo.introspection import (
+    VARIADIC,
+    annotations_of,
+    check_arguments,
+    constructor_signature,
+    constructors,
+    is_own,
+)
 from rlzoo.models.source import loading_options
-from rlzoo.values import validation_error
+from rlzoo.values import FACTORY_ARGUMENTS, argument_error, described, plain_value, validation_error
 
 # Names in TRL's GRPOTrainer and GRPOConfig, and the argument that does the same here.
 TRL_NAMES = {
@@ -68,8 +76,7 @@ ELSEWHERE = {
     "bf16": 'Trainer(precision="bf16-mixed")',
     "output_dir": "Trainer(default_root_dir=...)",
 }
-COUNTS = ("updates", "passes", "tokens_per_microbatch")
-FREE_TEXT = {"policy", "lr", "optimizer", "scheduler", "teachers"}  # checked where they are used
+COUNTS = ("updates", "passes", "tokens_per_microbatch")  # for which 2.0 does not work
 NOT_SAVED = "<not saved>"  # stands for a function or an object in hyperparameters
 NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")  # a checkpoint loads without them
 
@@ -117,28 +124,51 @@ def given_arguments(
     positional = [p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
     given = dict(zip(positional, args, strict=False)) | kwargs
     require_saved({name: x for name, x in given.items() if name not in NEEDED_TO_TRAIN})
-    check_choices_and_counts(algorithm, given)
+    check_given(algorithm, given)
     return given
 
 
-def check_choices_and_counts(algorithm: type, given: Mapping[str, Any]) -> None:
-    """Raises a UserError for a text or a count that rlzoo's constructors do not take.
+def check_given(algorithm: type, given: Mapping[str, Any]) -> None:
+    """Checks each argument for the first constructor that names it, before any of them runs."""
+    left = dict(given)
+    for ancestor in algorithm.__mro__[:-1]:
+        if constructor := vars(ancestor).get("__init__"):
+            names = left.keys() & inspect.signature(constructor).parameters.keys()
+            check_call(algorithm, constructor, {name: left.pop(name) for name in names})
 
-    An argument that a user's constructor names is the user's, whatever an ancestor means by it.
-    """
-    ancestors = [base for base in algorithm.__mro__ if "__init__" in vars(base)]
-    owners: dict[str, tuple[type, Any]] = {}
-    for ancestor, parameters in zip(ancestors, constructors(algorithm), strict=False):
-        for parameter in parameters:
-            owners.setdefault(parameter.name, (ancestor, parameter.annotation))
-    for name in (given.keys() & owners.keys()) - FREE_TEXT:
-        owner, annotation = owners[name]
-        value = given[name]
-        is_checked = isinstance(value, str) or (name in COUNTS and type(value) in (int, float))
-        if not is_checked or not owner.__module__.startswith("rlzoo."):
-            continue
-        if problem := validation_error(annotation, value):
+
+def check_call(algorithm: type, constructor: Callable[..., None], given: Mapping[str, Any]) -> None:
+    """`check_arguments`, with what only holds for algorithms."""
+    if not is_own(constructor):
+        return
+    values = dict(given)
+    if isinstance(values.get("lr"), str):  # YAML reads 1e-6 as text
+        with suppress(ValueError):
+            values["lr"] = float(values["lr"])
+    check_arguments(algorithm, constructor, values)
+    for name in values.keys() & COUNTS:
+        if type(values[name]) is float:
+            problem = validation_error(annotations_of(constructor)[name], values[name])
             raise UserError(f"{algorithm.__name__}: {name} {problem}")
+    for name in values.keys() & FACTORY_ARGUMENTS.keys():
+        if isinstance(values[name], partial):
+            check_factory(algorithm, name, values[name].keywords)
+
+
+def check_factory(algorithm: type, name: str, keywords: Mapping[str, Any]) -> None:
+    """Raises a UserError for a number out of bounds in the `partial` of an optimizer or schedule.
+
+    Other libraries take more than torch: Adafactor None for `lr` and a pair for `eps`, and the
+    schedules of transformers any number for their steps.
+    """
+    for key in keywords.keys() & FACTORY_ARGUMENTS[name].keys():
+        value = described(keywords[key])
+        if not isinstance(value, int | float) and key != "betas":
+            continue
+        if name == "scheduler" and 0 < value < math.inf:
+            value = math.ceil(value)
+        if problem := argument_error(FACTORY_ARGUMENTS[name][key], value):
+            raise UserError(f"{algorithm.__name__}: {key} of {name} {problem}")
 
 
 def require_saved(arguments: Mapping[str, Any]) -> None:
@@ -157,20 +187,17 @@ def is_unsaved(value: object) -> bool:
 
 
 def running_arguments(algorithm: object) -> dict[str, Any]:
-    """The named arguments, defaults included, of the constructors that are building an object.
+    """The arguments of a class, defaults included, in the constructors that are building it.
 
-    As in Lightning's `save_hyperparameters`, a subclass's value replaces that of its parent.
+    Raises:
+        UserError: a subclass has passed on a value that rlzoo's constructor does not take.
     """
-    signature = constructor_signature(type(algorithm))
-    names = [name for name, p in signature.parameters.items() if p.kind not in VARIADIC]
-    values: dict[str, Any] = {}
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code.co_name == "__init__":
-            call = inspect.getargvalues(frame)
-            if call.args and call.locals.get(call.args[0]) is algorithm:
-                values |= {name: call.locals.get(name) for name in call.args[1:]}
-        frame = frame.f_back
+    for constructor, values in introspection.running_calls(algorithm):
+        check_call(type(algorithm), constructor, values)
+    values = introspection.running_arguments(algorithm)
+    introspection.record_arguments(algorithm, values)
+    parameters = constructor_signature(type(algorithm)).parameters
+    names = [name for name, parameter in parameters.items() if parameter.kind not in VARIADIC]
     return {name: values[name] for name in names if name in values}
 
 
@@ -192,7 +219,7 @@ def plain_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     plain = {}
     for name, value in {**arguments, **policy_by_name(arguments)}.items():
         try:
-            plain[name] = plain_value(value)
+            plain[name] = plain_value(value, lossless=True)
         except TypeError:
             plain[name] = NOT_SAVED
     return plain
@@ -208,20 +235,3 @@ def policy_by_name(arguments: Mapping[str, Any]) -> dict[str, Any]:
     if options["lora"] is None:
         return {"policy": options["path"]}
     return {"policy": options["path"], "lora": options["lora"]} if "lora" in arguments else {}
-
-
-def plain_value(value: Any) -> Any:
-    """A value of Python's built-in types. Raises a TypeError if there is no equal one."""
-    if value is None or type(value) in (bool, str):
-        return value
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    if isinstance(value, Real) and not isinstance(value, Enum):  # of NumPy too
-        return int(value) if isinstance(value, Integral) else float(value)
-    if isinstance(value, Mapping):
-        return {plain_value(key): plain_value(item) for key, item in value.items()}
-    if type(value) is tuple:
-        return tuple(plain_value(item) for item in value)
-    if isinstance(value, MutableSequence):
-        return [plain_value(item) for item in value]
-    raise TypeError(f"{type(value).__name__} is no plain type")

@@ -1,18 +1,16 @@
 """Checks and records the named arguments of a data module, which are its attributes too."""
 
 import inspect
-import os
-import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from rlzoo.errors import UserError
-from rlzoo.values import leaves, validation_error
+from rlzoo.introspection import record_arguments, running_calls
+from rlzoo.values import described, is_described, leaves, plain_value, validation_error
 
 GROUP = "datamodule"  # of conf/, whose keys are these arguments
 PIPELINES = {"none": False, "one_step": True}  # `prefetch` by the value of `pipeline=`
-MAX_ITEMS = 16  # of a list that is a hyperparameter; a longer one has the rows of a data set
-DESCRIPTION = re.compile(r"<\w+ \S+>")  # of an object, in hyperparameters
 
 
 def attribute_parameters(data: Any, cls: type) -> dict[str, inspect.Parameter]:
@@ -44,13 +42,23 @@ def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, A
 
 
 def check_arguments(data: Any, cls: type) -> None:
-    """Converts paths and NumPy's numbers to plain values, and raises a UserError for a value that
-    does not fit the annotation of its argument."""
+    """Converts paths and NumPy's numbers to plain values, raises a UserError for a value that does
+    not fit the annotation of its argument, and keeps the arguments for `constructor_arguments`.
+
+    It reads the attributes, which `take_dotted_arguments` may have set.
+    """
+    attributes = {}
     for name, parameter in attribute_parameters(data, cls).items():
-        value = plain_value(getattr(data, name))
+        value = getattr(data, name)
+        with suppress(TypeError):
+            value = value if isinstance(value, tuple) else plain_value(value)
         setattr(data, name, value)
+        attributes[name] = value
         if problem := validation_error(parameter.annotation, value):
             raise UserError(f"RolloutDataModule: {name} {problem}")
+    for constructor, arguments in reversed([*running_calls(data)]):
+        is_own = constructor is vars(cls)["__init__"]
+        record_arguments(data, arguments | attributes if is_own else arguments)
 
 
 def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,33 +70,6 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
     names = attribute_parameters(data, cls).keys() - others.keys()
     arguments = dict(others) | {name: getattr(data, name) for name in sorted(names)}
     return {name: described(value) for name, value in arguments.items()}
-
-
-def plain_value(value: Any) -> Any:
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    is_number = getattr(value, "shape", None) == ()
-    return value.item() if is_number else value
-
-
-def described(value: Any) -> Any:
-    """A plain value as it is. An object becomes a text such as `<function my_reward>`, which the
-    constructor refuses, so that `load_from_checkpoint` never replaces it by a default."""
-    value = plain_value(value)
-    if isinstance(value, str | int | float | None):
-        return value
-    if isinstance(value, dict):
-        return {str(key): described(item) for key, item in value.items()}
-    if isinstance(value, list | tuple) and len(value) <= MAX_ITEMS:
-        return [described(item) for item in value]
-    return f"<{type(value).__name__} {getattr(value, '__name__', 'object')}>"
-
-
-def is_described(value: Any) -> bool:
-    if isinstance(value, dict):
-        return any(map(is_described, value.values()))
-    items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]
-    return any(isinstance(item, str) and DESCRIPTION.fullmatch(item) for item in items)
 
 
 def check_not_described(arguments: Mapping[str, Any]) -> None:

@@ -9,11 +9,13 @@ from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.pretrained import policy_template
 from rlzoo.errors import UserError
 from rlzoo.export import check_export
+from rlzoo.introspection import checked
 from rlzoo.models.saving import gather_and_save, write_template
 from rlzoo.ranks import all_gather
 from rlzoo.values import PathText
 
 
+@checked
 class Export(Callback):
     """Writes the final policy, its tokenizer and its template to `policy/`, in Hugging Face format.
 

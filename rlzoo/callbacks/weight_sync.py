@@ -13,6 +13,7 @@ from torch import nn
 
 from rlzoo.engines.base import Engine, weights_checksum
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.models.gather import broken_weights, stored_weights
 from rlzoo.ranks import all_gather
 from rlzoo.values import Positive
@@ -41,6 +42,7 @@ def refuse_broken(policy: nn.Module) -> None:
 CHECKED_SYNCS = 2  # with check=first: at the start, and after the engine has slept once
 
 
+@checked
 class WeightSync(Callback):
     """Copies the trainer's weights to the engine, in memory, with their version.
 

@@ -12,6 +12,7 @@ import numpy as np
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, SourceIndex, as_lazy
 from rlzoo.data.templates import PromptSource, PromptTemplate, encode_split
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.sources import (
     SOURCE_COLUMN,
     Source,
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 
+@checked
 class Mixture:
     """The prompt source of `data=mixture`. Its prompts have the name of their source, and ids that
     begin with it.

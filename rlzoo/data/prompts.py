@@ -16,6 +16,7 @@ from rlzoo.data.tables import Table, open_table
 from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.rng import derive_seed
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast0, AtLeast1, PathText, Seed, ShareBelow1, Text
@@ -29,6 +30,7 @@ TextFormat = Literal["plain", "boxed", "hashes", "sentence", "any_of", "first", 
 AnswerFormat = Literal["auto", "any", TextFormat, ChoiceFormat]
 
 
+@checked
 class FilePrompts:
     """The prompt source of every `data=` but `arithmetic`.
 

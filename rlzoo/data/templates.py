@@ -8,11 +8,11 @@ import datetime
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import jinja2
 import numpy as np
-from omegaconf import OmegaConf
 from tqdm import tqdm
 
 from rlzoo.data.chat_templates import (
@@ -28,8 +28,9 @@ from rlzoo.data.chat_templates import (
 from rlzoo.data.files import LARGE, cached_arrays
 from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.types import Prompt
-from rlzoo.values import unescape
+from rlzoo.values import plain_value, unescape
 
 if TYPE_CHECKING:  # the verifier's workers import prompts, but need no transformers
     from transformers import PreTrainedTokenizerBase
@@ -55,6 +56,7 @@ NUM_PROBED = 64  # prompts by which the tokens of the template are counted
 BOUNDARY_TOKENS = 8  # that a question may have more of when the template is around it
 
 
+@checked
 class PromptTemplate:
     """A system turn and a user turn, rendered with the tokenizer's own chat template.
 
@@ -92,9 +94,10 @@ class PromptTemplate:
         self.apply_chat_template = apply_chat_template
         self.chats_alone = chats_alone
         self.only_with_answer = only_with_answer
-        if OmegaConf.is_config(arguments):
-            arguments = OmegaConf.to_container(arguments, resolve=True)  # type: ignore[assignment]
         self.arguments = dict(arguments or {})
+        for name, value in self.arguments.items():
+            with suppress(TypeError):  # a chat template may take functions and objects
+                self.arguments[name] = plain_value(value, lossless=True)
         self.date = date
         try:
             datetime.date.fromisoformat(date or DEFAULT_DATE)

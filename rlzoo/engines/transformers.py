@@ -38,6 +38,7 @@ from rlzoo.engines.decoding import (
     takes_cpu_decoder,
 )
 from rlzoo.engines.stop_strings import StopSearch, StopStrings
+from rlzoo.introspection import checked
 from rlzoo.models.checks import check_after_placement
 from rlzoo.models.gather import DTYPES, stored_weights
 from rlzoo.models.loading import prefill_batches
@@ -172,6 +173,7 @@ class StartedRows(NamedTuple):
     responses: Sequence[PendingResponse]
 
 
+@checked
 class TransformersEngine(BaseEngine):
     """Generates responses with its own copy of the policy.
 

@@ -37,6 +37,7 @@ from rlzoo.engines.vllm_base import (
     torch_threads,
 )
 from rlzoo.errors import UserError, first_line
+from rlzoo.introspection import checked
 from rlzoo.ranks import all_gather, world
 from rlzoo.values import AtLeast1, Positive, ShareAbove0, Text
 
@@ -66,6 +67,7 @@ REFUSED_OPTIONS = (  # of vllm.LLM: with them it may sample from another policy
 AUTO_SHARE = 0.4  # of a GPU, without a memory forecast; enough for a 1.5B model and its trainer
 
 
+@checked
 class VLLMEngine(VLLMBase):
     """Generates responses with vLLM in the trainer's process.
 

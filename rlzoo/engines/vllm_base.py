@@ -16,6 +16,7 @@ from torch import Tensor
 from rlzoo.engines.base import BaseEngine, Response, SamplingParams, empty_model
 from rlzoo.engines.stop_strings import StopSearch, StopStrings
 from rlzoo.errors import UserError, install_command
+from rlzoo.introspection import checked
 from rlzoo.models.gather import stored_weights
 from rlzoo.models.loading import (
     TokenLimits,
@@ -27,6 +28,7 @@ from rlzoo.models.loading import (
 from rlzoo.values import AtLeast1, PathText
 
 
+@checked
 class VLLMBase(BaseEngine):
     """The model of a vLLM engine.
 

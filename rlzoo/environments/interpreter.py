@@ -9,6 +9,7 @@ from annotated_types import Ge
 
 from rlzoo.environments.environment import Environment
 from rlzoo.environments.tools import Tool
+from rlzoo.introspection import checked
 from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.reward import SPARE_SECONDS, check_isolation, sandbox_pool
 from rlzoo.rewards.pool import WorkerPool, workers_for
@@ -35,6 +36,7 @@ run({code!r})
 """
 
 
+@checked
 class PythonInterpreter(Environment):
     """Runs Python programs of the policy.
 

@@ -13,6 +13,7 @@ from rlzoo.config.environment_class import check_environment_class, import_path
 from rlzoo.environments.chat import Call, ToolFormat
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import UserError, one_line
+from rlzoo.introspection import checked
 from rlzoo.ranks import world
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.rng import derive_seed
@@ -41,6 +42,7 @@ class ToolResult(NamedTuple):
         return message if self.returned is None else message | {"returned": self.returned}
 
 
+@checked
 class ToolRunner:
     """Runs tools that a policy can call, several times in one response.
 

@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.values import AtLeast1, Positive
 
 MAX_STEPS = 10**12
 
 
+@checked
 @dataclass(frozen=True)
 class Limits:
     """Stop conditions, checked before each rollout step; None never stops."""

@@ -22,6 +22,7 @@ from lightning.pytorch.loggers import TensorBoardLogger
 from lightning.pytorch.utilities import rank_zero_only
 
 from rlzoo.errors import UserError, atomic_write, install_command
+from rlzoo.introspection import checked
 from rlzoo.logs.loggers import Rows, RunLogger
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import latest_settings
@@ -54,6 +55,7 @@ class TensorBoard(TensorBoardLogger):
         return writer
 
 
+@checked
 class Tracker(RunLogger):
     """Base class: keeps the id of the run over resumes, and sends each step once.
 
@@ -161,6 +163,7 @@ class Tracker(RunLogger):
             self._save_state(**sent)
 
 
+@checked
 class WandB(Tracker):
     """Weights & Biases. Where an argument is None, the environment variable of wandb counts.
 
@@ -186,7 +189,7 @@ class WandB(Tracker):
         rollouts_every: AtLeast0 = 10,
         mode: Literal["offline", "online"] | None = None,
     ) -> None:
-        super().__init__(run_dir, title or os.environ.get("WANDB_NAME"), rollouts_every)
+        super().__init__(run_dir, title or os.environ.get("WANDB_NAME") or None, rollouts_every)
         self.project = project or os.environ.get("WANDB_PROJECT") or "rlzoo"
         self.entity = entity or os.environ.get("WANDB_ENTITY")
         self.mode = mode or os.environ.get("WANDB_MODE") or "offline"
@@ -236,6 +239,7 @@ class WandB(Tracker):
         self._run = None
 
 
+@checked
 class MLflow(Tracker):
     """MLflow.
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
 from rlzoo.models.policy import without_special_tokens
@@ -20,6 +21,7 @@ from rlzoo.values import AtLeast1, PathText, Text
 log = logging.getLogger(__name__)
 
 
+@checked
 class Classifier:
     """The probability of a label, or the score of a reward model, which has a single output.
 

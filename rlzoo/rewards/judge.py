@@ -25,6 +25,7 @@ from requests.utils import get_environ_proxies, select_proxy
 from urllib3.util import Retry
 
 from rlzoo.errors import UserError, one_line
+from rlzoo.introspection import checked
 from rlzoo.ranks import world
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.math.extraction import without_thoughts
@@ -77,6 +78,7 @@ class Reply(NamedTuple):
     tokens: int  # of request and reply
 
 
+@checked
 @dataclass(eq=False)
 class Judge:
     """The score that a model gives each response, from 0 to 1; a score of 1 is correct.

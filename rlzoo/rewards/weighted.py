@@ -13,6 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from torch import Tensor
 
 from rlzoo.errors import UserError, describe_raised
+from rlzoo.introspection import checked
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
@@ -26,7 +27,7 @@ from rlzoo.rewards.inspection import (
 )
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.types import Prompt, Rollouts
-from rlzoo.values import Share, Text
+from rlzoo.values import Share
 
 UNNAMED = ""  # the part of a reward that is a single function
 MIN_COUNT = 10  # fewer responses without a reward never stop a run
@@ -36,6 +37,7 @@ Progress = Callable[[int], None]
 log = logging.getLogger(__name__)
 
 
+@checked
 class WeightedReward:
     """Calls the parts of a reward and adds up their scores times their weights; NaN adds nothing.
 
@@ -67,7 +69,7 @@ class WeightedReward:
         self,
         parts: Mapping[str, Any],
         *,
-        verdict: Text | Sequence[Text] = "accuracy",
+        verdict: str | Sequence[str] = "accuracy",
         truncated: Literal["score", "wrong", "drop"] = "score",
         correct_above: float | None = None,
         whole_text: bool = False,

@@ -21,6 +21,7 @@ from transformers.utils.logging import disable_progress_bar
 from rlzoo.engines.base import FollowUps, OnResponse, Request, Response, SamplingParams
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.types import PolicyFactory
 from rlzoo.values import AtLeast1, Precision, Threads
 
@@ -28,6 +29,7 @@ CHECKSUM = "checksum"  # a message that asks for the checksum of the weights
 EXIT_SECONDS = 10.0  # until the process is killed
 
 
+@checked
 class EngineProcess(TransformersEngine):
     """TransformersEngine in another process.
 

@@ -41,6 +41,7 @@ from rlzoo.engines.base import (
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.vllm_base import StreamedResponse, VLLMBase, make_response, read_prompt_logprobs
 from rlzoo.errors import UserError, write_error
+from rlzoo.introspection import checked
 from rlzoo.ranks import all_gather, world
 from rlzoo.servers.http import RESUME, ReplicaError, Replicas, read_key, receive_text
 from rlzoo.servers.weight_transfer import Replica, send_by_nccl
@@ -92,6 +93,7 @@ def serve_command(path: str, port: int, max_model_len: int, *options: str) -> li
     ]
 
 
+@checked
 class VLLMServerEngine(VLLMBase):
     """Generates responses with the replicas of a server.
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 
+from rlzoo.introspection import checked
 from rlzoo.models.gather import local_shard
 from rlzoo.values import AtLeast1, Positive
 
@@ -33,6 +34,7 @@ def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
     return DDPStrategy(timeout=timedelta(seconds=timeout), gradient_as_bucket_view=True)
 
 
+@checked
 class FSDP(ModelParallelStrategy):
     """PyTorch's FSDP2: weights, gradients and optimizer states are sharded (arXiv:2304.11277).
 

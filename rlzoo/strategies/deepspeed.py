@@ -19,11 +19,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from rlzoo.errors import import_optional
+from rlzoo.introspection import checked
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.types import Update
 from rlzoo.values import AtLeast0, Positive
 
 
+@checked
 class DeepSpeed(DeepSpeedStrategy):
     """ZeRO stages 1 to 3 (arXiv:1910.02054).
 

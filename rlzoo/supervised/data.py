@@ -28,6 +28,7 @@ from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
@@ -48,6 +49,7 @@ CHUNK = 4096  # examples that are encoded together
 POOL = 16  # updates whose examples are sorted by length together, to save padding
 
 
+@checked
 class SFTDataModule(lightning.LightningDataModule):
     """Batches of (question, solution) pairs for `algo=sft`.
 
@@ -79,7 +81,7 @@ class SFTDataModule(lightning.LightningDataModule):
         source: PromptSource,
         tokenizer: PreTrainedTokenizerBase,
         *,
-        corpus: Sequence[tuple[str, str]] | None = None,
+        corpus: Sequence[tuple[Any, Any]] | None = None,
         rollouts: PathText | None = None,
         batch_size: AtLeast1 = 128,
         updates_per_step: AtLeast1 = 50,

@@ -15,6 +15,7 @@ from typing import Literal
 
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, Seed, Share
 
@@ -257,6 +258,7 @@ def to_prompt(family: str, level: int, problem: Problem) -> Prompt:
     )
 
 
+@checked
 class ArithmeticPrompts:
     """The prompt source behind `data=arithmetic`.
 
@@ -307,6 +309,7 @@ class ArithmeticPrompts:
 # The corpus the tiny policy was trained on
 
 
+@checked
 @dataclass(eq=False)
 class ArithmeticCorpus:
     """Solutions with errors and shortcuts, for supervised training.

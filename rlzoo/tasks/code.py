@@ -5,11 +5,13 @@ from pathlib import Path
 
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.types import Prompt
 
 FUNCTIONS = Path(__file__).with_name("functions.jsonl")
 
 
+@checked
 class CodePrompts:
     """The prompt source behind `data=code`: 40 functions for training, and 10 for validation, which
     are the test split too.

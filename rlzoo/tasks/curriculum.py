@@ -9,11 +9,13 @@ from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.callbacks.state import Run
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from rlzoo.values import ShareAbove0, Text
 
 
+@checked
 class Curriculum(Callback):
     """Trains on the prompts of the lowest level, and adds the next level whenever the policy is
     good enough at the highest one so far.

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.tasks.arithmetic import MAX_REPEATS, split_of
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, Seed
@@ -74,6 +75,7 @@ class Problem:
         )
 
 
+@checked
 class LetterCountingPrompts:
     """The prompt source behind `data=letter_counting`.
 

@@ -3,17 +3,18 @@
 import hashlib
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, Any
 
 from annotated_types import Ge, Le, Lt
-from omegaconf import OmegaConf
 
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.introspection import checked
 from rlzoo.rewards.pool import workers_for
 from rlzoo.tasks.grading import ANY_ANSWER, ENTRY, Request, TaskPool
 from rlzoo.types import Prompt
-from rlzoo.values import AtLeast0, Text
+from rlzoo.values import AtLeast0, Text, plain_value
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ Count = Annotated[int, Ge(1), Le(SEEDS_PER_SET // 2)]
 Cell = tuple[str, int | None]  # task and level
 
 
+@checked
 class ReasoningGymPrompts:
     """The prompt source behind `data=reasoning_gym`.
 
@@ -61,8 +63,8 @@ class ReasoningGymPrompts:
         levels: Sequence[AtLeast0] | None = None,
         template: PromptTemplate | None = None,
     ) -> None:
-        if OmegaConf.is_config(tasks):
-            tasks = OmegaConf.to_container(tasks, resolve=True)  # type: ignore[assignment]
+        with suppress(TypeError):  # the settings of a task may hold objects
+            tasks = plain_value(tasks, lossless=True)
         tasks = USUAL if tasks is None else tasks
         named = tasks if isinstance(tasks, Mapping) else dict.fromkeys(tasks)
         self.tasks = {name: dict(settings or {}) for name, settings in named.items()}

@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from rlzoo.errors import UserError, one_line
+from rlzoo.introspection import checked
 from rlzoo.rewards.base import Scores, is_correct
 from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.programs import called_names, last_program, read_tests, setup_code
@@ -38,6 +39,7 @@ VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")  # that programs can r
 SPARE_SECONDS = 5.0  # that a worker has beyond the limits which it enforces
 
 
+@checked
 @dataclass(eq=False, kw_only=True)
 class CodeReward:
     """1 for a program that passes all its tests, else 0 or the share of passed tests.

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge
 
+from rlzoo.introspection import checked
 from rlzoo.rewards.base import Scores, Verdict, is_correct
 from rlzoo.rewards.math.extraction import boxed_answer, encode_answer, final_answers, shorten
 from rlzoo.rewards.pool import WorkerPool, workers_for
@@ -17,6 +18,7 @@ NO_ANSWER = r"\boxed{\text{no answer at all}}"  # a response that equals no refe
 PRECEDENCE = (Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE)  # among accepted answers
 
 
+@checked
 class VerifierPool(WorkerPool):
     """Compares answers with `rlzoo.rewards.math.verdict` in worker processes; see `WorkerPool`.
 
@@ -112,6 +114,7 @@ class VerifierPool(WorkerPool):
         return text
 
 
+@checked
 class MathReward(VerifierPool):
     """A reward of 1 for a correct final answer, `wrong` for a wrong and 0 for an unverifiable one.
 
