@@ -33,6 +33,7 @@ from rlzoo.config.composition import (
     overrides_given,
     quoted_homes,
 )
+from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.subclasses import leave_defaults_to_class
 from rlzoo.errors import UserError, one_line, write_error
 from rlzoo.launch.inputs import check_start
@@ -123,6 +124,7 @@ def run(cfg: DictConfig) -> None:
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:  # before anything reads a setting, and before torch is imported, which takes seconds
         leave_defaults_to_class(cfg, overrides_given())
+        refuse_passed_by_run(cfg)
         check_start(cfg)
         if not cfg.plan and cfg.ckpt_path is None and is_first():
             print(f"The settings are valid. PyTorch is loading. run_dir={cfg.run_dir}", flush=True)

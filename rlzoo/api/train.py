@@ -36,6 +36,7 @@ from rlzoo.config.choices import (
     tool_choice,
 )
 from rlzoo.config.composition import UnknownKeys
+from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by
 from rlzoo.config.sources import expand_sources
@@ -119,6 +120,7 @@ def train(
         for i, callback in enumerate(callbacks):
             chosen |= callback_choice(callback, i)
         with configured_by(overrides, chosen | settings) as cfg:
+            refuse_passed_by_run(cfg)
             if data is None and not any(text.startswith("data=") for text in overrides):
                 check_questions(cfg)
             add_inputs(cfg, model, tokenizer, data)
@@ -196,6 +198,10 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
     """Saves a loaded model and rows to the run directory, where the configuration can name them."""
     folder = Path(str(cfg.run_dir)) / INPUTS
     if not isinstance(model, str | os.PathLike | None):
+        if cfg.model.get("lora") is None:
+            from rlzoo.models.loaded import check_trainable
+
+            check_trainable(model)
         cfg.model.path = str(save_model(model, tokenizer, folder))
     elif isinstance(tokenizer, str | os.PathLike):
         cfg.tokenizer = os.fspath(tokenizer)
@@ -209,10 +215,11 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
 
 
 def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
-    """Saves a loaded model, its tokenizer and its template; returns the directory."""
+    """Saves a loaded model, its tokenizer, its template and the names of its frozen weights;
+    returns the directory."""
     from transformers import AutoTokenizer
 
-    from rlzoo.models.saving import declare_defaults, write_template
+    from rlzoo.models.saving import declare_defaults, write_frozen, write_template
     from rlzoo.models.trained_template import trained_template
 
     if under_torchrun():
@@ -228,6 +235,7 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
     declare_defaults(model.config)
     model.save_pretrained(path)
     tokenizer.save_pretrained(path)
+    write_frozen(path, model)
     write_template(path, trained_template(model.name_or_path))
     return path
 

@@ -4,15 +4,23 @@ import argparse
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
 from omegaconf import OmegaConf
 
-from rlzoo.config.composition import conf_dir
-from rlzoo.config.names import OPTIONAL_KEYS, to_container
+from rlzoo.config.composition import compose_in_program, compose_node, conf_dir, setting_groups
+from rlzoo.config.names import (
+    ALGORITHM_KEYS,
+    ENGINES,
+    OPTIONAL_KEYS,
+    full_name,
+    passed_by_run,
+    to_container,
+    value_of,
+)
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import reward_node
 from rlzoo.config.signatures import target_of
@@ -29,12 +37,34 @@ CLASSIFIER = "rlzoo.rewards.classifier.Classifier"  # for the name of a model as
 # Settings of a saved configuration that another run does not take over; `sizes` are in the settings
 # that read them.
 NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes")
-FOLLOWING = {  # settings that have the value of one of the top level, unless set themselves
+FOLLOWING = {  # settings that have the value of another one, unless set themselves
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
     "seed": ("algo.seed", "datamodule.seed", "sampler.seed"),
     "val_every": ("callbacks.validation.every",),
+    "replay": ("datamodule.replay",),
+    "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
+    "init_from": ("model.init_from",),  # after the copies of `model`, which have its value
+    "model.path": tuple(f"{engine}.path" for engine in ENGINES),
+    "model.trust_remote_code": tuple(f"{engine}.trust_remote_code" for engine in ENGINES),
+    "datamodule.temperature": ("algo.temperature",),
+    "datamodule.max_prompt_tokens": tuple(f"{engine}.max_prompt_tokens" for engine in ENGINES),
+    "datamodule.max_response_tokens": tuple(f"{x}.max_response_tokens" for x in ("algo", *ENGINES)),
+    "trainer.accelerator": ("engine.accelerator",),
+    "trainer.precision": tuple(f"{engine}.precision" for engine in ENGINES),
+    "trainer.num_nodes": ("strategy.nodes",),
+    "trainer.devices": (
+        "strategy.devices",
+        "environment.processes",
+        "reward.parts.accuracy.processes",
+        "reward.parts.code.processes",
+        *(f"{engine}.processes" for engine in ENGINES),
+    ),
+    "eval": ("callbacks.validation.suites",),
+    "environment.target": ("data.environment",),
 }
+MAY_BE_ABSENT = ("eval", "environment.target")  # of FOLLOWING
+TEMPLATE = "data/template"  # the one group inside another
 
 
 def is_choice(key: str, value: Any) -> bool:
@@ -53,8 +83,29 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config", action="append", default=[], type=Path)
     known, others = parser.parse_known_args(arguments)
-    overrides = [override for file in known.config for override in file_overrides(file, others)]
-    return [*expand_rewards([*overrides, *others])]
+    for file in reversed(known.config):
+        others = with_file(file, others)
+    return [*expand_rewards(others)]
+
+
+def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
+    """The last override that chooses or deletes each config group."""
+    chosen = {}
+    for override in overrides:
+        key, _, value = override.partition("=")
+        group = key.removeprefix("~").replace(".", "/")
+        group = TEMPLATE if group == "template" else group
+        is_group = re.fullmatch(r"\w[\w/]*", group) and (conf_dir() / group).is_dir()
+        if is_group and not value.startswith("{"):  # a mapping sets single keys
+            chosen[group] = override
+    return chosen
+
+
+def group_of(key: str) -> str:
+    """The config group that has a key; for a key of the top level, the key."""
+    path = key.replace(".", "/")
+    is_template = f"{path}/".startswith((f"{TEMPLATE}/", "template/"))
+    return TEMPLATE if is_template else path.partition("/")[0]
 
 
 def expand_rewards(overrides: Iterable[str]) -> Iterator[str]:
@@ -151,34 +202,75 @@ def show_dollars(node: Any) -> Any:
     return node.replace(HIDDEN, "$") if isinstance(node, str) else node
 
 
-def file_overrides(file: Path, arguments: Sequence[str] = ()) -> list[str]:
-    """The settings of a YAML file as overrides.
+def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
+    """A command line that begins with the settings of a YAML file, except those of the groups that
+    `arguments` choose.
 
     A file written by hand has choices (`algo: grpo`) and single settings (`lr: 1e-6`). The
     config.yaml of a run has whole nodes, which replace those of conf/; its run_dir is left out.
-
-    Args:
-        arguments: the rest of the command line, which may refer to keys of the file.
     """
     settings = read_settings(file)
-    overrides = []
-    is_saved = all("_target_" in (settings.get(x) or ()) for x in ("algo", "model", "trainer"))
-    if is_saved:
-        settings = repeated_settings(settings)
-        groups = [name for name in settings if (conf_dir() / name).is_dir()]
-        overrides = [f"~{name}" for name in groups]
-        overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
-    else:
-        settings = with_sources_listed(settings)
+    if all("_target_" in (settings.get(x) or ()) for x in ("algo", "model", "trainer")):
+        return with_saved_settings(repeated_settings(settings), arguments)
+    settings = with_sources_listed(settings)
     referenced = re.findall(r"\$\{(\w+)", f"{settings} {arguments}")
+    overrides = []
     for key, value in leaves(settings, whole="_target_"):
         if is_choice(key, value):
             overrides.append(f"{key.replace('.', '/')}={text(value)}")
-        elif is_saved or key.partition(".")[0] in referenced or may_be_added(key):
+        elif key.partition(".")[0] in referenced or may_be_added(key):
             overrides.append(f"++{key}={text(value)}")
         else:  # as on the command line, where an unknown key gets advice
             overrides.append(f"{key}={text(value)}")
-    return overrides
+    return [*without_groups(overrides, chosen_groups(arguments)), *arguments]
+
+
+def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[str]:
+    """The overrides that neither choose one of the groups nor set one of their keys."""
+    if not groups:
+        return [*overrides]
+    keys = [override.lstrip("+").partition("=")[0] for override in overrides]
+    known = {*setting_groups(), TEMPLATE}
+    if any(group_of(key) not in known or key in ALGORITHM_KEYS for key in keys):
+        # A short name means what it means with the file's own choices.
+        classes = [x for x in overrides if "_target_" in x]
+        choices = expand_rewards([*chosen_groups(overrides).values(), *classes])
+        cfg = compose_in_program([*choices, "run_dir=unused"], "train")
+        keys = [key if "/" in key or key in known else full_name(cfg, key) or key for key in keys]
+    return [x for x, key in zip(overrides, keys, strict=True) if group_of(key) not in groups]
+
+
+def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> list[str]:
+    """`with_file` for the result of `repeated_settings`."""
+    chosen = chosen_groups(arguments)
+    replaced = {*chosen}
+    was_supervised = "batch_size" in (settings.get("datamodule") or ())
+    if "algo" in chosen and was_supervised != (chosen["algo"].replace("'", "") == "algo=sft"):
+        replaced |= {"datamodule", "callbacks"}  # which conf/algo/sft.yaml chooses
+    if TEMPLATE in chosen and "data" not in chosen:  # Hydra chooses none for a given node `data`
+        settings["data"]["template"] = to_container(
+            compose_node("data", "file", [chosen[TEMPLATE]]).template, resolve=False
+        )
+        arguments = [x for x in arguments if TEMPLATE not in chosen_groups([x])]
+    sizes = size_overrides(settings["model"].get("path"), replaced)
+    settings = {name: value for name, value in settings.items() if name not in replaced}
+    groups = [name for name in settings if (conf_dir() / name).is_dir()]
+    overrides = [f"~{name}" for name in groups if name != "eval"]  # which has no default
+    overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
+    overrides += [f"++{key}={text(value)}" for key, value in leaves(settings, whole="_target_")]
+    return [*overrides, *sizes, *arguments]
+
+
+def size_overrides(model_path: str, replaced: set[str]) -> list[str]:
+    """Overrides with which a repeated run has `sizes`, which come with the file of a model, if and
+    only if a group that is chosen anew reads them."""
+    are_read = bool(replaced & {"datamodule", "callbacks"})
+    if "model" in replaced:
+        return [] if are_read else ["~sizes"]
+    if not are_read:
+        return []
+    cfg = compose_in_program([f"model={text(model_path)}", "run_dir=unused"], "train")
+    return [f"+sizes={text(to_container(cfg.sizes, resolve=False))}"]
 
 
 def may_be_added(key: str) -> bool:
@@ -193,13 +285,25 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     settings["trainer"]["strategy"] = "${strategy}"
     if "sources" in (settings.get("data") or ()):
         settings["data"].pop("template", None)  # a copy of the first source's
-    cfg = OmegaConf.create(settings)
+    for key in passed_by_run(settings):  # the saved run did not read it
+        parent, _, last = key.rpartition(".")
+        del value_of(settings, parent)[last]
     for name, keys in FOLLOWING.items():
         for key in keys:
-            if name in settings and OmegaConf.select(cfg, key) == settings[name]:
-                OmegaConf.update(cfg, key, f"${{{name}}}")
-    settings = to_container(cfg, resolve=False)
+            restore_reference(settings, key, name)
     return {name: value for name, value in settings.items() if name not in NOT_REPEATED}
+
+
+def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
+    """Lets the setting `key` refer to the setting `source`, if it has that one's value."""
+    parent, _, last = key.rpartition(".")
+    node = value_of(settings, parent)
+    if not isinstance(node, dict) or last not in node or node[last] != value_of(settings, source):
+        return
+    if source in MAY_BE_ABSENT:
+        node[last] = f"${{oc.select:{source},null}}"
+    elif source.partition(".")[0] in settings:
+        node[last] = f"${{{source}}}"
 
 
 def follow_run_dir(node: Any, run_dir: str) -> Any:

@@ -1,6 +1,6 @@
 """The names of all settings, and the full name for a short one: `kl_coef` is `algo.kl_coef`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
@@ -9,7 +9,7 @@ from rlzoo.config.placeholders import AT_MOST, NUM_VALIDATED, PASSES
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.texts import UNLESS_TRAINED
 from rlzoo.errors import UserError
-from rlzoo.values import leaves
+from rlzoo.values import leaves, value_text
 
 OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")  # of the top level
 ALGORITHM_KEYS = {"algo.lr": "lr", "algo.lora": "model.lora"}  # arguments that conf/ has elsewhere
@@ -18,9 +18,38 @@ MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards
     "max_response_tokens": "datamodule.max_response_tokens",
     "max_responses": "limits.max_responses",
     "stop": "datamodule.stop",
+    "template": "data.template",
     "system": "data.template.system",
     "user_prefix": "data.template.user_prefix",
     "user_suffix": "data.template.user_suffix",
+}
+ENGINES = ("engine", "engine.vllm", "engine.transformers")  # engine=auto has the last two
+PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
+END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
+PASSED_BY_RUN = {  # arguments that the run itself passes to constructors, and what sets them
+    "datamodule.data": "Use data=NAME or data=FILE.",
+    "datamodule.source": "Use data=NAME or data=FILE.",
+    "datamodule.tokenizer": "Use tokenizer=DIRECTORY.",
+    "datamodule.sampler": "Use sampler=NAME.",
+    "datamodule.reward": "Use reward=NAME.",
+    "datamodule.engine": "Use engine=NAME.",
+    "datamodule.template": "Use template=NAME.",
+    "datamodule.tools": "Use environment=tools environment.tools=[MODULE.FUNCTION].",
+    "datamodule.environment": "Use environment=NAME.",
+    "datamodule.model": "Use model=NAME.",
+    "datamodule.trust_remote_code": "Use model.trust_remote_code=true or false.",
+    "datamodule.prefetch": "Use pipeline=one_step or pipeline=none.",
+    "algo.pad_token_id": PADDING,
+    **{f"{engine}.pad_token_id": PADDING for engine in ENGINES},
+    **{f"{engine}.eos_token_ids": END_TOKENS for engine in ENGINES},
+    "callbacks.export.tokenizer": "Use tokenizer=DIRECTORY.",
+    "reporter.run_dir": "Use run_dir=DIRECTORY.",
+    "trainer.enable_progress_bar": (
+        "Use +callbacks.bar._target_=lightning.pytorch.callbacks.TQDMProgressBar."
+    ),
+    "trainer.enable_model_summary": (
+        "Use +callbacks.summary._target_=lightning.pytorch.callbacks.ModelSummary."
+    ),
 }
 
 
@@ -81,6 +110,34 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     if len(matches) > 1:
         raise UserError(f"{name}= may be {' or '.join(matches)}. Give the full name.")
     return matches[0] if matches else None
+
+
+def passed_by_run(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """The values in `settings` that the run would replace by its own, by key."""
+    values = {key: value_of(settings, key) for key in PASSED_BY_RUN}
+    return {
+        key: value
+        for key, value in values.items()
+        if value is not None and not (key.startswith("trainer.") and value is False)  # as in conf/
+    }
+
+
+def refuse_passed_by_run(cfg: DictConfig) -> None:
+    """Raises a UserError for arguments that the run itself passes to their constructors."""
+    lines = [
+        f"{key}={value_text(value)} is no setting: the run passes it. {PASSED_BY_RUN[key]}"
+        for key, value in passed_by_run(to_container(cfg, resolve=False)).items()
+    ]
+    if lines:
+        raise UserError("\n".join(lines))
+
+
+def value_of(settings: Mapping[str, Any], key: str) -> Any:
+    """The value at a dotted key of nested mappings; None if there is none."""
+    value: Any = settings
+    for name in key.split("."):
+        value = value.get(name) if isinstance(value, Mapping) else None
+    return value
 
 
 def follows_another(text: str) -> bool:

@@ -55,6 +55,15 @@ def check_model(model: nn.Module) -> PreTrainedModel:
     return model
 
 
+def check_trainable(model: nn.Module) -> None:
+    """Raises a UserError if all weights of a model are frozen."""
+    if not any(parameter.requires_grad for parameter in model.parameters()):
+        raise UserError(
+            "All weights of the policy are frozen. Call model.requires_grad_(True), or add"
+            " lora={'r': 16}."
+        )
+
+
 def disable_module_noise(model: PreTrainedModel) -> None:
     """`disable_noise` for a model that is built: its modules have copied the rates."""
     disable_noise(model.config)

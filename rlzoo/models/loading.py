@@ -29,6 +29,7 @@ T = TypeVar("T")
 BUFFERS = re.compile(  # in old checkpoints; these are no weights
     r"rotary_emb\.(cos|sin)_cached$|\.attn\.(attention\.)?(masked_)?bias$"
 )
+FROZEN = "rlzoo_frozen.txt"  # in a model directory: names of weights that are not trained
 NOISE = ("drop", "jitter")  # in the names of noise rates: attn_pdrop, router_jitter_noise
 POSITIONS = (  # keys of config.json for the number of positions
     "max_position_embeddings",
@@ -227,6 +228,26 @@ def freeze_other_modalities(policy: PreTrainedModel) -> None:
     for parameter in policy.parameters():
         if id(parameter) not in text:
             parameter.requires_grad_(False)
+
+
+def freeze_listed(policy: PreTrainedModel, path: str) -> None:
+    """Freezes the weights that the file FROZEN of a model directory names.
+
+    Raises:
+        UserError: the model has no weight of such a name.
+    """
+    file = Path(model_directory(path)) / FROZEN
+    if not file.is_file():
+        return
+    names = set(file.read_text(encoding="utf-8").split())
+    weights = dict(policy.named_parameters(remove_duplicate=False))
+    if unknown := names - weights.keys():
+        raise UserError(
+            f"{file} names frozen weights that the model lacks: {short_list(unknown)}. Freeze only"
+            f" weights that {type(policy).__name__}.from_pretrained loads."
+        )
+    for name in names:
+        weights[name].requires_grad_(False)
 
 
 def disable_noise(config: PretrainedConfig) -> None:

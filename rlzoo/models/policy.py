@@ -29,6 +29,7 @@ from rlzoo.models.loading import (
     TokenLimits,
     check_tokenizer,
     explain_errors,
+    freeze_listed,
     load_config,
     load_model,
     longest_sequence,
@@ -152,7 +153,8 @@ def load_policy(
         trust_remote_code: run code that comes with a hub model.
         init_from: an rlzoo checkpoint or another model directory of the same architecture, from
             which only the weights are loaded. Adapters in a checkpoint are merged.
-        lora: settings of low-rank adapters, see `rlzoo.models.lora`; None trains all weights.
+        lora: settings of low-rank adapters, see `rlzoo.models.lora`; None trains all weights,
+            except those that were frozen in a model that a program passed to `rlzoo.train`.
 
     Raises:
         UserError: no model; weights that are missing, unexpected or not finite; a family whose
@@ -165,7 +167,9 @@ def load_policy(
             " may be float16."
         )
     policy = load_frozen(path, dtype, attention, trust_remote_code, init_from)
-    if lora is not None:
+    if lora is None:
+        freeze_listed(policy, path)
+    else:
         add_lora(policy, lora)
     set_checkpointing(policy, gradient_checkpointing, f"model.path={path}")
     return policy

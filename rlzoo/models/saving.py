@@ -18,6 +18,7 @@ from rlzoo.errors import UserError, one_line, write_error
 from rlzoo.models.checkpoints import match_permissions
 from rlzoo.models.defaults import DECLARED, defaults_of_config
 from rlzoo.models.gather import collect_on_cpu, not_finite
+from rlzoo.models.loading import FROZEN
 from rlzoo.models.lora import adapter_weights, write_adapter
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.transformers4 import add_old_names
@@ -140,6 +141,13 @@ def recorded_tokenizer(origin: Mapping[str, Any]) -> str | None:
             " --model with that tokenizer."
         )
     return path
+
+
+def write_frozen(folder: Path, model: PreTrainedModel) -> None:
+    """Writes the names of a model's frozen weights, if it has any, for `load_policy`."""
+    names = [name for name, weight in model.named_parameters() if not weight.requires_grad]
+    if names:
+        (folder / FROZEN).write_text("\n".join(names) + "\n", encoding="utf-8")
 
 
 def write_template(folder: Path, template: Mapping[str, Any] | None) -> None:

@@ -160,12 +160,8 @@ class PolicySource:
             )
         if is_adapted or self.lora is not None:
             return model
+        loaded.check_trainable(model)
         trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-        if not trained:
-            raise UserError(
-                "All weights of the policy are frozen. Call model.requires_grad_(True), or add"
-                " lora={'r': 16}."
-            )
         if any(parameter.dtype == torch.float16 for parameter in trained):
             raise UserError(
                 "The policy has weights in float16, whose first update gives NaN. Load it with"
