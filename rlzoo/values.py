@@ -6,6 +6,7 @@ Constructors compare their arguments with these annotations (`rlzoo.introspectio
 
 import json
 import math
+import operator
 import os
 import re
 import sys
@@ -15,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableSequence, Sequen
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from functools import cache, partial
+from functools import cache, partial, reduce
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Union
@@ -173,6 +174,14 @@ def without_hints(annotation: Any) -> Any:
     items = metadata(annotation)
     only_hints = items and all(isinstance(item, Hint) for item in items)
     return typing.get_args(annotation)[0] if only_hints else annotation
+
+
+def without_null(annotation: Any) -> Any:
+    """A union without None; other annotations stay the same."""
+    if typing.get_origin(annotation) not in (Union, types.UnionType):
+        return annotation
+    parts = [part for part in typing.get_args(annotation) if part is not type(None)]
+    return reduce(operator.or_, parts)
 
 
 @cache

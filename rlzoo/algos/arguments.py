@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from lightning import Trainer
+
 from rlzoo import introspection
 from rlzoo.errors import UserError
 from rlzoo.introspection import (
@@ -21,61 +23,6 @@ from rlzoo.introspection import (
 from rlzoo.models.source import loading_options
 from rlzoo.values import FACTORY_ARGUMENTS, argument_error, described, plain_value, validation_error
 
-# Names in TRL's GRPOTrainer and GRPOConfig, and the argument that does the same here.
-TRL_NAMES = {
-    "model": "policy",
-    "learning_rate": "lr",
-    "peft_config": "lora",
-    "beta": "kl_coef",
-    "epsilon": "clip_low",
-    "epsilon_high": "clip_high",
-    "delta": "dual_clip",
-    "num_iterations": "passes",
-    "steps_per_generation": "updates",
-    "loss_type": "aggregation",
-    "scale_rewards": "scale_by_std",
-    "mask_truncated_completions": "overlong_filter",
-    "per_device_train_batch_size": "tokens_per_microbatch",
-    "gradient_accumulation_steps": "tokens_per_microbatch",
-    "optim": "optimizer",
-    "optimizers": "optimizer",
-    "weight_decay": "optimizer",
-    "adam_beta1": "optimizer",
-    "adam_beta2": "optimizer",
-    "lr_scheduler_type": "scheduler",
-    "warmup_steps": "scheduler",
-    "warmup_ratio": "scheduler",
-}
-# Settings of other objects, under their names here and in TRL.
-ELSEWHERE = {
-    "data": "RolloutDataModule(data)",
-    "train_dataset": "RolloutDataModule(data)",
-    "reward": "RolloutDataModule(reward=...)",
-    "reward_funcs": "RolloutDataModule(reward=...)",
-    "engine": "RolloutDataModule(engine=...)",
-    "use_vllm": 'RolloutDataModule(engine="vllm")',
-    "sampler": "RolloutDataModule(sampler=...)",
-    "tools": "RolloutDataModule(tools=...)",
-    "environment": "RolloutDataModule(environment=...)",
-    "prompts_per_epoch": "RolloutDataModule(prompts_per_epoch=...)",
-    "responses_per_prompt": "RolloutDataModule(responses_per_prompt=...)",
-    "num_generations": "RolloutDataModule(responses_per_prompt=...)",
-    "responses_per_step": "RolloutDataModule(responses_per_step=...)",
-    "generation_batch_size": "RolloutDataModule(responses_per_step=...)",
-    "max_prompt_tokens": "RolloutDataModule(max_prompt_tokens=...)",
-    "max_prompt_length": "RolloutDataModule(max_prompt_tokens=...)",
-    "max_completion_length": "RolloutDataModule(max_response_tokens=...)",
-    "top_p": "RolloutDataModule(top_p=...)",
-    "num_train": "RolloutDataModule(num_train=...)",
-    "num_val": "RolloutDataModule(num_val=...)",
-    "callbacks": "Trainer(callbacks=...)",
-    "max_grad_norm": "Trainer(gradient_clip_val=...)",
-    "max_steps": "Trainer(max_steps=...)",
-    "max_epochs": "Trainer(max_epochs=...)",
-    "num_train_epochs": "Trainer(max_epochs=...)",
-    "bf16": 'Trainer(precision="bf16-mixed")',
-    "output_dir": "Trainer(default_root_dir=...)",
-}
 COUNTS = ("updates", "passes", "tokens_per_microbatch")  # for which 2.0 does not work
 NOT_SAVED = "<not saved>"  # stands for a function or an object in hyperparameters
 NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")  # a checkpoint loads without them
@@ -95,11 +42,16 @@ def refuse_unknown(algorithm: type, names: Iterable[str]) -> None:
 
 
 def advice(algorithm: type, name: str) -> str:
+    # Not above, since both import Hydra.
+    from rlzoo.config.other_libraries import advice_for_program
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+
     known = constructor_signature(algorithm).parameters
-    if name in ELSEWHERE:
-        return f"Set {ELSEWHERE[name]}."
-    if TRL_NAMES.get(name) in known:
-        return f"Use {TRL_NAMES[name]}=."
+    if translated := advice_for_program(name, known):
+        return translated
+    for owner in (RolloutDataModule, Trainer):
+        if name in constructor_signature(owner).parameters:
+            return f"Set {owner.__name__}({name}=...)."
     if similar := difflib.get_close_matches(name, [*known], n=1, cutoff=0.8):
         return f"Did you mean {similar[0]}=?"
     return (

@@ -109,6 +109,37 @@ def equivalents(row: dict[str, Any]) -> str:
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
 
 
+def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
+    """What a program sets for a setting of TRL that it gave to an algorithm; None if unknown.
+
+    Args:
+        arguments: those that the algorithm takes.
+    """
+    rows = (row for group in settings().values() for row in group)
+    has_name = (x for x in rows if name in f"{x.get('trl', '')} {x.get('trl_trainer', '')}".split())
+    row = next(has_name, None)
+    if row is None:
+        return None
+    if "to" not in row:
+        return f"It is {row['note']}."
+    setting = row.get("python") or python_setting(KEY.findall(row["to"])[0])
+    if setting is None:
+        return None
+    if not setting.endswith("="):
+        return f"Set {setting}."
+    return f"Use {setting}." if setting.removesuffix("=") in arguments else None
+
+
+def python_setting(key: str) -> str | None:
+    """The argument for a key of the algorithm or the data module; None for other keys."""
+    match key.split("."):
+        case ["algo", name, *_]:
+            return f"{name}="
+        case ["datamodule", name]:
+            return f"RolloutDataModule({name}=...)"
+    return None
+
+
 def tables() -> Iterator[str]:
     """The lines of the tables in docs/coming_from.md."""
     for heading, rows in settings().items():

@@ -3,6 +3,8 @@
 #   to      overrides, with VALUE for the user's value; without "=" if values differ in meaning
 #   values  the user's values that are written differently here, or select other overrides
 #   note    what differs
+#   python  what a program with a Trainer sets; by default the argument that `to` names
+#   trl_trainer  arguments of GRPOTrainer, which only a program has
 Steps:
   - {trl: num_generations, verl: rollout.n, to: datamodule.responses_per_prompt=VALUE, note: "the mean, if the sampler varies it"}
   - {trl: generation_batch_size, to: datamodule.responses_per_step=VALUE, note: "responses of a rollout step, over all processes"}
@@ -18,8 +20,8 @@ Steps:
   - verl: actor.ppo_micro_batch_size_per_gpu actor.ppo_micro_batch_size actor.ppo_max_token_len_per_gpu actor.use_dynamic_bsz rollout.log_prob_micro_batch_size_per_gpu rollout.log_prob_max_token_len_per_gpu rollout.log_prob_use_dynamic_bsz ref.log_prob_micro_batch_size_per_gpu ref.log_prob_max_token_len_per_gpu ref.log_prob_use_dynamic_bsz
     to: algo.tokens_per_microbatch
     note: "tokens; by default what fits into memory. It does not change the gradient"
-  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'sizes.max_responses=${passes:VALUE}'", note: "`${passes:5}` for five passes over the data. An epoch of `trainer.max_epochs` has `datamodule.prompts_per_epoch` prompts"}
-  - {trl: max_steps, to: limits.max_updates=VALUE, note: "or `limits.max_responses`, `limits.max_tokens`, `limits.max_seconds`"}
+  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'sizes.max_responses=${passes:VALUE}'", note: "`${passes:5}` for five passes over the data. An epoch of `trainer.max_epochs` has `datamodule.prompts_per_epoch` prompts", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
+  - {trl: max_steps, to: limits.max_updates=VALUE, note: "or `limits.max_responses`, `limits.max_tokens`, `limits.max_seconds`", python: 'Trainer(max_steps=...)'}
   - {verl: trainer.total_training_steps, to: limits.max_responses, note: "verl's steps × `datamodule.responses_per_step`"}
 Loss:
   - trl: loss_type
@@ -62,12 +64,12 @@ Loss:
   - trl: mask_truncated_completions
     note: "not supported. TRL masks the loss of truncated responses and counts them in the mean of their group; `reward.truncated=drop` leaves them out of both"
 Optimizer:
-  - {trl: learning_rate, verl: actor.optim.lr, to: lr=VALUE}
+  - {trl: learning_rate, verl: actor.optim.lr, to: lr=VALUE, python: 'lr='}
   - {verl: critic.optim.lr, to: critic_lr=VALUE, note: "with `algo=ppo`"}
   - {trl: weight_decay, verl: actor.optim.weight_decay, to: algo.optimizer.weight_decay=VALUE}
   - {trl: adam_beta1 adam_beta2, verl: actor.optim.betas, to: algo.optimizer.betas, note: "both, such as `[0.9, 0.999]`"}
-  - {trl: optim, to: algo.optimizer._target_, values: {adamw_torch: torch.optim.AdamW, adamw_torch_fused: torch.optim.AdamW, sgd: torch.optim.SGD}}
-  - {trl: max_grad_norm, verl: actor.grad_clip actor.optim.clip_grad, to: trainer.gradient_clip_val=VALUE}
+  - {trl: optim, to: algo.optimizer._target_, values: {adamw_torch: torch.optim.AdamW, adamw_torch_fused: torch.optim.AdamW, sgd: torch.optim.SGD}, trl_trainer: optimizers, python: 'optimizer='}
+  - {trl: max_grad_norm, verl: actor.grad_clip actor.optim.clip_grad, to: trainer.gradient_clip_val=VALUE, python: 'Trainer(gradient_clip_val=...)'}
   - trl: lr_scheduler_type
     verl: actor.optim.lr_scheduler_type actor.optim.warmup_style
     to: algo.scheduler._target_
@@ -89,7 +91,7 @@ Generation:
   - {trl: min_p repetition_penalty generation_kwargs, verl: rollout.do_sample, note: "not supported: responses are sampled from the policy itself"}
   - {trl: num_generations_eval, verl: rollout.val_kwargs.n, to: datamodule.val_responses=VALUE}
   - {verl: rollout.val_kwargs.temperature rollout.val_kwargs.top_p rollout.val_kwargs.top_k rollout.val_kwargs.do_sample, note: "not supported: a validation samples like the training. `rlzoo evaluate` has `temperature`"}
-  - {trl: use_vllm, to: engine, values: {"true": vllm, "false": transformers}}
+  - {trl: use_vllm, to: engine, values: {"true": vllm, "false": transformers}, python: 'RolloutDataModule(engine="vllm")'}
   - {trl: vllm_mode, to: engine, values: {colocate: vllm, server: vllm_server}}
   - {verl: rollout.name, to: engine, values: {vllm: vllm, hf: transformers}}
   - {trl: vllm_server_base_url, to: "engine=vllm_server engine.addresses=[VALUE]"}
@@ -106,7 +108,7 @@ Generation:
   - {trl: vllm_importance_sampling_clip_min, to: algo.tis_min=VALUE}
   - {trl: vllm_importance_sampling_mode, to: algo.tis_mode, values: {token_truncate: token_truncate, token_mask: token_mask}, note: "`geometric_mask` masks responses, by the mean of their tokens"}
 Data and rewards:
-  - {trl: train_dataset dataset_name, verl: data.train_files, to: data=file data.path=VALUE}
+  - {trl: train_dataset dataset_name, verl: data.train_files, to: data=file data.path=VALUE, python: 'RolloutDataModule(data)'}
   - {trl: eval_dataset, verl: data.val_files, to: data.val_path=VALUE, note: "with `data=file`"}
   - {trl: datasets, to: data, note: "a mixture, in which `fraction` is `weight`: `data=[{path: A, weight: 0.7}, {path: B, weight: 0.3}]`"}
   - {trl: dataset_config, to: data.subset=VALUE, note: "with `data=file`"}
@@ -114,23 +116,23 @@ Data and rewards:
   - {verl: data.prompt_key, to: data.question_column=VALUE, note: "with `data=file`"}
   - {verl: data.train_max_samples, to: data.max_prompts=VALUE, note: "with `data=file`"}
   - {trl: chat_template_kwargs, verl: data.apply_chat_template_kwargs, to: data.template.arguments=VALUE}
-  - {trl: reward_funcs, verl: custom_reward_function.path custom_reward_function.name reward.custom_reward_function.path reward.custom_reward_function.name, to: reward, note: "`MODULE.FUNCTION`, or a name that `rlzoo run reward=?` lists"}
+  - {trl: reward_funcs, verl: custom_reward_function.path custom_reward_function.name reward.custom_reward_function.path reward.custom_reward_function.name, to: reward, note: "`MODULE.FUNCTION`, or a name that `rlzoo run reward=?` lists", python: 'RolloutDataModule(reward=...)'}
   - {trl: reward_weights, to: reward.parts, note: "a `weight` for each function"}
   - {verl: reward_model.reward_manager reward.reward_manager.name, to: reward, values: {dapo: dapo}, note: "`MODULE.FUNCTION`, or a name that `rlzoo run reward=?` lists"}
   - {verl: reward_model.model.path reward.reward_model.model_path, to: reward=classifier reward.model=VALUE}
-  - {trl: tools, verl: rollout.multi_turn.tool_config_path rollout.multi_turn.function_tool_path, to: environment.tools, note: "`[MODULE.FUNCTION]`, with `environment=tools`"}
+  - {trl: tools, verl: rollout.multi_turn.tool_config_path rollout.multi_turn.function_tool_path, to: environment.tools, note: "`[MODULE.FUNCTION]`, with `environment=tools`", python: 'RolloutDataModule(tools=...)'}
   - {trl: environment_factory, to: environment, note: "`MODULE.CLASS`, or a file of conf/environment"}
   - {trl: max_tool_calling_iterations, verl: rollout.multi_turn.max_assistant_turns, to: environment.max_turns=VALUE}
 Model and hardware:
-  - {trl: model_name_or_path, verl: model.path, to: model=VALUE}
+  - {trl: model_name_or_path, verl: model.path, to: model=VALUE, trl_trainer: model, python: 'policy='}
   - {trl: model_revision, to: model, note: "`OWNER/NAME@REVISION`"}
   - {trl: dtype torch_dtype, verl: actor.fsdp_config.model_dtype, to: model.dtype=VALUE, values: {fp32: float32, bf16: bfloat16}, note: "of the weights"}
-  - {trl: bf16, to: trainer.precision, values: {"true": bf16-mixed, "false": 32-true}}
+  - {trl: bf16, to: trainer.precision, values: {"true": bf16-mixed, "false": 32-true}, python: 'Trainer(precision="bf16-mixed")'}
   - {verl: actor.fsdp_config.dtype, to: trainer.precision, values: {bfloat16: bf16-mixed, float32: 32-true}}
   - {trl: gradient_checkpointing, verl: model.enable_gradient_checkpointing, to: model.gradient_checkpointing=VALUE}
   - {trl: attn_implementation, to: model.attention=VALUE}
   - {verl: model.use_remove_padding, to: model.attention, values: {"true": packed, "false": sdpa}, note: "by default packed, if the model supports it"}
-  - {trl: peft_config use_peft lora_r lora_alpha lora_target_modules, verl: model.lora_rank model.lora_alpha model.target_modules, to: model.lora, note: "`{r: 16, alpha: 32}`"}
+  - {trl: peft_config use_peft lora_r lora_alpha lora_target_modules, verl: model.lora_rank model.lora_alpha model.target_modules, to: model.lora, note: "`{r: 16, alpha: 32}`", python: 'lora='}
   - {trl: fp16, note: "not supported: `trainer.precision=bf16-mixed` (T4, V100: `32-true`)"}
   - {trl: load_in_4bit load_in_8bit, note: "not supported: `model.lora` with `model.dtype=bfloat16` is the closest"}
   - {trl: deepspeed fsdp, verl: actor.strategy, to: strategy, values: {fsdp: fsdp, fsdp2: fsdp}, note: "`ddp`, `fsdp`, `deepspeed_zero2`, ..."}
@@ -143,7 +145,7 @@ Model and hardware:
   - {verl: trainer.device, to: trainer, values: {cuda: gpu, cpu: cpu}}
   - {trl: disable_dropout, verl: model.override_config.attention_dropout model.override_config.embd_pdrop model.override_config.resid_pdrop, note: "not needed: rlzoo trains without dropout"}
 Run:
-  - {trl: output_dir, verl: trainer.default_local_dir, to: run_dir=VALUE}
+  - {trl: output_dir, verl: trainer.default_local_dir, to: run_dir=VALUE, python: 'Trainer(default_root_dir=...)'}
   - {trl: eval_steps, verl: trainer.test_freq, to: val_every=VALUE, note: "rollout steps; TRL counts optimizer steps"}
   - {trl: eval_on_start, verl: trainer.val_before_train, note: "always on: a run validates before its first update. `callbacks.validation=null` turns all validations off"}
   - {trl: save_steps, verl: trainer.save_freq, to: callbacks.checkpoint.every=VALUE, note: "rollout steps; TRL counts optimizer steps"}

@@ -10,9 +10,9 @@ import math
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from os.path import expanduser, expandvars
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
@@ -20,24 +20,25 @@ from omegaconf.errors import OmegaConfBaseException
 from rlzoo.config import signatures
 from rlzoo.config.composition import did_you_mean, near_matches, update_old_keys
 from rlzoo.config.names import OPTIONAL_KEYS, to_container
-from rlzoo.config.signatures import HYDRA, REQUIRED, TRAINER, Signature, signature_of
+from rlzoo.config.signatures import HYDRA, Signature, signature_of
 from rlzoo.config.source_nodes import REWARDS, reward_keys
 from rlzoo.config.sources import expand_sources
+from rlzoo.config.trainer_arguments import REQUIRED, TRAINER
 from rlzoo.errors import UserError, first_line
 from rlzoo.rewards.inspection import ALL_RESPONSES, ONE_RESPONSE, VERL_RESPONSES
 from rlzoo.values import (
+    FACTORY_ARGUMENTS,
     AtLeast0,
-    AtLeast1,
     NonNegative,
     PathText,
     Positive,
     Seed,
-    ShareBelow1,
     Threads,
     is_path,
     refuses,
     validation_error,
     value_text,
+    without_null,
 )
 
 GPU_NAMES = (  # in GPUS of rlzoo/models/flops.py
@@ -92,23 +93,17 @@ ONE = (
     "reporter",
 )
 NAMED = ("callbacks", "logger")
-# Bounds that the annotations of the arguments lack.
-Betas = Annotated[Sequence[ShareBelow1], "betas"]
-OUTSIDE: dict[str, dict[str, Any]] = {
-    "algo.optimizer": {
-        **dict.fromkeys(("lr", "weight_decay", "eps", "momentum"), NonNegative),
-        "betas": Betas,
-    },
-    "algo.scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
+FACTORIES = {  # arguments of functions that are called later, whose annotations lack these types
+    **{f"algo.{name}": arguments for name, arguments in FACTORY_ARGUMENTS.items()},
     "model": {"path": PathText},
-    "datamodule": {  # a program may leave these to the model; a configuration has their values
-        "prompts_per_epoch": AtLeast1,
-        "responses_per_step": AtLeast1,
-        "max_prompt_tokens": AtLeast1,
-        "max_response_tokens": AtLeast1,
-        "on_too_long": Literal["error", "drop"],
-        "seed": Seed,
-    },
+}
+NOT_NULL = {  # a program may leave these to the model; a configuration has their values
+    "datamodule.prompts_per_epoch",
+    "datamodule.responses_per_step",
+    "datamodule.max_prompt_tokens",
+    "datamodule.max_response_tokens",
+    "datamodule.on_too_long",
+    "datamodule.seed",
 }
 PART = {"weight": float, "seconds": Positive}  # see rlzoo.rewards.weighted.Part
 KINDS = {  # by a base class: the group that takes it, and what a message says
@@ -273,9 +268,12 @@ def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[
             hint = suggest(name, signature.arguments, key) or f" Leave it out: ~{key}.{name}."
             problems[f"{key}.{name}"] = f"is nothing that {owner} takes.{hint}"
             continue
-        if (bounded := OUTSIDE.get(key, {}).get(name)) is not None:
+        if (bounded := FACTORIES.get(key, {}).get(name)) is not None:
             yield f"{key}.{name}", bounded
-        yield f"{key}.{name}", signature.arguments.get(name, Any)
+        annotation = signature.arguments.get(name, Any)
+        if f"{key}.{name}" in NOT_NULL:
+            annotation = without_null(annotation)
+        yield f"{key}.{name}", annotation
         for inner in inner_nodes(node, name):
             yield from node_types(cfg, f"{key}.{inner}", problems)
 

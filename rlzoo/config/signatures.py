@@ -16,61 +16,13 @@ from dataclasses import is_dataclass
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, cast, get_type_hints
+from typing import Any, NamedTuple, cast, get_type_hints
 
 from rlzoo.compatibility import present_name
 from rlzoo.errors import UserError, describe_raised
-from rlzoo.values import AtLeast1, Hint, InvalidValue, NonNegative, Precision
 
 HYDRA = ("_target_", "_partial_", "_recursive_", "_convert_", "_args_")  # Hydra's own keys
 KNOWN_PACKAGES = ("rlzoo", "lightning", "torch", "transformers")  # whose classes conf/ names
-
-# Lightning's Trainer. rlzoo stops, validates and saves between rollout steps. Some arguments would
-# interfere with that, so they have only the values listed here.
-# Without these, Lightning's defaults would apply, which do not work with rlzoo.
-REQUIRED = (
-    "strategy",
-    "accelerator",
-    "devices",
-    "num_nodes",
-    "max_epochs",
-    "enable_checkpointing",
-    "use_distributed_sampler",
-)
-LIMITS = "The run would end without a checkpoint: use limits.max_updates or limits.max_seconds"
-ROLLOUTS = "Responses would be generated and not trained on: use limits.* and datamodule.*"
-FIXED: dict[str, tuple[tuple[Any, ...], str]] = {  # allowed values, and what to use instead
-    "min_epochs": ((None, 0), LIMITS),
-    "max_steps": ((-1,), LIMITS),
-    "min_steps": ((None, 0), LIMITS),
-    "max_time": ((None,), LIMITS),
-    "fast_dev_run": ((False,), f"{LIMITS}; trial=true trains one rollout step"),
-    "gradient_clip_algorithm": ((None, "norm"), "rlzoo clips each parameter group by its norm"),
-    "accumulate_grad_batches": ((1,), "Use algo.tokens_per_microbatch"),
-    "limit_train_batches": ((None, 1.0), ROLLOUTS),
-    "overfit_batches": ((0.0, 0), ROLLOUTS),
-    "reload_dataloaders_every_n_epochs": ((0,), ROLLOUTS),
-    "use_distributed_sampler": ((False,), "rlzoo distributes prompts over processes itself"),
-    "enable_checkpointing": ((False,), "Use callbacks.checkpoint"),
-    "barebones": ((False,), "rlzoo needs callbacks and loggers"),
-    "logger": ((), "Use the group: logger=csv, or +logger.NAME._target_=CLASS"),
-    "callbacks": ((), "Use the group: +callbacks.NAME._target_=CLASS"),
-    "plugins": ((), "Use strategy= and trainer.precision"),
-    "strategy": ((), "Use the group: strategy=ddp, fsdp, deepspeed_zero2"),
-}
-TRAINER: dict[str, Any] = {
-    "accelerator": Literal["cpu", "gpu", "cuda"],
-    "devices": AtLeast1,
-    "num_nodes": AtLeast1,
-    "precision": Precision,
-    "max_epochs": Annotated[Literal[-1] | AtLeast1, Hint("-1 leaves the end to limits.*")],
-    "gradient_clip_val": Annotated[NonNegative | None, Hint("0 and null are off")],
-    "profiler": Literal["simple", "advanced", "pytorch"] | None,
-    **{
-        name: Annotated[Literal[values] if values else InvalidValue, Hint(hint)]
-        for name, (values, hint) in FIXED.items()
-    },
-}
 
 
 class Signature(NamedTuple):

@@ -7,6 +7,7 @@ what is refused.
 
 from __future__ import annotations
 
+import json
 import logging
 from typing import Any, NoReturn
 
@@ -18,24 +19,22 @@ from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.strategies.single_xla import SingleDeviceXLAStrategy
 from lightning.pytorch.strategies.xla import XLAStrategy
 
+from rlzoo.config.trainer_arguments import ACCUMULATION, FIXED
 from rlzoo.errors import UserError
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.strategies import FSDP
+from rlzoo.values import described
 
 log = logging.getLogger(__name__)
 
 NEVER = 10**9  # epochs between two validations of Lightning's, if the loop validates itself
 PRECISIONS = ("32-true", "bf16-mixed", "bf16-true", "64-true")
-ACCUMULATION = (
-    "An update already accumulates the gradients of its microbatches. For larger updates, lower the"
-    " algorithm's `updates`; to save memory, lower its `tokens_per_microbatch`."
-)
 FREEZING = (
     "It changes the optimizer's parameter groups during the run. Use `lora=`, or freeze parameters"
     " in the algorithm's `build_models`."
 )
 REFUSED_CALLBACKS: dict[type[Callback], str] = {
-    callbacks.GradientAccumulationScheduler: ACCUMULATION,
+    callbacks.GradientAccumulationScheduler: f"{ACCUMULATION}.",
     callbacks.BaseFinetuning: FREEZING,
     callbacks.BatchSizeFinder: (
         "There is no batch size to tune, also not for Tuner.scale_batch_size:"
@@ -73,19 +72,10 @@ def check_trainer(trainer: Trainer) -> None:
 
 def check_arguments(trainer: Trainer) -> None:
     settings = vars(trainer)  # Lightning declares only some of them
-    if trainer.accumulate_grad_batches != 1:
-        refuse(f"Trainer(accumulate_grad_batches={trainer.accumulate_grad_batches})", ACCUMULATION)
-    if settings["overfit_batches"]:
-        refuse(
-            f"Trainer(overfit_batches={settings['overfit_batches']})",
-            "Every rollout step generates new responses. To overfit, give the data module only as"
-            " many prompts as `prompts_per_epoch`.",
-        )
-    if trainer.gradient_clip_algorithm == "value":
-        refuse(
-            'Trainer(gradient_clip_algorithm="value")',
-            'Each parameter group is clipped by its norm. Use "norm".',
-        )
+    for name, fixed in FIXED.items():
+        value = settings.get(name, settings.get(f"_{name}"))
+        if fixed.in_programs and value not in fixed.values:
+            refuse(f"Trainer({name}={json.dumps(described(value))})", f"{fixed.advice}.")
     for name in ("limit_val_batches", "limit_test_batches"):
         if 0 < settings[name] < 1:
             refuse(
@@ -93,11 +83,6 @@ def check_arguments(trainer: Trainer) -> None:
                 "The engine answers all prompts as one batch. Give the data module fewer prompts,"
                 " or lower its `val_responses`.",
             )
-    if trainer._model_registry:
-        refuse(
-            "Trainer(model_registry=...)",
-            "Upload the directory that the algorithm's `save_pretrained` writes.",
-        )
 
 
 def check_train_limit(trainer: Trainer, length: int, updates: int) -> None:

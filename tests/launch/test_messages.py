@@ -11,7 +11,7 @@ from typing import Any
 
 import yaml
 
-from rlzoo.config.signatures import TRAINER
+from rlzoo.config.trainer_arguments import TRAINER
 from rlzoo.models.lora import DEFAULTS
 
 ROOT = Path(__file__).parents[2]

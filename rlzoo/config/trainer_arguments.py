@@ -1,0 +1,78 @@
+"""The arguments of Lightning's Trainer that are refused, in a configuration and in a program.
+
+A configured run stops, validates and saves between rollout steps, so it refuses more of them.
+"""
+
+from typing import Annotated, Any, Literal, NamedTuple
+
+from rlzoo.values import AtLeast1, Hint, InvalidValue, NonNegative, Precision
+
+
+class Fixed(NamedTuple):
+    """An argument that may have only some values."""
+
+    values: tuple[Any, ...]
+    advice: str  # what to use instead
+    in_programs: bool = False  # whether a program's own Trainer is held to them too
+
+
+# Without these, Lightning's defaults would apply, which do not work with rlzoo.
+REQUIRED = (
+    "strategy",
+    "accelerator",
+    "devices",
+    "num_nodes",
+    "max_epochs",
+    "enable_checkpointing",
+    "use_distributed_sampler",
+)
+LIMITS = "The run would end without a checkpoint: use limits.max_updates or limits.max_seconds"
+ROLLOUTS = "Responses would be generated and not trained on: use limits.* and datamodule.*"
+ACCUMULATION = (
+    "An update already accumulates the gradients of its microbatches. For larger updates, lower the"
+    " algorithm's `updates`; to save memory, lower its `tokens_per_microbatch`"
+)
+FIXED = {
+    "accumulate_grad_batches": Fixed((1,), ACCUMULATION, in_programs=True),
+    "overfit_batches": Fixed(
+        (0.0, 0),
+        "Every rollout step generates new responses. To overfit, give the data module only as many"
+        " prompts as `prompts_per_epoch`",
+        in_programs=True,
+    ),
+    "gradient_clip_algorithm": Fixed(
+        (None, "norm"), 'Each parameter group is clipped by its norm. Use "norm"', in_programs=True
+    ),
+    "model_registry": Fixed(
+        (None,),
+        "Upload the directory that the algorithm's `save_pretrained` writes",
+        in_programs=True,
+    ),
+    "min_epochs": Fixed((None, 0), LIMITS),
+    "max_steps": Fixed((-1,), LIMITS),
+    "min_steps": Fixed((None, 0), LIMITS),
+    "max_time": Fixed((None,), LIMITS),
+    "fast_dev_run": Fixed((False,), f"{LIMITS}; trial=true trains one rollout step"),
+    "limit_train_batches": Fixed((None, 1.0), ROLLOUTS),
+    "reload_dataloaders_every_n_epochs": Fixed((0,), ROLLOUTS),
+    "use_distributed_sampler": Fixed((False,), "rlzoo distributes prompts over processes itself"),
+    "enable_checkpointing": Fixed((False,), "Use callbacks.checkpoint"),
+    "barebones": Fixed((False,), "rlzoo needs callbacks and loggers"),
+    "logger": Fixed((), "Use the group: logger=csv, or +logger.NAME._target_=CLASS"),
+    "callbacks": Fixed((), "Use the group: +callbacks.NAME._target_=CLASS"),
+    "plugins": Fixed((), "Use strategy= and trainer.precision"),
+    "strategy": Fixed((), "Use the group: strategy=ddp, fsdp, deepspeed_zero2"),
+}
+TRAINER: dict[str, Any] = {
+    "accelerator": Literal["cpu", "gpu", "cuda"],
+    "devices": AtLeast1,
+    "num_nodes": AtLeast1,
+    "precision": Precision,
+    "max_epochs": Annotated[Literal[-1] | AtLeast1, Hint("-1 leaves the end to limits.*")],
+    "gradient_clip_val": Annotated[NonNegative | None, Hint("0 and null are off")],
+    "profiler": Literal["simple", "advanced", "pytorch"] | None,
+    **{
+        name: Annotated[Literal[values] if values else InvalidValue, Hint(hint)]
+        for name, (values, hint, _) in FIXED.items()
+    },
+}
