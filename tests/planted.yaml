@@ -372,7 +372,7 @@
 - [replies of tools train, Conversation.mask, "torch.full((len(part.token_ids),), generated)", "torch.full((len(part.token_ids),), True)", tests/environments/test_episodes.py]
 - [answers of earlier turns are encoded again, Conversation._reply, "torch.cat([part.token_ids for part in self.parts]).tolist()", "self.format.tokenizer(self.format.tokenizer.decode(torch.cat([part.token_ids for part in self.parts])), add_special_tokens=False).input_ids", tests/environments/test_episodes.py]
 - [the credit of PPO passes through replies of tools, PPO.compute_advantages, "pad_sequence(rollouts.masks, batch_first=True)", "pad_sequence([torch.ones(len(r), dtype=torch.bool) for r in rollouts.responses], batch_first=True)", tests/algos/test_ppo.py]
-- ["validation suites lack the tools of the run", "build_data", "[source, *(suite.data for suite in suites)]", "[source]", "tests/environments/test_runs_with_tools.py"]
+- ["validation suites lack the tools of the run", "build_parts", "[source, *other_sources]", "[source]", "tests/environments/test_runs_with_tools.py"]
 
 # Evaluation
 - ["no question solved is proof of 0%", estimate, "min(most, mean * (1 - mean) / stderr ** 2) if stderr else most", "min(most, mean * (1 - mean) / stderr ** 2) if stderr else 1000000000000.0", tests/evaluation/test_figures.py]

@@ -19,6 +19,7 @@ from omegaconf import OmegaConf
 from torch.distributed import TCPStore
 
 from rlzoo.callbacks import RankWatch, rank_watch
+from rlzoo.cluster import processes as ranks
 from rlzoo.cluster.processes import (
     check_launcher,
     check_processes,
@@ -30,7 +31,6 @@ from rlzoo.cluster.processes import (
 )
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
-from rlzoo.launch import processes as ranks
 from tests import warm
 from tests.forked import Program, Ranks
 

@@ -8,11 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hydra.errors import InstantiationException
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from rlzoo.assembly.templates import Template, choose_template
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.choices import (
     choose_reward,
@@ -184,7 +181,6 @@ def component_config(
     settings: Mapping[str, Any],
     context: Mapping[str, Any],
     folder: Path,
-    trained: Template | None = None,
 ) -> DictConfig:
     """The checked configuration of the components that are not built; the others are null.
 
@@ -192,7 +188,6 @@ def component_config(
         settings: the result of `check_component_settings`.
         context: what the files of conf/ refer to, such as `model.path` and `trainer.devices`.
         folder: gets the rows that the program passed as data.
-        trained: the template that the algorithm was trained with, if it was.
     """
     cfg = compose(choices.settings(settings) | dict(settings), "components")
     OmegaConf.set_struct(cfg, False)
@@ -205,30 +200,6 @@ def component_config(
     expand_sources(cfg, mixed_sources(choices.data), folder)
     groups = [group for group in GROUPS if cfg.get(group) is not None]
     check_groups(cfg, [*groups, *reward_keys(cfg)])
-    if cfg.data is None:
-        return cfg
-    adapt_to_rewards(cfg)
-    choose_template(cfg, None, trained)
+    if cfg.data is not None:
+        adapt_to_rewards(cfg)
     return cfg
-
-
-def build(node: DictConfig, **arguments: Any) -> Any:
-    """The object of a node. A UserError of its constructor is raised as it is."""
-    try:
-        return instantiate(node, **arguments)
-    except InstantiationException as error:
-        if isinstance(error.__cause__, UserError):
-            raise error.__cause__ from None
-        raise
-
-
-def build_engine(
-    node: DictConfig, policy: Callable[[], Any], stop_ids: Sequence[int], pad_token_id: int
-) -> Any:
-    """The engine of a node; `policy` builds the model of one that has a transformers model."""
-    arguments: dict[str, Any] = {"eos_token_ids": stop_ids, "pad_token_id": pad_token_id}
-    if "policy" in node:
-        arguments["policy"] = policy
-    elif "transformers" in node:  # engine=auto
-        arguments["transformers"] = {"policy": policy}
-    return build(node, **arguments)

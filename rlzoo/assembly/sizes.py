@@ -8,31 +8,52 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from hydra.utils import instantiate
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 from transformers import PretrainedConfig
 
+from rlzoo.assembly.given import SETTINGS_ONLY, Given
+from rlzoo.assembly.parts import build_source, build_tokenizer
 from rlzoo.cluster.processes import is_first
-from rlzoo.config.placeholders import PASSES, automatic_sizes, raw_text
+from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import (
+    NUM_VALIDATED,
+    PASSES,
+    automatic_sizes,
+    is_supervised,
+    raw_text,
+)
+from rlzoo.config.signatures import is_kind, target_of
+from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
+from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize, Sizes, fit_sizes, measure_prompts
 from rlzoo.models.loading import longest_sequence
-from rlzoo.models.policy import load_tokenizer
 
 log = logging.getLogger(__name__)
 
 
-def measure_data(cfg: DictConfig) -> DataSize:
+def find_data_size(cfg: DictConfig, given: Given) -> DataSize | None:
+    """As much of the data's size as the run needs; None if it needs none."""
+    if is_supervised(cfg):
+        return None
+    if automatic_sizes(cfg) or automatic_passes(cfg):
+        return measure_data(cfg, given)
+    nodes = () if cfg.data is None else data_nodes(cfg).values()
+    has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)  # others are generated
+    return count_prompts(cfg) if has_files else None
+
+
+def measure_data(cfg: DictConfig, given: Given = SETTINGS_ONLY) -> DataSize:
     """The number of training prompts that are not too long, and the longest one."""
-    tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, cfg.get("tokenizer"))
+    tokenizer = build_tokenizer(cfg, given)
     limit = cfg.datamodule.max_prompt_tokens
     drop_overlap = cfg.datamodule.on_overlap == "drop"
-    return measure_prompts(instantiate(cfg.data), tokenizer, limit, drop_overlap)
+    return measure_prompts(build_source(cfg, given), tokenizer, limit, drop_overlap)
 
 
 def count_prompts(cfg: DictConfig) -> DataSize:
     """The numbers of prompts for training and validation."""
-    source = instantiate(cfg.data)
+    source = build_source(cfg)
     with without_data_log():
         return DataSize(len(source.load("train")), len(source.load("val")))
 
@@ -54,7 +75,7 @@ def resolve_sizes(
     if resumed:
         before = resumed.get("datamodule") or {}
         values |= {name: before[name] for name in names if name in before}
-    elif "responses_per_step" in cfg.datamodule:
+    elif not is_supervised(cfg):
         sizes = Sizes(*(cfg.datamodule[name] for name in Sizes._fields))
         group = cfg.datamodule.responses_per_prompt
         sizes = fit_sizes(sizes, names, group, longest_sequence(model), size)
@@ -82,3 +103,30 @@ def automatic_passes(cfg: DictConfig) -> int:
     if passes is None or not is_default or has_limit or has_epochs or cfg.get("replay"):
         return 0
     return int(passes[1])
+
+
+def resolve_num_validated(cfg: DictConfig, resumed: Mapping[str, Any] | None = None) -> None:
+    """Replaces `${num_validated:...}` by its value, and logs it if it is not the usual one.
+
+    Args:
+        resumed: the configuration in the checkpoint that the run resumes. Its value stays, also if
+            the limit is raised, since all validations of a run must use the same prompts.
+    """
+    before = data_nodes(OmegaConf.create({"data": resumed.get("data") or {}})) if resumed else {}
+    for name, data in data_nodes(cfg).items():
+        resolve_validated(data, before.get(name) or {}, "" if name is None else f" of {name}")
+
+
+def resolve_validated(data: DictConfig, before: Mapping[Any, Any], label: str) -> None:
+    """`resolve_num_validated` for one data set, which had the settings `before`."""
+    for key, text in to_container(data, resolve=False).items():
+        if (default := NUM_VALIDATED.fullmatch(str(text))) is None:
+            continue
+        data[key] = value = before.get(key, data[key])
+        # Only some files have more than `val_prompts`; FilePrompts logs it then.
+        if key == "num_val" and value < int(default[1]) and is_first():
+            reason = f"because the run is short. Set data.{key}={default[1]} for all."
+            log.info(
+                f"Validation uses {value} questions{label} instead of {default[1]},"
+                f" {'as before the resume.' if key in before else reason}"
+            )

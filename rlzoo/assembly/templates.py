@@ -9,17 +9,16 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from hydra.errors import InstantiationException
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from rlzoo.assembly.parts import build
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.source_nodes import data_nodes, is_mixture
 from rlzoo.config.texts import UNLESS_TRAINED
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import PromptSource, has_answers
-from rlzoo.errors import UserError
 from rlzoo.models.trained_template import (
     NO_TEXTS,
     PLAIN,
@@ -131,20 +130,11 @@ def escaped(value: Any) -> Any:
     return value.replace("${", ESCAPED) if isinstance(value, str) else value
 
 
-def is_supervised(cfg: DictConfig) -> bool:
-    return "responses_per_step" not in cfg.datamodule
-
-
 def trains_on_answers(cfg: DictConfig, data: DictConfig) -> bool:
     """Whether a data set of a run has questions with reference answers or solutions."""
     if cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"):
         return True
-    try:
-        source: PromptSource = instantiate(data)
-    except InstantiationException as error:
-        if isinstance(error.__cause__, UserError):
-            raise error.__cause__ from None
-        raise
+    source: PromptSource = build(data)
     if hasattr(source, "require"):  # `FilePrompts`
         source.require(solution=is_supervised(cfg))
     with without_data_log():

@@ -17,8 +17,9 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedModel
 
 from rlzoo.algos.iterative_dpo import IterativeDPO
-from rlzoo.assembly.precision import resolve_precision
-from rlzoo.assembly.sizes import automatic_passes, count_prompts, measure_data, resolve_sizes
+from rlzoo.assembly.given import Assumptions
+from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.sizes import automatic_passes, count_prompts, measure_data
 from rlzoo.callbacks.validation import VALIDATION_SHARE, count_validations
 from rlzoo.cli.estimates import (
     GenerationWork,
@@ -27,7 +28,7 @@ from rlzoo.cli.estimates import (
     read_config,
 )
 from rlzoo.cli.partial_gain import plan_note, reread_tokens, segment_tokens_of
-from rlzoo.config.placeholders import expected_length
+from rlzoo.config.placeholders import expected_length, is_supervised
 from rlzoo.config.signatures import is_kind, target_of
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.sizes import DataSize
@@ -36,7 +37,6 @@ from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.base import empty_model
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
-from rlzoo.launch.resolve import freeze
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory.fitting import explain
 from rlzoo.memory.forecast import (
@@ -46,16 +46,14 @@ from rlzoo.memory.forecast import (
     DoesNotFit,
     Forecast,
     exceeding_phase,
-    forecast_memory,
     gb,
     offload_note,
 )
 from rlzoo.memory.inputs import (
     ENGINE_WORK,
     MAX_NUM_SEQS,
-    memory_inputs,
 )
-from rlzoo.memory.workload import configured_workload, on_gpu
+from rlzoo.memory.workload import on_gpu
 from rlzoo.models import flops
 from rlzoo.models.loading import model_directory
 
@@ -109,21 +107,16 @@ def plan_run(cfg: DictConfig) -> Plan:
     """
     gpu = planned_gpu(cfg)
     trust = cfg.model.trust_remote_code
-    config = read_config(cfg.model.path, trust)
     size = local_data(cfg)
     passes = 0 if size else automatic_passes(cfg)
-    resolve_sizes(cfg, config, size)
-    resolve_precision(cfg, model=config)
-    freeze(cfg)
-    model = empty_model(config, trust)
+    model = empty_model(read_config(cfg.model.path, trust), trust)
     total = machine_bytes() / cfg.trainer.devices if gpu is None else gpu.memory
     if gpu is None or (cfg.plan is True and torch.cuda.is_available()):
         vllm = why_not_vllm(cfg.trainer.accelerator) is None
     else:
         vllm = gpu.peak is not None  # engine=auto is transformers on a GPU without bfloat16
-    workload = configured_workload(cfg)
-    forecast = forecast_memory(memory_inputs(workload, model, total, vllm, size, read_config))
-    shares = MEAN_LENGTHS if "responses_per_step" in cfg.datamodule else ()
+    forecast = resolve(cfg, assumptions=Assumptions(total, vllm, read_config, size)).forecast
+    shares = () if is_supervised(cfg) else MEAN_LENGTHS
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated
     work = [count_work(cfg, share * longest, validated) for share in shares]

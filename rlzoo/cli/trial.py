@@ -12,6 +12,7 @@ import yaml
 from lightning import Callback
 from omegaconf import DictConfig
 
+from rlzoo.assembly.resolve import resolve
 from rlzoo.assembly.sizes import count_prompts
 from rlzoo.callbacks.source_metrics import accept_rate
 from rlzoo.callbacks.state import Run
@@ -26,11 +27,11 @@ from rlzoo.cli.partial_gain import (
 from rlzoo.cli.plan import count_work, table
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import conf_dir
+from rlzoo.config.placeholders import is_supervised
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.rollout_files import readable
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.launch.resolve import resolve
 from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
 from rlzoo.loop.rollout import RolloutLoop
@@ -185,13 +186,13 @@ def try_run(cfg: DictConfig) -> None:
     Raises:
         UserError: the run cannot start, or generates no responses.
     """
-    if "responses_per_step" not in cfg.datamodule or cfg.replay or cfg.ckpt_path:
+    if is_supervised(cfg) or cfg.replay or cfg.ckpt_path:
         raise UserError(
             "trial=true generates responses with a new policy, which this run does not. Leave out"
             " trial=true, and replay= or ckpt_path= if they are set."
         )
     whole = copy.deepcopy(cfg)
-    parameters = resolve(whole).inputs.shape.parameters
+    parameters = resolve(whole).forecast.inputs.shape.parameters
     step = one_step(cfg, whole, parameters)
     is_whole = step.datamodule.responses_per_step == whole.datamodule.responses_per_step
     if is_reduced(cfg, parameters):

@@ -19,6 +19,7 @@ from rlzoo.values import leaves
 # Which settings may change when a run resumes. The first pattern that matches a key counts.
 #   fixed: may not change     weights: may change with resume=weights, as all keys not listed here
 #   free: may change          rounding: may change, and results are equal up to rounding
+#   optimizer: as weights; the state of the optimizer holds the old value
 RULES = (
     ("free", "*run_dir"),
     ("fixed", "sampler.*|seed|init_from|algo._target_|datamodule._target_|model._target_"),
@@ -26,6 +27,8 @@ RULES = (
     ("fixed", "datamodule.updates_per_step|datamodule.corpus*|datamodule.seed"),
     ("fixed", "datamodule.group_by_length"),
     ("fixed", "sizes.prompts_per_epoch|sizes.responses_per_step"),
+    ("weights", "algo.scheduler.num_*"),  # of transformers, whose schedules are not saved
+    ("optimizer", "algo.optimizer*|algo.scheduler*|algo.lr|algo.critic_lr"),
     ("weights", "sizes.max_response_tokens|sizes.max_solution_tokens"),
     ("weights", "data.sources.*.weight|data.weights*"),
     ("weights", "trainer.accelerator|trainer.precision|trainer.gradient_clip_*"),
@@ -85,7 +88,7 @@ def is_automatic(cfg: DictConfig, key: str, value: Any) -> bool:
 
 def describe_changes(changed: Mapping[str, tuple[Any, Any]]) -> dict[str, list[str]]:
     """`key: old -> new` of changed settings, by their rule."""
-    texts: dict[str, list[str]] = {"fixed": [], "weights": [], "rounding": [], "free": []}
+    texts: dict[str, list[str]] = {rule: [] for rule, _ in RULES}
     for key, (old, new) in changed.items():
         texts[change_rule(key)].append(f"{key}: {format_value(old)} -> {format_value(new)}")
     return texts
@@ -99,7 +102,7 @@ def refusal(texts: Mapping[str, list[str]], source: Path, exact: bool) -> str:
         source: the checkpoint or run directory.
         exact: False with `resume=weights`, where more settings may change.
     """
-    refused = texts["fixed"] + (texts["weights"] if exact else [])
+    refused = texts["fixed"] + (texts["optimizer"] + texts["weights"] if exact else [])
     if not refused:
         return ""
     fixes = ["Use the values on the left"]
@@ -121,16 +124,23 @@ def change_rule(key: str) -> str:
 
 
 def differences(
-    before: dict[str, Any], cfg: DictConfig, old_overrides: Sequence[str], overrides: Sequence[str]
+    before: dict[str, Any],
+    cfg: DictConfig,
+    old_overrides: Sequence[str],
+    overrides: Sequence[str],
+    record: dict[str, Any] | None = None,
 ) -> dict[str, tuple[Any, Any]]:
     """Old and new values of the keys that differ, without keys that follow another (`${...}`).
 
     A key that only one configuration has counts if an override names it. Otherwise only the version
     of rlzoo differs.
+
+    Args:
+        record: the values of `cfg`, with all arguments of the algorithm; None: `cfg` alone.
     """
     both = (old_overrides, overrides)
     old_deleted, deleted = ([x for x in each if x.startswith("~")] for each in both)
-    after = to_container(cfg, resolve=True)
+    after = record or to_container(cfg, resolve=True)
     raw = to_container(cfg, resolve=False)
     changed = {}
     for key in dict.fromkeys([*dict(leaves(before)), *dict(leaves(after))]):

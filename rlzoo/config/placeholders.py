@@ -45,6 +45,11 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     return min(most, max(1, max(trained, step) // k // num_sources))
 
 
+def is_supervised(cfg: DictConfig) -> bool:
+    """Whether a run trains on written solutions, and generates no responses."""
+    return "responses_per_step" not in cfg.datamodule
+
+
 def expected_length(cfg: DictConfig, tokens: float) -> tuple[StepCosts, tuple[int, str] | None]:
     """The costs of a run that generates responses, and its `run_length`.
 

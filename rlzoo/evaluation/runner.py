@@ -14,6 +14,7 @@ from lightning.fabric.strategies.ddp import DDPStrategy
 from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.assembly.resolve import freeze
 from rlzoo.assembly.rewards import as_reward
 from rlzoo.assembly.templates import resolve_template
 from rlzoo.cluster.processes import check_processes, cluster_plugins, is_first, why_no_cuda
@@ -42,7 +43,6 @@ from rlzoo.evaluation.suites import (
     warn_of_own_template,
 )
 from rlzoo.launch.process_state import redirect_library_logs, set_up_process
-from rlzoo.launch.resolve import freeze
 from rlzoo.launch.run_dir import claim, describe, installed, make
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.fitting import resolve_engine_auto

@@ -12,7 +12,7 @@ from rlzoo.cluster.processes import is_first
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.changes import check_saved_config
 from rlzoo.config.environment_class import check_environment_class, import_path
-from rlzoo.config.placeholders import automatic_sizes
+from rlzoo.config.placeholders import automatic_sizes, is_supervised
 from rlzoo.config.schema import check_settings
 from rlzoo.config.signatures import ancestors
 from rlzoo.config.source_nodes import data_nodes
@@ -78,13 +78,13 @@ def check_inputs(cfg: DictConfig) -> None:
 
 
 def check_files(cfg: DictConfig, data: DictConfig) -> None:
-    is_supervised = "responses_per_step" not in cfg.datamodule
+    supervised = is_supervised(cfg)
     try:
         with without_data_log():
             source = instantiate(data)
-            source.require(solution=is_supervised and not cfg.datamodule.get("corpus"))
+            source.require(solution=supervised and not cfg.datamodule.get("corpus"))
             for split in ("train", "val"):  # `SFTDataModule` has other rules for rows
-                source.open_split(split) if is_supervised else source.load(split)
+                source.open_split(split) if supervised else source.load(split)
     except InstantiationException as error:
         if isinstance(error.__cause__, UserError):
             raise error.__cause__ from None

@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
-from rlzoo.config.placeholders import expected_length
+from rlzoo.config.placeholders import expected_length, is_supervised
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, is_known
 from rlzoo.errors import UserError, first_line
@@ -25,7 +25,7 @@ def warn_unused(cfg: DictConfig) -> None:
     """Logs the settings of the command line that no component of this run reads."""
     references = str(to_container(cfg, resolve=False))
     rollout_settings = ("engine", "sampler", "reward", "eval", "val_every", "replay", "pipeline")
-    supervised = "responses_per_step" not in cfg.datamodule
+    supervised = is_supervised(cfg)
     unused = []
     for override in overrides_given():
         key = override.lstrip("+").partition("=")[0]
@@ -105,7 +105,7 @@ def check_schedule(cfg: DictConfig) -> None:
 
 def max_updates(cfg: DictConfig) -> int | None:
     """The number of updates until the first limit; None without one."""
-    if cfg.replay is None and "responses_per_step" in cfg.datamodule:
+    if cfg.replay is None and not is_supervised(cfg):
         costs, length = expected_length(cfg, cfg.datamodule.max_response_tokens)
         return length and length[0] * costs.updates
     limit: int | None = OmegaConf.select(cfg, "limits.max_updates")

@@ -9,15 +9,16 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.assembly.memory import describe_workload
+from rlzoo.assembly.resolve import Resolved
 from rlzoo.compatibility import update_settings
 from rlzoo.config.changes import describe_changes, differences, refusal
 from rlzoo.config.composition import overrides_given
-from rlzoo.config.names import to_container
 from rlzoo.data.rollout_files import hash_file, rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger, Limits
-from rlzoo.memory.workload import configured_workload, sharding_of
+from rlzoo.memory.workload import sharding_of
 from rlzoo.models.checkpoints import (
     WEIGHTS_ALONE,
     checkpoint_format,
@@ -34,12 +35,13 @@ log = logging.getLogger(__name__)
 VOLATILE = ("_name_or_path", "transformers_version", "torch_dtype", "dtype", "use_cache", DECLARED)
 
 
-def check_resume(cfg: DictConfig, checkpoint: Path, state: dict[str, Any], exact: bool) -> None:
+def check_resume(resolved: Resolved, checkpoint: Path, state: dict[str, Any], exact: bool) -> None:
     """Raises a UserError if a run cannot resume from a checkpoint.
 
     Args:
         exact: whether the optimizer and its schedule are resumed too, not only the weights.
     """
+    cfg = resolved.settings
     saved = training_setup(state)
     if exact and state.get(WEIGHTS_ALONE):
         raise UserError(
@@ -51,7 +53,7 @@ def check_resume(cfg: DictConfig, checkpoint: Path, state: dict[str, Any], exact
     check_same_lora(cfg, checkpoint, state.get("lora"))
     if exact:
         check_strategy(cfg, checkpoint, saved)
-    for message in check_changes(cfg, checkpoint, state, exact):
+    for message in check_changes(cfg, checkpoint, state, exact, resolved.record):
         log.warning(message)
 
 
@@ -86,7 +88,7 @@ def check_strategy(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> 
 
 def check_same_lora(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any] | None) -> None:
     """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
-    lora = configured_workload(cfg).policy_options.get("lora")  # a subclass may set it
+    lora = describe_workload(cfg).policy_options.get("lora")  # a subclass may set it
     lora = None if lora is None else lora_settings(lora)
     current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (lora, saved))
     if current != previous:
@@ -102,12 +104,12 @@ def strategy_kind(cfg: DictConfig) -> str:
     return {"ddp": "file", "fsdp": "fsdp"}.get(sharding_of(cfg), "deepspeed")
 
 
-def make_record(cfg: DictConfig) -> dict[str, Any]:
+def checkpoint_record(config: dict[str, Any]) -> dict[str, Any]:
     """The configuration and the model's fingerprint, for checkpoints."""
     return {
-        "config": to_container(cfg, resolve=True),
+        "config": config,
         "overrides": overrides_given(),
-        "model": model_fingerprint(cfg.model.path),
+        "model": model_fingerprint(config["model"]["path"]),
     }
 
 
@@ -139,12 +141,17 @@ def saved_record(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any] | No
 
 
 def check_changes(
-    cfg: DictConfig, checkpoint: Path, state: dict[str, Any], exact: bool
+    cfg: DictConfig,
+    checkpoint: Path,
+    state: dict[str, Any],
+    exact: bool,
+    record: dict[str, Any] | None = None,
 ) -> list[str]:
     """Compares the configuration with the one in a checkpoint.
 
     Args:
         exact: False with `resume=weights`, where more settings may change.
+        record: of this run; None: its configuration alone.
 
     Returns:
         A warning if changes affect rounding.
@@ -156,7 +163,7 @@ def check_changes(
     if before is None:
         return []
     update_settings(before["config"])
-    changed = differences(before["config"], cfg, before["overrides"], overrides_given())
+    changed = differences(before["config"], cfg, before["overrides"], overrides_given(), record)
     texts = describe_changes(changed)
     model = model_fingerprint(cfg.model.path)
     if model and before["model"] and model != before["model"]:

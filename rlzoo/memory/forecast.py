@@ -13,16 +13,12 @@ from typing import Any, NamedTuple
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.data.sizes import DataSize
-from rlzoo.engines.auto import why_not_vllm
-from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
-from rlzoo.memory.inputs import CONTEXT, ENGINE_WORK, SLACK, MemoryInputs, memory_inputs
-from rlzoo.memory.workload import Hardware, Workload, configured_workload
+from rlzoo.memory.inputs import CONTEXT, ENGINE_WORK, SLACK, MemoryInputs
+from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
-from rlzoo.models.loading import load_config
 
 FILE = "forecast.json"
 MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}  # of a microbatch; larger ones are not faster
@@ -175,53 +171,6 @@ def fitting_tokens(inputs: MemoryInputs) -> int:
     sizes = range(WIDE_CPU_TOKENS if is_wide_on_cpu else MAX_TOKENS[device], 0, -TOKENS_STEP)
     fitting = (tokens for tokens in sizes if fits_training(inputs, tokens))
     return max(inputs.unsplit, next(fitting, TOKENS_STEP))
-
-
-def resolve_auto(cfg: DictConfig, size: DataSize | None = None) -> Forecast:
-    """Forecasts the run of a configuration, and replaces `auto` in it.
-
-    Raises:
-        UserError: the run does not fit.
-    """
-    trust = cfg.model.trust_remote_code
-    forecast = fit_engine(configured_workload(cfg), cfg.model.path, trust, size)
-    check_memory(forecast)
-    values = {
-        "algo.tokens_per_microbatch": forecast.tokens,
-        "model.gradient_checkpointing": forecast.inputs.setting.recompute,
-    }
-    replace_auto(cfg, values)
-    return forecast
-
-
-def fit_engine(
-    workload: Workload, model_path: str, trust_remote_code: bool, size: DataSize | None
-) -> Forecast:
-    """Forecasts a workload, and replaces `auto` in the settings of its engine.
-
-    Uses the total memory of a device, never what is free, so that the same command gives the same
-    run.
-    """
-    model = empty_model(load_config(model_path, trust_remote_code), trust_remote_code)
-    total = device_bytes(workload.hardware)
-    vllm = why_not_vllm(workload.hardware.accelerator) is None
-    forecast = forecast_memory(memory_inputs(workload, model, total, vllm, size))
-    check_host_memory(forecast, workload.hardware)
-    if workload.generation is None or workload.generation.engine is None:
-        return forecast
-    # engine=auto also uses transformers if vLLM does not support the model, which shows later.
-    fallback = memory_inputs(workload, model, total, vllm=False, size=size)
-    rows = forecast_phases(fallback, offloads=forecast.offloaded > 0).rows
-    values = {
-        "gpu_memory_share": forecast.share,
-        "vllm.gpu_memory_share": forecast.share,
-        "max_rows": forecast.rows,
-        "transformers.max_rows": rows,
-        "device": forecast.inputs.setting.device,
-        "transformers.device": forecast.inputs.setting.device,
-    }
-    replace_auto(workload.generation.engine, values)
-    return forecast
 
 
 def replace_auto(cfg: DictConfig, values: Mapping[str, Any]) -> None:

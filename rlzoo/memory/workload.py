@@ -1,19 +1,14 @@
 """What the memory of a run depends on: its algorithm, its devices and its sizes."""
 
-import logging
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from hydra.utils import instantiate
 from lightning import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
-from rlzoo.config.names import to_container
 from rlzoo.config.signatures import is_kind, target_of
-from rlzoo.config.source_nodes import all_reward_parts
 from rlzoo.memory.formulas import Sharding
 
 ZERO_STAGES: dict[int, Sharding] = {1: "zero1", 2: "zero2", 3: "zero3"}
@@ -101,43 +96,3 @@ def configured_hardware(cfg: DictConfig) -> Hardware:
     if "strategy" not in cfg:
         return hardware
     return hardware._replace(sharding=sharding_of(cfg), offload=bool(cfg.strategy.get("offload")))
-
-
-def configured_workload(cfg: DictConfig) -> Workload:
-    """The workload of `rlzoo run`. The algorithm is constructed, since only it knows what a
-    subclass has changed."""
-    with without_warnings():
-        algo = instantiate(cfg.algo)
-    data = cfg.datamodule
-    generation = None
-    if "responses_per_step" in data:
-        generation = Generation(
-            responses_per_step=data.responses_per_step,
-            val_responses=data.val_responses,
-            engine=cfg.engine,
-            reward=all_reward_parts(cfg),
-            has_pilots=bool(OmegaConf.select(cfg, "sampler.pilots")),
-            prefetch=cfg.pipeline != "none",
-            partial_rollout_tokens=data.get("partial_rollout_tokens"),
-            offload_trainer=data.get("offload_trainer", "auto"),
-        )
-    return Workload(
-        algo=algo,
-        policy_options=algo.policy_source.options or to_container(cfg.model, resolve=True),
-        hardware=configured_hardware(cfg),
-        max_prompt_tokens=data.max_prompt_tokens,
-        max_response_tokens=data.max_response_tokens,
-        generation=generation,
-        has_suites=bool(OmegaConf.select(cfg, "eval")),
-    )
-
-
-@contextmanager
-def without_warnings() -> Iterator[None]:
-    """Context in which nothing is logged; the run constructs its algorithm again, and logs then."""
-    level = logging.root.manager.disable
-    logging.disable(logging.WARNING)
-    try:
-        yield
-    finally:
-        logging.disable(level)

@@ -4,6 +4,8 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Literal, cast
 
 import lightning
@@ -11,14 +13,27 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.assembly.arguments import (
+    attribute_parameters,
     check_arguments,
     check_not_described,
     plain_arguments,
     take_dotted_arguments,
 )
 from rlzoo.assembly.checks import check_parts
-from rlzoo.assembly.components import Choices, check_component_settings
-from rlzoo.assembly.trainer import Assembly, find_model
+from rlzoo.assembly.components import Choices, check_component_settings, component_config
+from rlzoo.assembly.given import Given
+from rlzoo.assembly.memory import use_forecast
+from rlzoo.assembly.parts import build_parts, build_tokenizer
+from rlzoo.assembly.resolve import Resolved, resolve
+from rlzoo.assembly.trainer import (
+    Model,
+    advice_in_python,
+    check_same_tokenizer,
+    find_model,
+    resolve_again,
+    run_settings,
+    tokenizer_path,
+)
 from rlzoo.compatibility import OldNameWarning, renamed_attribute
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.data.lazy import (
@@ -43,6 +58,7 @@ from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import Limits, check_epoch
+from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.ranks import world
 from rlzoo.rewards.weighted import WeightedReward
@@ -120,6 +136,7 @@ class RolloutDataModule(lightning.LightningDataModule):
         rollout_step: rollout steps sampled in the run.
         budgets: responses of each prompt, by its id; None before they are set.
         order: of the training prompts, and the position in it.
+        resolved: the settings that `setup` has built the parts from; None before.
 
     Raises:
         UserError: a value is invalid, or a setting belongs to the algorithm or the Trainer.
@@ -200,7 +217,7 @@ class RolloutDataModule(lightning.LightningDataModule):
         check_not_described(components)
         self._settings = check_component_settings(self._choices, settings)
         self._given_tokenizer = tokenizer
-        self._assembly: Assembly | None = None
+        self.resolved: Resolved | None = None
         self._saved_state: dict[str, Any] | None = None  # that is loaded before `setup`
         built = self._choices.built()
         self.sampler: Sampler = sampler if isinstance(sampler, Sampler) else Uniform()
@@ -319,7 +336,7 @@ class RolloutDataModule(lightning.LightningDataModule):
                 "RolloutDataModule.setup needs the model of an algorithm. Let the Trainer call it:"
                 " trainer.fit(algorithm, datamodule=data)."
             )
-        if not self._has_prompts or self._assembly is not None:
+        if not self._has_prompts or self.resolved is not None:
             return True
         if self.trainer is None or (self.engine is not None and self.reward is not None):
             return False
@@ -328,39 +345,71 @@ class RolloutDataModule(lightning.LightningDataModule):
         return loop is not None and loop.given is None
 
     def connect(self, algo: Any) -> None:
-        """Builds the components at the first call, and fits the algorithm into memory."""
+        """Builds the parts at the first call, and fits the algorithm into memory."""
         model = find_model(algo, self.model, self.trust_remote_code)
-        assembly = self._assembly or Assembly(self, self._choices, self._settings, model)
-        if self._assembly is None:
-            self.build_prompts(assembly)
-            self.log_arguments()
-        else:
-            assembly.check_same_tokenizer(model, self._given_tokenizer, self.tokenizer)
-        self._assembly = assembly
+        with advice_in_python():
+            if self.resolved is None:
+                resolved = self.assemble(algo, model)
+                self.log_arguments()
+            else:
+                node = self.resolved.settings.model
+                first = Model(node.path, node.trust_remote_code)
+                is_given = self._given_tokenizer is not None
+                check_same_tokenizer(first, model, self.tokenizer, is_given)
+                resolved = resolve_again(self.resolved, self.given_objects(algo))
+        self.resolved = resolved
+        use_forecast(resolved.forecast, algo, self)
         self.use_sampler(self.trainer_sampler())
         self.load_prompts()
-        forecast = assembly.fit_memory(self, algo)
-        self.tokens_per_microbatch = forecast.tokens
-        self.needs_offload = forecast.offloaded > 0
-        if self.engine is None:
-            self.engine = assembly.build_engine(algo, self.tokenizer)
         check_parts(algo, self, Limits())
+
+    def assemble(self, algo: Any, model: Model) -> Resolved:
+        """Resolves the settings and builds the parts, as `rlzoo run` does."""
+        self._folder = TemporaryDirectory(prefix="rlzoo-data-")  # with the program's rows
+        folder = Path(self._folder.name)
+        names = attribute_parameters(self, RolloutDataModule).keys() - {*Choices._fields, "model"}
+        arguments = {name: getattr(self, name) for name in sorted(names - {"tokenizer", "stop"})}
+        context = run_settings(cast(lightning.Trainer, self.trainer), arguments, model)
+        if not self._has_prompts:
+            context["tokenizer"] = tokenizer_path(self._given_tokenizer, folder)
+        cfg = component_config(self._choices, self._settings, context, folder)
+        given = self.given_objects(algo)
+        given = given._replace(tokenizer=build_tokenizer(cfg, given))
+        resolved = resolve(cfg, given)
+        parts = build_parts(resolved.settings, given)
+        self.source = parts.source
+        self.tokenizer = parts.tokenizer
+        self.environment = parts.environment
+        self.reward = parts.reward
+        self.engine = parts.engine
+        if given.sampler is None:
+            self.sampler = cast(Sampler, parts.sampler)
+        self.on_too_long = cfg.datamodule.on_too_long
+        self.set_sizes(Sizes(*(cfg.datamodule[name] for name in Sizes._fields)))
+        return resolved
+
+    def given_objects(self, algo: Any) -> Given:
+        """The objects of the program, which the assembly does not build."""
+        sampler = self.callback_sampler()
+        is_named = isinstance(self._choices.sampler, str) and self.resolved is None
+        if sampler is None and not is_named:
+            sampler = self.sampler
+        built = self._choices.built()
+        return Given(
+            algo=algo,
+            hardware=trainer_hardware(cast(lightning.Trainer, self.trainer)),
+            trained_template=algo.policy_origin.get("template"),
+            source=self._choices.data if "data" in built else None,
+            tokenizer=self.tokenizer if self._has_prompts else None,
+            sampler=sampler,
+            reward=self._choices.reward if "reward" in built else None,
+            engine=self.engine,
+            environment=self._choices.environment if "environment" in built else None,
+        )
 
     @property
     def offloads_trainer(self) -> bool:
         return self.needs_offload if self.offload_trainer == "auto" else self.offload_trainer
-
-    def build_prompts(self, assembly: Assembly) -> None:
-        """Builds all components but the engine, whose size depends on them."""
-        if not self._has_prompts:
-            if isinstance(self._choices.sampler, str):
-                self.sampler = assembly.build_sampler()
-            self.tokenizer = assembly.load_tokenizer(self._given_tokenizer)
-            self.on_too_long = self.on_too_long or assembly.defaults.on_too_long
-            self.set_sizes(assembly.choose_sizes(self))
-            self.source = assembly.build_source()
-        self.environment = assembly.build_environment(self.source, self.tokenizer)
-        self.reward = assembly.build_reward()
 
     def log_arguments(self) -> None:
         trainer = cast(lightning.Trainer, self.trainer)
@@ -368,21 +417,28 @@ class RolloutDataModule(lightning.LightningDataModule):
             for logger in trainer.loggers:
                 logger.log_hyperparams({"datamodule": dict(self.hparams)})
 
-    def trainer_sampler(self) -> Sampler:
-        """The sampler among the Trainer's callbacks, or else that of this data module."""
+    def callback_sampler(self) -> Sampler | None:
+        """The sampler among the Trainer's callbacks, if there is one."""
         callbacks = vars(self.trainer)["callbacks"] if self.trainer else ()
         samplers = [callback for callback in callbacks if isinstance(callback, Sampler)]
         if len(samplers) > 1:
             names = " and ".join(type(sampler).__name__ for sampler in samplers)
             raise UserError(f"The Trainer's callbacks have several samplers: {names}. Keep one.")
-        if not samplers:
+        return samplers[0] if samplers else None
+
+    def trainer_sampler(self) -> Sampler:
+        """The sampler among the Trainer's callbacks, or else that of this data module."""
+        sampler = self.callback_sampler()
+        if sampler is None:
             return self.sampler
-        if self._choices.sampler is not None and samplers[0] is not self.sampler:
+        own = self._choices.sampler
+        if own is not None and sampler is not self.sampler:
+            name = own if isinstance(own, str) else type(self.sampler).__name__
             log.warning(
-                f"The Trainer's callback {type(samplers[0]).__name__} replaces the sampler"
-                f" {type(self.sampler).__name__} of RolloutDataModule. Pass only one of them."
+                f"The Trainer's callback {type(sampler).__name__} replaces the sampler {name} of"
+                " RolloutDataModule. Pass only one of them."
             )
-        return samplers[0]
+        return sampler
 
     # Prompts
 
@@ -568,7 +624,7 @@ class RolloutDataModule(lightning.LightningDataModule):
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
         """Continues from a `state_dict`. With `exact=False` the optimizer starts anew, and the
         validation prompts may differ."""
-        if not self._has_prompts and self._assembly is None:  # `load_from_checkpoint`
+        if not self._has_prompts and self.resolved is None:  # `load_from_checkpoint`
             self._saved_state = state
             return
         # Older checkpoints have no steps_per_plan, fingerprint and shard.

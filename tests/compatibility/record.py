@@ -36,7 +36,8 @@ def imports(text: str) -> Iterator[str]:
         yield f"from {module} import {' '.join(names.split()).strip('(), ')}"
     for name in DOTTED.findall(text):
         module, _, attribute = name.rpartition(".")
-        yield f"from {module} import {attribute}"
+        if attribute != "X":  # stands for any name
+            yield f"from {module} import {attribute}"
 
 
 def commands(text: str) -> Iterator[str]:

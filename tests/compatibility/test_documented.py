@@ -188,6 +188,8 @@ def missing_arguments(node: Mapping[str, Any]) -> set[str]:
     target = get_object(node["_target_"])
     makers = [vars(base).get("__init__") for base in getattr(target, "__mro__", ())] or [target]
     taken = {"defaults", "weight", "seconds"}  # of a file, and of a reward
+    if target.__name__ == "Mixture":
+        taken |= {"shared", "weights"}  # which the configuration hands to its sources
     for maker in makers:
         if inspect.isroutine(maker) and maker is not object.__init__:
             parameters = inspect.signature(maker).parameters

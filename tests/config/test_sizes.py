@@ -8,7 +8,8 @@ import torch
 from omegaconf.errors import ReadonlyConfigError
 from transformers import GPT2Config
 
-from rlzoo.assembly.sizes import resolve_sizes
+from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.sizes import resolve_num_validated, resolve_sizes
 from rlzoo.callbacks import Validation
 from rlzoo.callbacks.validation import VALIDATION_SHARE
 from rlzoo.config.composition import hydra_config
@@ -16,7 +17,6 @@ from rlzoo.config.schema import check_settings
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
-from rlzoo.launch.resolve import resolve, resolve_num_validated
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop

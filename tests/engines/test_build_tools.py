@@ -5,10 +5,10 @@ import sysconfig
 import pytest
 import torch
 
+from rlzoo.assembly.memory import fit_memory
 from rlzoo.engines.auto import missing_build_tools, why_not_vllm
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
-from rlzoo.memory.forecast import resolve_auto
 from rlzoo.models.loading import TINY
 from tests.config.test_configs import compose
 
@@ -25,7 +25,7 @@ def test_nothing_is_missing_on_this_machine():
 
 def test_policy_on_the_cpu_is_sampled_there():
     cfg = compose()
-    resolve_auto(cfg)
+    fit_memory(cfg)
     assert cfg.engine.accelerator == cfg.engine.transformers.device == "cpu"
     assert "trainer=gpu uses" in str(why_not_vllm(cfg.engine.accelerator))
 

@@ -4,9 +4,9 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
+from rlzoo.cluster import processes as devices
 from rlzoo.cluster.processes import check_processes
 from rlzoo.errors import UserError
-from rlzoo.launch import processes as devices
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from rlzoo.data.lazy import hash_prompts, prompt_changes
 from rlzoo.data.rollout_files import hash_file, replay_changes
 from rlzoo.errors import UserError
 from rlzoo.export import run_config
-from rlzoo.launch.resume import check_changes, make_record
+from rlzoo.launch.resume import check_changes, checkpoint_record
 from rlzoo.logs.loggers import read_rows
 from rlzoo.models.loading import TINY
 from rlzoo.supervised.data import hash_corpus
@@ -35,7 +35,7 @@ BEGUN = ("algo=grpo", "sampler=gvm", "engine=transformers")
 
 @pytest.fixture(scope="module")
 def saved() -> dict:
-    record = make_record(compose(*BEGUN))
+    record = checkpoint_record(OmegaConf.to_container(compose(*BEGUN), resolve=True))
     return {"RolloutDataModule": {"ledger": {}, "rollout_step": 1, "record": record}}
 
 

@@ -19,13 +19,14 @@ from transformers import (
     Qwen2Config,
 )
 
+from rlzoo.assembly.memory import describe_workload, fit_memory
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import fitting, formulas, inputs
 from rlzoo.memory import forecast as forecasts
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import saved_by_layer, shape_of
-from rlzoo.memory.workload import configured_workload, on_gpu
+from rlzoo.memory.workload import on_gpu
 from rlzoo.models import logprobs
 from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fused import fuse_layers
@@ -81,7 +82,7 @@ def large() -> dict[str, PreTrainedModel]:
 def foreseen(model: PreTrainedModel, *overrides: str, total: float = GPU) -> Forecast:
     cfg: DictConfig = compose("model=hf", "model.path=somewhere", *overrides)
     return forecasts.forecast_memory(
-        inputs.memory_inputs(configured_workload(cfg), model, total, vllm=on_gpu(cfg))
+        inputs.memory_inputs(describe_workload(cfg), model, total, vllm=on_gpu(cfg))
     )
 
 
@@ -424,7 +425,7 @@ def test_rows_are_settled_for_the_engine_that_stands_in_for_vllm(large, monkeypa
     monkeypatch.setattr(forecasts, "why_not_vllm", lambda accelerator: None)
     monkeypatch.setattr(forecasts, "device_bytes", lambda cfg: GPU)
     cfg = compose("model=hf", "model.path=somewhere", "trainer=gpu")
-    forecast = forecasts.resolve_auto(cfg)
+    forecast = fit_memory(cfg)
     assert cfg.engine.vllm.gpu_memory_share == forecast.share and forecast.rows is None
     own = foreseen(large["1.5B"], "trainer=gpu", "engine=transformers")
     assert cfg.engine.transformers.max_rows == own.rows and 1 < own.rows < 512
@@ -500,7 +501,7 @@ def test_vllm_cache_is_no_larger_than_all_responses():
     """vLLM keeps an object for each block of 16 tokens, and visits all of them at every sync."""
     cfg = compose("model=tiny", "trainer=gpu", "engine=vllm")
     forecast = forecasts.forecast_memory(
-        inputs.memory_inputs(configured_workload(cfg), load_policy("tiny"), GPU, vllm=True)
+        inputs.memory_inputs(describe_workload(cfg), load_policy("tiny"), GPU, vllm=True)
     )
     engine, longest = forecast.inputs.engine, forecast.inputs.longest
     tokens = (forecast.share * GPU - engine.fixed) / (engine.row / longest)
@@ -572,7 +573,7 @@ def test_run_logs_forecast_and_measured_memory(tmp_path: Path):
 def test_only_what_says_auto_is_settled():
     cfg = compose("algo.tokens_per_microbatch=2048", "engine.transformers.max_rows=64")
     with contextlib.suppress(UserError):
-        forecasts.resolve_auto(cfg)
+        fit_memory(cfg)
     assert cfg.algo.tokens_per_microbatch == 2048
     assert cfg.engine.transformers.max_rows == 64
     assert cfg.engine.vllm.gpu_memory_share == "auto"  # there is no GPU to take a share of

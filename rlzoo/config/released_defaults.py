@@ -5,10 +5,27 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.config.subclasses import restore_omitted_settings
+
 CHANGED_SIZES = {  # defaults in `sizes`: the released value, and today's
     "max_responses": (9216, 10752),
     "val_every": (8, "auto"),
 }
+
+
+def keep_released_defaults(cfg: DictConfig, resumed: Mapping[str, Any]) -> None:
+    """Gives a resumed run the values of the settings whose defaults have changed since its start.
+
+    Args:
+        resumed: the configuration in the checkpoint.
+    """
+    keep_released_sizes(cfg, resumed)
+    if "min_val_prompts" in cfg.data and "min_val_prompts" not in (resumed.get("data") or {}):
+        cfg.data.min_val_prompts = 0  # of a version without this setting
+    if cfg.resume == "exact":
+        restore_omitted_settings(cfg, resumed["algo"])
+    if cfg.algo.get("old_logprobs") == "auto":
+        cfg.algo.old_logprobs = resumed["algo"].get("old_logprobs", "auto")
 
 
 def keep_released_sizes(cfg: DictConfig, resumed: Mapping[str, Any]) -> None:

@@ -1,0 +1,144 @@
+"""Forecasts the memory of a run, and gives the settings that depend on it their values."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.assembly.parts import build
+from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import is_supervised
+from rlzoo.config.source_nodes import all_reward_parts
+from rlzoo.data.sizes import DataSize
+from rlzoo.engines.auto import why_not_vllm
+from rlzoo.engines.base import empty_model
+from rlzoo.memory.forecast import (
+    Forecast,
+    check_host_memory,
+    check_memory,
+    device_bytes,
+    forecast_memory,
+    forecast_phases,
+    replace_auto,
+)
+from rlzoo.memory.inputs import memory_inputs
+from rlzoo.memory.workload import Generation, Workload, configured_hardware
+from rlzoo.models.loading import load_config
+
+
+def fit_memory(
+    cfg: DictConfig, given: Given = SETTINGS_ONLY, size: DataSize | None = None, algo: Any = None
+) -> Forecast:
+    """Forecasts a run, and replaces `auto` in the settings of its engine, algorithm and model.
+
+    Uses the total memory of a device, never what is free, so that the same command gives the same
+    run.
+
+    Args:
+        algo: the algorithm of the settings, if it is constructed already.
+
+    Raises:
+        DoesNotFit: the run does not fit. A program's function that builds the policy is not
+            refused if `model=` names it, since its adapters and its precision are then unknown.
+    """
+    workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
+    trust = cfg.model.trust_remote_code
+    model = empty_model(load_config(cfg.model.path, trust), trust)
+    total = device_bytes(workload.hardware)
+    has_vllm = why_not_vllm(workload.hardware.accelerator) is None
+    forecast = forecast_memory(memory_inputs(workload, model, total, has_vllm, size))
+    check_host_memory(forecast, workload.hardware)
+    if given.algo is None or given.algo.policy_source.path is not None:
+        check_memory(forecast)
+    setting = forecast.inputs.setting
+    values: dict[str, Any] = {
+        "algo.tokens_per_microbatch": forecast.tokens,
+        "model.gradient_checkpointing": setting.recompute,
+    }
+    if workload.generation is not None and workload.generation.engine is not None:
+        # engine=auto also uses transformers if vLLM does not support the model, which shows later.
+        fallback = memory_inputs(workload, model, total, vllm=False, size=size)
+        fallback_rows = forecast_phases(fallback, offloads=forecast.offloaded > 0).rows
+        values |= {
+            "engine.gpu_memory_share": forecast.share,
+            "engine.vllm.gpu_memory_share": forecast.share,
+            "engine.max_rows": forecast.rows,
+            "engine.transformers.max_rows": fallback_rows,
+            "engine.device": setting.device,
+            "engine.transformers.device": setting.device,
+        }
+    replace_auto(cfg, values)
+    return forecast
+
+
+def use_forecast(forecast: Forecast, algo: Any, data: Any) -> None:
+    """Gives the objects of a run the forecast's values for their arguments that are "auto"."""
+    data.tokens_per_microbatch = forecast.tokens
+    data.needs_offload = forecast.offloaded > 0
+    if algo.has_auto_microbatches:
+        algo.tokens_per_microbatch = forecast.tokens
+    if algo.policy_source.options.get("gradient_checkpointing") == "auto":
+        algo.policy_source.set_option("gradient_checkpointing", forecast.inputs.setting.recompute)
+
+
+def estimate_memory(cfg: DictConfig, given: Given, assumptions: Assumptions) -> Forecast:
+    """Forecasts a run on an assumed device, whether or not it fits."""
+    trust = cfg.model.trust_remote_code
+    model = empty_model(assumptions.read_config(cfg.model.path, trust), trust)
+    inputs = memory_inputs(
+        describe_workload(cfg, given),
+        model,
+        assumptions.device_bytes,
+        assumptions.has_vllm,
+        assumptions.data_size,
+        assumptions.read_config,
+    )
+    return forecast_memory(inputs)
+
+
+def describe_workload(cfg: DictConfig, given: Given = SETTINGS_ONLY) -> Workload:
+    """What the memory of a run depends on. The algorithm is constructed unless it is given, since
+    only it knows what a subclass has changed."""
+    algo = given.algo
+    if algo is None:
+        with without_warnings():
+            algo = build(cfg.algo)
+    return Workload(
+        algo=algo,
+        policy_options=algo.policy_source.options or to_container(cfg.model, resolve=True),
+        hardware=given.hardware or configured_hardware(cfg),
+        max_prompt_tokens=cfg.datamodule.max_prompt_tokens,
+        max_response_tokens=cfg.datamodule.max_response_tokens,
+        generation=None if is_supervised(cfg) else describe_generation(cfg, given),
+        has_suites=bool(OmegaConf.select(cfg, "eval")),
+    )
+
+
+def describe_generation(cfg: DictConfig, given: Given) -> Generation:
+    data = cfg.datamodule
+    sampler = given.sampler
+    pilots = OmegaConf.select(cfg, "sampler.pilots") if sampler is None else sampler.pilots
+    return Generation(
+        responses_per_step=data.responses_per_step,
+        val_responses=data.val_responses,
+        engine=cfg.engine,
+        reward=all_reward_parts(cfg),
+        has_pilots=bool(pilots),
+        prefetch=cfg.pipeline != "none",
+        partial_rollout_tokens=data.get("partial_rollout_tokens"),
+        offload_trainer=data.get("offload_trainer", "auto"),
+    )
+
+
+@contextmanager
+def without_warnings() -> Iterator[None]:
+    """Context in which nothing is logged; the run constructs its algorithm again, and logs then."""
+    level = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        yield
+    finally:
+        logging.disable(level)

@@ -1,0 +1,138 @@
+"""The record of a run: all its settings as plain values, with every argument of its algorithm."""
+
+import re
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from hydra.errors import InstantiationException
+from omegaconf import DictConfig
+
+from rlzoo.assembly.given import Given
+from rlzoo.assembly.memory import without_warnings
+from rlzoo.assembly.parts import build
+from rlzoo.config.names import to_container
+from rlzoo.introspection import RECORD, constructor_arguments, constructor_signature
+from rlzoo.values import described, is_described
+
+FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself passes to its parent
+# Arguments of an algorithm that are the model, or that it takes from tokenizer and reward
+NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
+OF_DATA_MODULE = ("temperature", "max_response_tokens")  # None stands for its value
+GIVEN_TWICE = re.compile(r"multiple values for (?:keyword )?argument '(\w+)'")
+
+
+def make_record(cfg: DictConfig, given: Given, algo: Any) -> dict[str, Any]:
+    """The resolved settings, completed by the arguments of the objects that they do not list."""
+    record = to_container(cfg, resolve=True)
+    if given.algo is not None:
+        record["algo"] = describe_algorithm(algo)
+    else:
+        add_unlisted_arguments(record, cfg.algo, algo)
+    if given.sampler is not None:
+        arguments = constructor_arguments(given.sampler)
+        record["sampler"] = describe_object(type(given.sampler), arguments)
+    return record
+
+
+def headline(record: Mapping[str, Any]) -> str:
+    """One line that names algorithm, sampler, model and learning rate."""
+    algo = record.get(FIXED_ARGUMENTS, {}) | record["algo"]
+    lr = algo.get("lr", (algo.get("optimizer") or {}).get("lr"))
+    names = {"algorithm": class_name(algo)}
+    if "responses_per_step" in record["datamodule"]:
+        names["sampler"] = class_name(record["sampler"])
+    names["model"] = record["model"]["path"]
+    names["learning rate"] = "that of the optimizer" if lr is None else f"{lr:g}"
+    return f"Training with {', '.join(f'{name} {value}' for name, value in names.items())}."
+
+
+def class_name(node: Mapping[str, Any]) -> str:
+    return str(node["_target_"]).rpartition(".")[2]
+
+
+def add_unlisted_arguments(record: dict[str, Any], node: DictConfig, algo: Any) -> None:
+    """Adds the arguments that an algorithm has from its class, and not from its node.
+
+    Those that its constructor does not take go to `FIXED_ARGUMENTS`, so that `record["algo"]`
+    builds the same algorithm.
+    """
+    arguments = plain_items(algorithm_arguments(algo))
+    unlisted = {name: value for name, value in arguments.items() if name not in node}
+    if node.get("optimizer") is not None:
+        unlisted.pop("lr", None)  # which would replace that of the optimizer
+    if unlisted.get("lora") is None:
+        unlisted.pop("lora", None)  # `model.lora` has it
+    if "lr" in unlisted:
+        record.setdefault("lr", unlisted["lr"])
+    accepted = accepted_arguments(node, type(algo), unlisted)
+    record["algo"] |= accepted
+    fixed = {name: value for name, value in unlisted.items() if name not in accepted}
+    if fixed and not is_own_class(type(algo)):
+        record[FIXED_ARGUMENTS] = fixed
+
+
+def is_own_class(algorithm: type) -> bool:
+    return algorithm.__module__.startswith("rlzoo.")
+
+
+def accepted_arguments(
+    node: DictConfig, algorithm: type, arguments: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Those of some arguments that the class of a node takes besides the node's own.
+
+    Only a call shows that a constructor passes one to its parent itself, beside `**kwargs`.
+    """
+    parameters = constructor_signature(algorithm).parameters
+    accepted = {name: value for name, value in arguments.items() if name in parameters}
+    while accepted:
+        try:
+            with without_warnings():
+                build(node, **accepted)
+            break
+        except InstantiationException as error:
+            twice = GIVEN_TWICE.search(str(error.__cause__))
+            if twice is None or twice[1] not in accepted:
+                return {}
+            del accepted[twice[1]]
+    return accepted
+
+
+def algorithm_arguments(algo: Any) -> dict[str, Any]:
+    """The arguments of an algorithm that are settings, inherited ones too."""
+    recorded = vars(algo)[RECORD]  # also those that only an ancestor's constructor takes
+    arguments = {name: value for name, value in recorded.items() if name not in NOT_SETTINGS}
+    if arguments["lr"] is None:
+        arguments["lr"] = getattr(algo.optimizer_factory, "keywords", {}).get("lr")
+    if arguments["seed"] is None:
+        arguments["seed"] = algo.seed
+    for name in OF_DATA_MODULE:
+        if arguments[name] is None:
+            del arguments[name]
+    return arguments
+
+
+def describe_algorithm(algo: Any) -> dict[str, Any]:
+    """The node of an algorithm that a program has constructed."""
+    arguments = algorithm_arguments(algo)
+    arguments["optimizer"] = algo.optimizer_factory
+    arguments["scheduler"] = algo.scheduler_factory
+    node = describe_object(type(algo), arguments)
+    if "lr" in node.get("optimizer", ()):
+        node.pop("lr", None)
+    return node
+
+
+def describe_object(target: Any, arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The node of a class or function with arguments. A `partial` among them is a node too."""
+    node = {"_target_": f"{target.__module__}.{target.__name__}"} | plain_items(arguments)
+    for name, value in arguments.items():
+        if isinstance(value, partial) and hasattr(value.func, "__name__"):
+            node[name] = describe_object(value.func, value.keywords)
+    return node
+
+
+def plain_items(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The items whose values a configuration can hold."""
+    plain = {name: described(value) for name, value in values.items()}
+    return {name: value for name, value in plain.items() if not is_described(value)}

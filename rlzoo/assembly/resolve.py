@@ -1,0 +1,73 @@
+"""Completes the settings of a run. `rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and
+`trial=true` all call `resolve`, and nothing changes the settings afterwards."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig, OmegaConf
+
+from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.assembly.memory import estimate_memory, fit_memory, without_warnings
+from rlzoo.assembly.parts import build
+from rlzoo.assembly.precision import resolve_precision
+from rlzoo.assembly.record import make_record
+from rlzoo.assembly.sizes import find_data_size, resolve_num_validated, resolve_sizes
+from rlzoo.assembly.templates import choose_template
+from rlzoo.data.sizes import DataSize
+from rlzoo.memory.forecast import Forecast
+from rlzoo.models.loading import load_config
+
+
+class Resolved(NamedTuple):
+    """A run before its parts are built."""
+
+    settings: DictConfig  # read-only; what `rlzoo.assembly.parts` builds from
+    record: dict[str, Any]  # for config.yaml, checkpoints and the comparison at a resume
+    forecast: Forecast
+    data_size: DataSize | None
+
+
+def resolve(
+    cfg: DictConfig,
+    given: Given = SETTINGS_ONLY,
+    resumed: Mapping[str, Any] | None = None,
+    assumptions: Assumptions | None = None,
+) -> Resolved:
+    """Replaces the settings that depend on the model, the data and the machine by their values, in
+    place, and makes them read-only.
+
+    Args:
+        cfg: checked settings.
+        resumed: the record in the checkpoint that the run resumes. Values that nobody sets are its.
+        assumptions: of `plan=true`, which loads nothing and refuses no run.
+
+    Raises:
+        UserError: the run does not fit into memory.
+    """
+    read_config = load_config if assumptions is None else assumptions.read_config
+    reads_prompts = assumptions is None and cfg.data is not None
+    if reads_prompts:
+        choose_template(cfg, resumed, given.trained_template)
+    model = read_config(cfg.model.path, cfg.model.trust_remote_code)
+    resolve_precision(cfg, resumed, model)
+    size = find_data_size(cfg, given) if assumptions is None else assumptions.data_size
+    resolve_sizes(cfg, model, size, resumed)
+    algo = given.algo
+    if algo is None:
+        with without_warnings():
+            algo = build(cfg.algo)
+    if assumptions is None:
+        forecast = fit_memory(cfg, given, size, algo)
+    else:
+        forecast = estimate_memory(cfg, given._replace(algo=algo), assumptions)
+    if reads_prompts:
+        resolve_num_validated(cfg, resumed)
+    freeze(cfg)
+    return Resolved(cfg, make_record(cfg, given, algo), forecast, size)
+
+
+def freeze(cfg: DictConfig) -> None:
+    """Makes a configuration read-only, with values in place of references: Hydra would write into
+    the nodes that another one refers to."""
+    OmegaConf.resolve(cfg)
+    OmegaConf.set_readonly(cfg, True)

@@ -1,0 +1,83 @@
+"""Compares the settings of a program that resumes in a Trainer with those in its checkpoint."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from lightning import Trainer
+
+from rlzoo.assembly.record import describe_algorithm
+from rlzoo.config.changes import ABSENT, describe_changes, value_at
+from rlzoo.errors import UserError
+from rlzoo.models.checkpoints import run_state
+from rlzoo.values import leaves
+
+log = logging.getLogger(__name__)
+
+SETTINGS = "rlzoo_settings"  # key of a Trainer's checkpoint
+GROUPS = ("algo", "sampler", "datamodule", "reward")  # of the record; others are compared as built
+
+
+def trainer_record(trainer: Trainer) -> dict[str, Any]:
+    """The settings of a Trainer's run that a resume compares."""
+    resolved = getattr(vars(trainer)["datamodule"], "resolved", None)
+    record = {} if resolved is None else {name: resolved.record.get(name) for name in GROUPS}
+    record["algo"] = describe_algorithm(trainer.lightning_module)
+    record["trainer"] = {
+        "precision": str(trainer.precision),
+        "gradient_clip_val": trainer.gradient_clip_val,
+    }
+    return record
+
+
+def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
+    """The record in a checkpoint of a Trainer or of `rlzoo run`; else the numbers among its
+    hyperparameters."""
+    if SETTINGS in checkpoint:
+        return dict(checkpoint[SETTINGS])
+    if record := run_state(checkpoint).get("record"):
+        return dict(record["config"])
+    arguments = checkpoint.get("hyper_parameters", {})
+    numbers = {name: value for name, value in arguments.items() if isinstance(value, int | float)}
+    if "lr" in numbers:
+        numbers["optimizer"] = {"lr": numbers.pop("lr")}
+    return {"algo": numbers}
+
+
+def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
+    """Warns of changed settings that take effect.
+
+    Raises:
+        UserError: a changed setting would be overwritten by the checkpoint, or contradicts it.
+    """
+    texts = describe_changes(changed_settings(saved_settings(checkpoint), trainer_record(trainer)))
+    if refused := texts["fixed"] + texts["optimizer"]:
+        lines = "".join(f"\n  {text}" for text in refused)
+        algorithm = type(trainer.lightning_module).__name__
+        raise UserError(
+            f"The run of {trainer.ckpt_path} cannot be resumed, because these settings have"
+            f" changed:{lines}\nUse the values on the left, or start a new fit from the weights"
+            f" alone, without ckpt_path: {algorithm}.load_from_checkpoint(FILE, lr=...)."
+        )
+    if texts["weights"] and trainer.is_global_zero:
+        log.warning(
+            f"Resumed with {', '.join(texts['weights'])}: the run differs from an uninterrupted"
+            " one."
+        )
+
+
+def changed_settings(
+    before: Mapping[str, Any], after: Mapping[str, Any]
+) -> dict[str, tuple[Any, Any]]:
+    """Old and new value of each key that both records have. A class is compared by its name, since
+    a program may move it to another module."""
+    changed = {}
+    for key, new in leaves(after):
+        old = value_at(before, key)
+        if old == ABSENT or (isinstance(old, Mapping) and isinstance(new, str)):
+            continue  # conf/ has a node where a constructor takes an import path
+        if key.endswith("_target_"):
+            old, new = (str(path).rpartition(".")[2] for path in (old, new))
+        if old != new:
+            changed[key] = old, new
+    return changed
