@@ -63,13 +63,13 @@ from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.ranks import world
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rng import default_seed, shuffled
+from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
 from rlzoo.samplers.base import Sampler, Uniform
 from rlzoo.types import Prompt, Rollouts, Update
 from rlzoo.values import AtLeast0, AtLeast1, PathText, Positive, Seed, ShareAbove0, Text
 
 log = logging.getLogger(__name__)
 
-NUM_CHECKED = 1024  # prompts whose tokens are checked at the start; others when they are used
 MAX_ANSWERS = 8192  # reference answers that are tried with the verifier
 # Sizes of a data module whose prompts, tokenizer and sampler are objects, which names no model
 SIZES_WITHOUT_MODEL = Sizes(
@@ -77,7 +77,7 @@ SIZES_WITHOUT_MODEL = Sizes(
 )
 
 
-class RolloutDataModule(lightning.LightningDataModule):
+class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     """Prompts, the inference engine that answers them, and the reward that scores the answers.
 
         data = RolloutDataModule("questions.jsonl", reward="math", max_response_tokens=256)
@@ -231,10 +231,6 @@ class RolloutDataModule(lightning.LightningDataModule):
         self.train_prompts = as_lazy([])
         self.num_train = 0
         self.val_prompts: list[Prompt] = []
-        self.rollout_step = 0
-        self.budgets: dict[str, int] | None = None
-        self.next_prompt = 0  # index in the shard
-        self.drawn = 0  # responses of the shard that were generated
         self.order = PromptOrder(self.train_prompts, self.seed, 0, self.responses_per_prompt)
         self._fingerprint: dict[str, Any] = {}
 
@@ -338,11 +334,7 @@ class RolloutDataModule(lightning.LightningDataModule):
             )
         if not self._has_prompts or self.resolved is not None:
             return True
-        if self.trainer is None or (self.engine is not None and self.reward is not None):
-            return False
-        # A program that builds its loop by hand has put an engine and a reward into it.
-        loop = getattr(self.trainer.lightning_module, "loop", None)
-        return loop is not None and loop.given is None
+        return self.trainer is not None and (self.engine is None or self.reward is None)
 
     def connect(self, algo: Any) -> None:
         """Builds the parts at the first call, and fits the algorithm into memory."""
@@ -487,82 +479,7 @@ class RolloutDataModule(lightning.LightningDataModule):
             return self.source.encode(*arguments)
         return encode_split(self.source, *arguments)
 
-    # Shards
-
-    def shard(self) -> list[Prompt]:
-        """The prompts of the current plan, in the order of sampling."""
-        if self.order.shard.plan != self.plan:
-            self.order.advance(self.plan, self.prompts_per_plan, self.sampler)
-            if self.num_train > NUM_CHECKED:  # else `setup` has checked all
-                check_prompts(limits_of(self.tokenizer), self.order.shard.prompts)
-        return self.order.shard.prompts
-
-    def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
-        """Replacements for prompts of these sources, whose ids are not in `used`; maybe fewer."""
-        return self.order.others(used, sources, self.rollout_step)
-
-    # Budgets
-
-    def set_budgets(self, budgets: dict[str, int]) -> None:
-        """Starts a plan.
-
-        Args:
-            budgets: responses of each prompt of the shard, by its id. They sum to
-                `responses_per_plan`, or less if the sampler samples in several rounds.
-        """
-        name = type(self.sampler).__name__
-        if budgets.keys() != {prompt.id for prompt in self.shard()}:
-            raise UserError(f"{name}.allocate must return a budget for each prompt.")
-        total = sum(budgets.values())
-        expected = self.responses_per_plan
-        has_rounds = self.sampler.max_rounds > 1 and not self.sampler.replaces
-        if min(budgets.values()) < 0 or total > expected or (total < expected and not has_rounds):
-            raise UserError(
-                f"{name}.allocate must return budgets of at least 0 that sum to {expected}. Their"
-                f" sum is {total}, the smallest {min(budgets.values())}."
-            )
-        self.budgets = dict(budgets)
-        self.next_prompt = 0
-        self.drawn = 0
-
     # Rollout steps
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the next rollout step."""
-        return self.rollout_step // self.steps_per_epoch
-
-    @property
-    def plan(self) -> int:
-        """The plan of the next rollout step, counted from the start of the run."""
-        return self.rollout_step // self.steps_per_plan
-
-    @property
-    def is_planned(self) -> bool:
-        """Whether the next rollout step has budgets."""
-        return self.budgets is not None
-
-    def next_prompts(self) -> tuple[list[Prompt], list[int]]:
-        """The prompts of the next rollout step and their budgets.
-
-        Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
-        """
-        assert self.budgets is not None, "set_budgets was not called"
-        step_of_plan = self.rollout_step % self.steps_per_plan
-        quota = (step_of_plan + 1) * self.responses_per_step
-        shard = self.shard()
-        prompts: list[Prompt] = []
-        while self.drawn < quota and self.next_prompt < len(shard):
-            prompts.append(shard[self.next_prompt])
-            self.drawn += self.budgets[shard[self.next_prompt].id]
-            self.next_prompt += 1
-        return prompts, [self.budgets[prompt.id] for prompt in prompts]
-
-    def step_drawn(self) -> None:
-        """Moves to the next rollout step; called before this one is trained on."""
-        self.rollout_step += 1
-        if self.rollout_step % self.steps_per_plan == 0:
-            self.budgets = None
 
     def answers_to_check(self) -> list[Prompt]:
         """Prompts whose reference answers are tried with the verifier: all, or a seeded choice."""

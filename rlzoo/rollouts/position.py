@@ -1,0 +1,111 @@
+"""The position of a run in its data: the prompts that have budgets, and those that are next."""
+
+from collections.abc import Sequence
+
+from transformers import PreTrainedTokenizerBase
+
+from rlzoo.data.order import PromptOrder
+from rlzoo.errors import UserError
+from rlzoo.models.loading import check_prompts, limits_of
+from rlzoo.samplers.base import Sampler
+from rlzoo.types import Prompt
+
+NUM_CHECKED = 1024  # prompts whose tokens are checked at the start; others when they are used
+
+
+class BudgetPosition:
+    """The part of `RolloutDataModule` that hands out prompts by their budgets.
+
+    A plan is the rollout steps whose budgets are set together, and its shard is their prompts.
+    """
+
+    tokenizer: PreTrainedTokenizerBase
+    sampler: Sampler
+    order: PromptOrder
+    num_train: int
+    responses_per_step: int
+    steps_per_epoch: int
+    steps_per_plan: int
+    prompts_per_plan: int
+    responses_per_plan: int
+    rollout_step: int = 0
+    budgets: dict[str, int] | None = None
+    next_prompt: int = 0  # index in the shard
+    drawn: int = 0  # responses of the shard that were generated
+
+    # Shards
+
+    def shard(self) -> list[Prompt]:
+        """The prompts of the current plan, in the order of sampling."""
+        if self.order.shard.plan != self.plan:
+            self.order.advance(self.plan, self.prompts_per_plan, self.sampler)
+            if self.num_train > NUM_CHECKED:  # else `setup` has checked all
+                check_prompts(limits_of(self.tokenizer), self.order.shard.prompts)
+        return self.order.shard.prompts
+
+    def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
+        """Replacements for prompts of these sources, whose ids are not in `used`; maybe fewer."""
+        return self.order.others(used, sources, self.rollout_step)
+
+    # Budgets
+
+    def set_budgets(self, budgets: dict[str, int]) -> None:
+        """Starts a plan.
+
+        Args:
+            budgets: responses of each prompt of the shard, by its id. They sum to
+                `responses_per_plan`, or less if the sampler samples in several rounds.
+        """
+        name = type(self.sampler).__name__
+        if budgets.keys() != {prompt.id for prompt in self.shard()}:
+            raise UserError(f"{name}.allocate must return a budget for each prompt.")
+        total = sum(budgets.values())
+        expected = self.responses_per_plan
+        has_rounds = self.sampler.max_rounds > 1 and not self.sampler.replaces
+        if min(budgets.values()) < 0 or total > expected or (total < expected and not has_rounds):
+            raise UserError(
+                f"{name}.allocate must return budgets of at least 0 that sum to {expected}. Their"
+                f" sum is {total}, the smallest {min(budgets.values())}."
+            )
+        self.budgets = dict(budgets)
+        self.next_prompt = 0
+        self.drawn = 0
+
+    # Rollout steps
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next rollout step."""
+        return self.rollout_step // self.steps_per_epoch
+
+    @property
+    def plan(self) -> int:
+        """The plan of the next rollout step, counted from the start of the run."""
+        return self.rollout_step // self.steps_per_plan
+
+    @property
+    def is_planned(self) -> bool:
+        """Whether the next rollout step has budgets."""
+        return self.budgets is not None
+
+    def next_prompts(self) -> tuple[list[Prompt], list[int]]:
+        """The prompts of the next rollout step and their budgets.
+
+        Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
+        """
+        assert self.budgets is not None, "set_budgets was not called"
+        step_of_plan = self.rollout_step % self.steps_per_plan
+        quota = (step_of_plan + 1) * self.responses_per_step
+        shard = self.shard()
+        prompts: list[Prompt] = []
+        while self.drawn < quota and self.next_prompt < len(shard):
+            prompts.append(shard[self.next_prompt])
+            self.drawn += self.budgets[shard[self.next_prompt].id]
+            self.next_prompt += 1
+        return prompts, [self.budgets[prompt.id] for prompt in prompts]
+
+    def step_drawn(self) -> None:
+        """Moves to the next rollout step; called before this one is trained on."""
+        self.rollout_step += 1
+        if self.rollout_step % self.steps_per_plan == 0:
+            self.budgets = None

@@ -1,0 +1,147 @@
+"""The record of a run is what trains, on the command line and in a Trainer."""
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+import yaml
+from lightning import Trainer
+
+from rlzoo import GRPO, GVM, RolloutDataModule
+from rlzoo.assembly.record import headline
+from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.trainer_resume import SETTINGS
+from rlzoo.config.choices import algorithm_choice
+from rlzoo.config.program import configured_by
+from rlzoo.config.schema import check_settings
+from rlzoo.errors import UserError
+from tests import warm
+
+DATA = {
+    "num_train": 12,
+    "num_val": 2,
+    "responses_per_prompt": 2,
+    "max_response_tokens": 8,
+    "engine": "transformers",
+}
+ONE_STEP = {"prompts_per_epoch": 4, "responses_per_step": 8}
+
+
+class Penalized(GRPO):
+    def __init__(self, *args, strength: float = 0.25, **kwargs):
+        super().__init__(*args, **kwargs)
+
+
+class Narrow(GRPO):
+    def __init__(self, policy, **kwargs):
+        super().__init__(policy, clip_low=0.125, lr=3e-5, **kwargs)
+
+
+def record_of(algo, **settings):
+    with configured_by((), algorithm_choice(algo) | DATA | {"run_dir": "unused"} | settings) as cfg:
+        check_settings(cfg)
+        return resolve(cfg).record
+
+
+def fit(folder, algo, ckpt_path=None, callbacks=(), **settings):
+    trainer = Trainer(
+        accelerator="cpu",
+        max_epochs=1 if ckpt_path is None else 2,
+        callbacks=[*callbacks],
+        default_root_dir=folder,
+        limit_val_batches=0,
+        logger=False,
+        enable_checkpointing=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    with warm.process_kept():
+        trainer.fit(algo, datamodule=RolloutDataModule(**DATA | settings), ckpt_path=ckpt_path)
+    return trainer
+
+
+def test_record_has_own_and_inherited_arguments():
+    record = record_of(Penalized, kl_coef=0.5)
+    expected = {"strength": 0.25, "kl_coef": 0.5, "clip_low": 0.2, "lr": 1e-4}
+    assert expected.items() <= record["algo"].items()
+    assert headline(record) == (
+        "Training with algorithm Penalized, sampler Auto, model tiny, learning rate 0.0001."
+    )
+
+
+def test_arguments_that_a_class_sets_are_recorded_apart():
+    record = record_of(Narrow)
+    assert record["algo_fixed"] == {"clip_low": 0.125, "lr": 3e-5}
+    assert "clip_low" not in record["algo"] and record["algo"]["clip_high"] == 0.2
+
+
+@pytest.mark.slow
+def test_trainer_and_command_line_resolve_equal_values(tmp_path):
+    command = record_of("grpo", sampler="uniform")
+    program = fit(tmp_path, GRPO("tiny")).datamodule.resolved.record
+    for group in ("datamodule", "algo"):
+        names = (command[group].keys() & program[group].keys()) - {"_target_", "teachers"}
+        names -= {"optimizer", "scheduler", "tokens_per_microbatch"}
+        assert len(names) > 10
+        assert {x: program[group][x] for x in names} == {x: command[group][x] for x in names}
+    assert program["engine"]["max_rows"] == command["engine"]["max_rows"]
+
+
+@pytest.mark.slow
+def test_config_file_and_checkpoint_hold_the_record(tmp_path):
+    output = warm.passed(tmp_path, f"algo={__name__}.Penalized")
+    config = yaml.safe_load((tmp_path / "config.yaml").read_text())
+    state = torch.load(tmp_path / "checkpoints" / "last.ckpt")
+    assert config["algo"]["strength"] == state["hyper_parameters"]["strength"] == 0.25
+    assert config["algo"] == state["callbacks"]["Loop"]["record"]["config"]["algo"]
+    assert "Training with algorithm Penalized" in output
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("trainer")
+    fit(folder, Penalized("tiny", lr=1e-3), **ONE_STEP).save_checkpoint(folder / "first.ckpt")
+    return folder / "first.ckpt"
+
+
+REFUSED = {
+    "lr: 0.001 -> 1e-06": lambda: {"algo": Penalized("tiny", lr=1e-6)},
+    "AdamW -> SGD": lambda: {"algo": Penalized("tiny", partial(torch.optim.SGD, lr=1e-3))},
+    "Penalized -> GRPO": lambda: {"algo": GRPO("tiny", lr=1e-3)},
+    "seed: 0 -> 1": lambda: {"algo": Penalized("tiny", lr=1e-3), "seed": 1},
+}
+
+
+@pytest.mark.quick("lr")
+@pytest.mark.parametrize("change", REFUSED)
+def test_trainer_refuses_what_the_checkpoint_would_overwrite(change, checkpoint, tmp_path):
+    with pytest.raises(UserError, match=change):
+        fit(tmp_path, ckpt_path=checkpoint, **REFUSED[change](), **ONE_STEP)
+
+
+@pytest.mark.slow
+def test_trainer_refuses_another_sampler_setting(tmp_path):
+    sizes = ONE_STEP | {"responses_per_prompt": 4}
+    trainer = fit(tmp_path, GRPO("tiny"), callbacks=[GVM(pilots=2)], **sizes)
+    trainer.save_checkpoint(tmp_path / "gvm.ckpt")
+    with pytest.raises(UserError, match="sampler.pilots: 2 -> 3"):
+        fit(tmp_path, GRPO("tiny"), tmp_path / "gvm.ckpt", [GVM(pilots=3)], **sizes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strength", [0.25, 0.5])
+def test_trainer_names_changes_that_take_effect(strength, checkpoint, tmp_path, caplog):
+    with caplog.at_level(logging.WARNING):
+        fit(tmp_path, Penalized("tiny", lr=1e-3, strength=strength), checkpoint, **ONE_STEP)
+    assert ("Resumed with" in caplog.text) == (strength != 0.25)
+    assert ("algo.strength: 0.25 -> 0.5" in caplog.text) == (strength != 0.25)
+
+
+@pytest.mark.slow
+def test_checkpoint_without_record_is_compared_by_hparams(checkpoint, tmp_path):
+    state = torch.load(checkpoint)
+    del state[SETTINGS]
+    torch.save(state, tmp_path / "released.ckpt")
+    with pytest.raises(UserError, match="lr: 0.001 -> 1e-06"):
+        fit(tmp_path, Penalized("tiny", lr=1e-6), tmp_path / "released.ckpt", **ONE_STEP)
