@@ -36,7 +36,7 @@ VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 CLASSIFIER = "rlzoo.rewards.classifier.Classifier"  # for the name of a model as reward
 # Settings of a saved configuration that another run does not take over; `sizes` are in the settings
 # that read them.
-NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes")
+NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes", "algo_fixed")
 FOLLOWING = {  # settings that have the value of another one, unless set themselves
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
