@@ -302,7 +302,7 @@
 - [queries of a shared prompt see later tokens, logprobs.causal_mask, "query.new_ones(queries, keys, dtype=torch.bool).tril(keys - queries)", "query.new_ones(queries, keys, dtype=torch.bool).tril(keys)", tests/models/test_packed.py]
 - [frozen weights count as if they trained, trunk_flops, 6 if weight.requires_grad else 4, "6", tests/models/test_flops.py]
 - [attention counts all pairs, trunk_flops, 6 * config.num_hidden_layers, 12 * config.num_hidden_layers, tests/models/test_flops.py]
-- ["a data set is put in order at every rollout step", RolloutDataModule.shard, "self.order.shard.plan != self.plan", "True", tests/data/test_datamodule.py]
+- ["a data set is put in order at every rollout step", BudgetPosition.shard, "self.order.shard.plan != self.plan", "True", tests/data/test_datamodule.py]
 - [microbatches are added one at a time until all fit, pack_balanced, "min(count + 1 + count // 64, len(tokens))", count + 1, tests/learning/test_microbatching.py]
 # Drawing ahead
 - [the engine gets new weights while it draws ahead, RolloutLoop.end_step, run.ahead.complete(), pass, tests/loop/test_pipeline.py]
