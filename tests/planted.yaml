@@ -159,7 +159,7 @@
 - [pilots that train come on top of the budgets, generate_in_rounds, "n - there.get(p.id, 0)", n, tests/samplers/test_samplers.py]
 - [what a sampler leaves out trains, PolicyAlgorithm.excluded, "barred if rollouts.sampler_mask is None else barred | ~rollouts.sampler_mask", barred, tests/samplers/test_samplers.py]
 - [what is kept is compared with all that was drawn, filter_rollouts, "allocator.baseline == 'drawn' and algo.uses_advantages", "True", tests/samplers/test_samplers.py]
-- [a resumed run chooses its prompts anew, RolloutDataModule.load_state_dict, "isinstance((shard := state.get('shard')), dict)", "(shard := None)", tests/samplers/test_samplers.py]
+- [a resumed run chooses its prompts anew, RolloutDataModule.load_state_dict, "state['shard']", "state['shard'] | {'plan': -1}", tests/samplers/test_samplers.py]
 - [responses count for the prior alone, AcceptRateEstimates.posterior, "(a + right, b + wrong)", "(a + 0 * right, b + 0 * wrong)", tests/samplers/test_zoo.py]
 - [a posterior never forgets, AcceptRateEstimates.discounted, self.discount ** (self.now - step), 1.0 + 0 * step, tests/samplers/test_zoo.py]
 - [the second round goes to the surest prompts, TwoRounds.allocate, self.rates.variance(prompt_ids), 1 - self.rates.variance(prompt_ids), tests/samplers/test_zoo.py]

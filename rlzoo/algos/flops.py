@@ -1,7 +1,7 @@
 """Counts the FLOPs of an algorithm's updates."""
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.algos.moved_methods import honors_override
+from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning.microbatching import trained_lengths
 from rlzoo.types import Rollouts
 

@@ -1,9 +1,8 @@
 """Finds what gives validation scores another meaning after a resume."""
 
-from copy import deepcopy
 from typing import Any, NamedTuple
 
-from rlzoo.compatibility import present_name, update_settings
+from rlzoo.compatibility import present_name
 from rlzoo.config.changes import change_rule
 from rlzoo.values import leaves
 
@@ -52,8 +51,6 @@ def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> list[str
 def changed_keys(before: dict[str, Any], now: dict[str, Any]) -> list[str]:
     """Keys with different values. A key that only one side has counts if it names a class; other
     such keys come from another version of rlzoo."""
-    before = deepcopy(before)
-    update_settings(before)
     old = comparable_values(before)
     new = comparable_values(now)
     changed = {key for key in old.keys() & new.keys() if old[key] != new[key]}

@@ -162,6 +162,7 @@ NAMES: dict[str, str] = {
     "rlzoo.learning.metrics.pass_at_k": "rlzoo.callbacks.validation.pass_at_k",
     "rlzoo.logs.progress.Bars": "rlzoo.logs.progress.ProgressBars",
     "rlzoo.evaluation.kept.draw_kept": "rlzoo.evaluation.responses.generate_missing",
+    "rlzoo.loop.lightning.LoopComponents": "rlzoo.compatibility.hand_built_loop.LoopComponents",
     "rlzoo.microbatching.collate": "rlzoo.types.collate",
     "rlzoo.models.logprobs.FrozenModels": "rlzoo.models.policy.FrozenModels",
     "rlzoo.models.gather.through": "rlzoo.models.gather.run_as_forward",

@@ -6,14 +6,14 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-import yaml
 from omegaconf import DictConfig
 
-from rlzoo.compatibility import present_name, update_settings
+from rlzoo.compatibility import present_name
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import AT_MOST, AUTO_PRECISION, PASSES
 from rlzoo.errors import UserError
+from rlzoo.logs.run_settings import read_settings
 from rlzoo.values import leaves
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts.
@@ -67,8 +67,7 @@ def check_saved_config(cfg: DictConfig) -> None:
         return
     messages = []
     for file in sorted(folder.glob("config*.yaml")):  # of the start and of each resume
-        before = yaml.safe_load(file.read_text("utf-8"))
-        update_settings(before)
+        before = read_settings(file)
         changed = differences(before, cfg, [], overrides_given())
         known = {key: pair for key, pair in changed.items() if not is_automatic(cfg, key, pair[1])}
         messages.append(refusal(describe_changes(known), folder, cfg.resume == "exact"))

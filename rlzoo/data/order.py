@@ -134,11 +134,10 @@ class PromptOrder:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if "sources" in state:
             check_changes([f"it has the sources {', '.join(state['sources'])}"])
-        if "places" in state:  # absent in old checkpoints
-            indices = state["places"].numpy()
-            prompts = self.take(indices)
-            shard = [prompts[i] for i in indices.tolist() if i in prompts]
-            self.shard = Shard(state["plan"], shard, indices)
+        indices = state["places"].numpy()
+        prompts = self.take(indices)
+        shard = [prompts[i] for i in indices.tolist() if i in prompts]
+        self.shard = Shard(state["plan"], shard, indices)
         data_pass, position = state["end"]
         self.position = data_pass, position
 

@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from rlzoo.assembly.memory import describe_workload
 from rlzoo.assembly.resolve import Resolved
-from rlzoo.compatibility import update_settings
 from rlzoo.config.changes import describe_changes, differences, refusal
 from rlzoo.config.composition import overrides_given
 from rlzoo.data.rollout_files import hash_file, rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger, Limits
+from rlzoo.logs.run_settings import read_settings
 from rlzoo.memory.workload import sharding_of
 from rlzoo.models.checkpoints import (
     WEIGHTS_ALONE,
@@ -131,13 +131,13 @@ def model_fingerprint(path: str) -> dict[str, str] | None:
 
 def saved_record(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any] | None:
     """The record in a checkpoint, or one made from its run's config.yaml; None without either."""
-    record: dict[str, Any] | None = run_state(state).get("record")
+    record: dict[str, Any] | None = run_state(state)["record"]
     if record:
         return record
     file = checkpoint.parent.parent / "config.yaml"
     if not file.is_file():
         return None
-    return {"config": OmegaConf.to_container(OmegaConf.load(file)), "overrides": [], "model": None}
+    return {"config": read_settings(file), "overrides": [], "model": None}
 
 
 def check_changes(
@@ -162,7 +162,6 @@ def check_changes(
     before = saved_record(checkpoint, state)
     if before is None:
         return []
-    update_settings(before["config"])
     changed = differences(before["config"], cfg, before["overrides"], overrides_given(), record)
     texts = describe_changes(changed)
     model = model_fingerprint(cfg.model.path)

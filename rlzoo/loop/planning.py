@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.algos.moved_methods import honors_override
+from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning import microbatching
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.selection import add_unselected, selected_groups, warn_if_single

@@ -20,9 +20,9 @@ from torch import Tensor
 from torch.distributions import Binomial
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.compatibility import update_settings
 from rlzoo.errors import UserError
 from rlzoo.learning.advantages import response_advantages
+from rlzoo.loop import planning
 from rlzoo.report.plots import BLUE, GREY, ORANGE
 from rlzoo.report.runs import numbered_files, read_groups
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
@@ -153,8 +153,8 @@ def summed_advantages(algo: PolicyAlgorithm, num_correct: Sequence[int], size: i
         policy_version=0,
         rollout_step=0,
     )
-    algo.training_groups(rollouts)
-    advantages = response_advantages(rollouts, algo.credit(rollouts)).double()
+    planning.training_groups(algo, rollouts)
+    advantages = response_advantages(rollouts, planning.credit(algo, rollouts)).double()
     sums = torch.zeros(2, len(num_correct), dtype=torch.float64)
     sums[0].index_add_(0, rollouts.group_ids, advantages * correct)
     sums[1].index_add_(0, rollouts.group_ids, advantages * ~correct)
@@ -168,7 +168,6 @@ def algorithm_of(settings: Mapping[str, Any]) -> PolicyAlgorithm | None:
         UserError: its class cannot be imported, such as one of a notebook.
     """
     cfg = DictConfig(dict(settings))
-    update_settings(cfg)
     try:
         algo = instantiate(cfg.algo)
     except InstantiationException as error:

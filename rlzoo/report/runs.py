@@ -15,7 +15,6 @@ import pyarrow.parquet as pq
 import torch
 from scipy.optimize import isotonic_regression
 
-from rlzoo.compatibility import update_settings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import difference, format_mean
 from rlzoo.logs.loggers import (
@@ -199,7 +198,6 @@ def read_run(folder: Path) -> Run:
     if not metrics:
         raise UserError(f"{folder}/metrics.csv has no rows: wait for the first rollout step.")
     config = latest_settings(folder)
-    update_settings(config)
     return Run(
         folder,
         dict(leaves(config)),

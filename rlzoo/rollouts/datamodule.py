@@ -34,7 +34,12 @@ from rlzoo.assembly.trainer import (
     run_settings,
     tokenizer_path,
 )
-from rlzoo.compatibility import OldNameWarning, renamed_attribute
+from rlzoo.compatibility import (
+    OldNameWarning,
+    add_data_position,
+    renamed_attribute,
+    upgrade_data_state,
+)
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.data.lazy import (
     Array,
@@ -544,8 +549,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if not self._has_prompts and self.resolved is None:  # `load_from_checkpoint`
             self._saved_state = state
             return
-        # Older checkpoints have no steps_per_plan, fingerprint and shard.
-        before = state["total_budget"], state.get("steps_per_plan", self.steps_per_epoch)
+        upgrade_data_state(state)
+        num_prompts = len(self.train_prompts)
+        add_data_position(state, self.steps_per_epoch, self.prompts_per_epoch, num_prompts)
+        before = state["total_budget"], state["steps_per_plan"]
         if before != (self.total_budget, self.steps_per_plan):
             raise UserError(
                 f"The checkpoint has {before[0]} responses per epoch and {before[1]} rollout steps"
@@ -553,7 +560,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
                 " Resume with the checkpoint's datamodule settings, or start a new run from its"
                 " weights with init_from=CHECKPOINT."
             )
-        if fingerprint := state.get("fingerprint"):
+        if fingerprint := state["fingerprint"]:
             now = self.fingerprint()
             changes = prompt_changes(fingerprint["train"], now["train"], "training")
             changes += replay_changes(fingerprint["replay"], now["replay"])
@@ -564,12 +571,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.budgets = state["budgets"]
         self.next_prompt = state["next_prompt"]
         self.drawn = state["drawn"]
-        if isinstance(shard := state.get("shard"), dict):
-            self.order.load_state_dict(shard)
-        else:  # of an older checkpoint: pass and position at which the next shard starts
-            passes, index = divmod(self.epoch, len(self.train_prompts) // self.prompts_per_epoch)
-            data_pass, position = shard or (passes, index * self.prompts_per_epoch)
-            self.order.load_state_dict({"end": [data_pass, position]})
+        self.order.load_state_dict(state["shard"])
         self.sampler.load_state_dict(state["allocator"])
 
     def fingerprint(self) -> dict[str, Any]:

@@ -124,8 +124,10 @@ def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> No
     lazily.setattr(
         rows.RowReader, "prompt", lambda self, row: made.append(1) or create_prompt(self, row)
     )
-    for name in ("templates.NUM_PROBED", "datamodule.NUM_CHECKED", "lazy.NUM_COMPARED"):
+    for name in ("templates.NUM_PROBED", "lazy.NUM_COMPARED"):
         lazily.setattr(f"rlzoo.data.{name}", 2)
+    for name in ("datamodule", "position"):
+        lazily.setattr(f"rlzoo.rollouts.{name}.NUM_CHECKED", 2)
     data = module(path)
     before = len(made) - len(data.val_prompts)
     assert before < 12 < len(data.train_prompts)

@@ -1,13 +1,12 @@
 """Former methods of `PolicyAlgorithm` that are functions: calls and overrides work, and warn."""
 
 import pkgutil
-import sys
 import warnings
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-from rlzoo.compatibility import OldNameWarning
+from rlzoo.compatibility.deprecation import OldNameWarning
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -17,10 +16,8 @@ def moved_to(path: str) -> Callable[..., Any]:
     name = path.rpartition(".")[2]
 
     def method(algo: object, /, *args: Any, **kwargs: Any) -> Any:
-        caller = sys._getframe(1).f_globals.get("__name__", "")
-        if not caller.startswith("rlzoo."):  # which a user could not change
-            message = f"PolicyAlgorithm.{name}(...) is now {path}(algo, ...)."
-            warnings.warn(message, OldNameWarning, stacklevel=2)
+        message = f"PolicyAlgorithm.{name}(...) is now {path}(algo, ...)."
+        warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
     return method
@@ -47,8 +44,8 @@ def honors_override(function: Function) -> Function:
         if getattr(method, "__func__", None) is vars(MovedMethods)[name]:
             return function(algo, *args, **kwargs)
         warnings.warn(
-            f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks of"
-            " docs/extending.md.",
+            f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks that"
+            " help(PolicyAlgorithm) lists.",
             OldNameWarning,
             stacklevel=2,
         )
