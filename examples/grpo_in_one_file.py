@@ -24,7 +24,8 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.learning.advantages import group_advantages
 from rlzoo.learning.losses import clipped_surrogate_loss
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_policy, load_tokenizer, response_text
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer, response_text
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import BatchRow, Prompt, collate

@@ -10,7 +10,7 @@ from rlzoo.evaluation.responses import generate_missing, pass_rates
 from rlzoo.evaluation.suites import ask
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.loading import TINY
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 
 model = [f"model.path={TINY}", "model.dtype=float32", "engine=transformers"]
 cfg = configuration([*model, "eval=arithmetic", "max_response_tokens=48"])  # conf/evaluate.yaml

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import hydra
 
 from rlzoo.cli.plan import plan_run
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 
 
 class Column(NamedTuple):

@@ -132,13 +132,13 @@ def is_own(constructor: Callable[..., None]) -> bool:
 @cache
 def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
     """The annotations of named arguments, without those that only a type checker can evaluate."""
-    names = vars(inspect.getmodule(constructor))
+    names = getattr(inspect.unwrap(constructor), "__globals__", {})
     annotations = {}
     for name, parameter in inspect.signature(constructor).parameters.items():
         annotation = parameter.annotation
         if parameter.kind in VARIADIC or annotation is Parameter.empty:
             continue
-        with suppress(NameError):
+        with suppress(NameError, AttributeError, SyntaxError, TypeError):
             is_text = isinstance(annotation, str)
             annotations[name] = eval(annotation, names) if is_text else annotation
     return annotations
@@ -146,7 +146,7 @@ def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
 
 def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
     """The arguments of a method's call, without `self` and `*args`, with those in `**kwargs`."""
-    values = {}
+    values: dict[str, Any] = {}
     for name, parameter in list(call.signature.parameters.items())[1:]:
         if parameter.kind is Parameter.VAR_KEYWORD:
             values |= call.arguments[name]

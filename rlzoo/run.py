@@ -26,13 +26,13 @@ from rlzoo.cluster.processes import check_processes, is_first, port_in_use, run_
 from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import (
     complete_arguments,
-    conf_dir,
     constant_keys,
     flags_first,
     hydra_config,
     overrides_given,
     quoted_homes,
 )
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.subclasses import leave_defaults_to_class
 from rlzoo.errors import UserError, one_line, write_error
@@ -122,16 +122,18 @@ def run(cfg: DictConfig) -> None:
 
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
-    try:  # before anything reads a setting, and before torch is imported, which takes seconds
+    try:
         leave_defaults_to_class(cfg, overrides_given())
         refuse_passed_by_run(cfg)
-        check_start(cfg)
-        if not cfg.plan and cfg.ckpt_path is None and is_first():
-            print(f"The settings are valid. PyTorch is loading. run_dir={cfg.run_dir}", flush=True)
+        if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():
+            print("PyTorch is loading.", flush=True)
         gc.disable()  # without it, the import takes 15% less time
         from rlzoo.launch.training import train
 
         gc.enable()
+        check_start(cfg)
+        if not cfg.plan and cfg.ckpt_path is None and is_first():
+            print(f"The settings are valid. run_dir={cfg.run_dir}", flush=True)
         if cfg.plan:
             print("\n".join(get_method(PARTS["plan"])(cfg)))
             return

@@ -22,7 +22,8 @@ from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.auto import missing_build_tools
 from rlzoo.loop import RolloutLoop
 from rlzoo.memory.offload import Offload
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench._gpu_speed import (
     engine_speed,
     norms,

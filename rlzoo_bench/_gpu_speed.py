@@ -16,7 +16,8 @@ from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.loop.pilots import gradient_norms
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Rollouts
 from rlzoo_bench._gpu_workspace import (
     GB,

@@ -20,7 +20,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.models.gradnorms import norm_parameters
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import NormOf, Rollouts, collate
 
 BACKWARD = tuple(name for name in get_args(NormOf) if name != "head")

@@ -11,7 +11,7 @@ import hydra
 import torch
 from hydra import compose
 
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.launch.training import train
 from rlzoo.loop import RolloutLoop
 from rlzoo.ranks import rank_status

@@ -89,7 +89,7 @@ def open_and_draw(files: Sequence[Path]) -> dict[str, float]:
     """
     from rlzoo.data.mixture import Mixture
     from rlzoo.data.prompts import FilePrompts
-    from rlzoo.models.policy import load_tokenizer
+    from rlzoo.models.tokenizer import load_tokenizer
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.samplers import Uniform
     from rlzoo.sources import Source

@@ -37,7 +37,7 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import check_at_least
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.rollouts.segments import next_requests

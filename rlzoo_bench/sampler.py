@@ -38,7 +38,8 @@ from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import check_at_least
 from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import eos_token_ids, load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.types import BatchRow, collate
 
 PROMPTS, LARGEST = 256, 16

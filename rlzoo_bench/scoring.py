@@ -35,7 +35,7 @@ import hydra
 import torch
 from hydra import compose
 
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import check_at_least
 from rlzoo.launch.training import train
 from rlzoo.loop import RolloutLoop

@@ -24,7 +24,7 @@ from rlzoo.config.composition import compose_config
 from rlzoo.errors import check_at_least
 from rlzoo.evaluation.model import candidate, sampling_params
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import Auto
 from rlzoo.samplers.base import Observation
 

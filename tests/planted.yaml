@@ -251,7 +251,7 @@
 - ["a row without a solution trains", RowReader.prompt, "self.needs_solution and solution is None", "False", tests/data/test_prompts.py]
 - ["damaged LaTeX goes to training unseen", warn_of_damage, "[match[0] for match in examples if match]", "[]", tests/data/test_inspection.py]
 - [options are added again to curated questions, stage.read_table, "field in ('question', 'options', 'answer', 'solution')", "field in ('question', 'answer', 'solution')", tests/cli/curate/test_curation.py]
-- [a tokenizer of the wrong class loses spaces, policy.read_tokenizer, "if agrees:\n    return tokenizer", "if True:\n    return tokenizer", tests/models/test_tokenizers.py]
+- [a tokenizer of the wrong class loses spaces, tokenizer.read_tokenizer, "if agrees:\n    return tokenizer", "if True:\n    return tokenizer", tests/models/test_tokenizers.py]
 - ["arguments that no template reads", PromptTemplate.options, "sorted(arguments - available)", "[]", tests/data/test_templates.py]
 - [a template leaves the question out, PromptTemplate.render, "turn['role'] != 'assistant'", "False", tests/data/test_templates.py]
 - ["off switches nothing off", read_switch, "SWITCHES.get(str(value).lower(), value)", value, tests/data/test_foreign_templates.py]

@@ -25,7 +25,8 @@ from rlzoo.diagnosis.mismatch import MismatchMonitor, describe_mismatch, mismatc
 from rlzoo.engines.base import Request, SamplingParams, weights_checksum
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models.lora import add_lora, merged_weights
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import Prompt, Rollouts, collate
 

@@ -12,7 +12,7 @@ from lightning.pytorch.plugins.precision import Precision
 from omegaconf import OmegaConf
 
 from rlzoo.algos import PolicyAlgorithm
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.distillation import OPD
 from rlzoo.distillation.teachers import Teachers
 from rlzoo.loop import planning, prepare_updates

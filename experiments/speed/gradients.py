@@ -20,7 +20,8 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models.cpu import keep_freed_memory
 from rlzoo.models.fast_paths import choose_fast_paths
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo_bench._loop_gate import checksums
 from rlzoo_bench.loop import PRETRAINED, SMOLLM2, WORD_PROBLEMS

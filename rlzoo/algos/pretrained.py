@@ -13,9 +13,9 @@ from rlzoo.data.templates import PromptTemplate, has_answers
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.lora import merged_weights
 from rlzoo.models.paths import model_directory
-from rlzoo.models.policy import load_tokenizer
 from rlzoo.models.saving import ORIGIN, gather_and_save, recorded_tokenizer, write_template
 from rlzoo.models.source import PolicySource
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.trained_template import NO_TEXTS, SOURCES, trained_template
 from rlzoo.ranks import all_gather, world
 

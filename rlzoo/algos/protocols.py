@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rlzoo.engines.base import SamplingParams
     from rlzoo.logs.ledger import Ledger
     from rlzoo.logs.step_metrics import StepMetrics
-    from rlzoo.models.policy import FrozenModels
+    from rlzoo.models.frozen import FrozenModels
     from rlzoo.rewards.weighted import WeightedReward
     from rlzoo.types import Credit, RolloutBatch, Rollouts
 

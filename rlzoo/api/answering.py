@@ -15,7 +15,7 @@ from rlzoo.engines.base import Request, Response, cut_at_stop
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
 from rlzoo.environments.episodes import Episodes
 from rlzoo.errors import UserError
-from rlzoo.models.policy import eos_token_ids, response_text
+from rlzoo.models.tokenizer import eos_token_ids, response_text
 from rlzoo.types import Prompt
 
 

@@ -58,7 +58,7 @@ class TrainedRun:
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        from rlzoo.models.policy import read_tokenizer
+        from rlzoo.models.tokenizer import read_tokenizer
 
         return read_tokenizer(str(self.policy_path))
 

@@ -16,7 +16,7 @@ from rlzoo.data.environment import Environment, make_environment
 from rlzoo.data.templates import PromptSource
 from rlzoo.engines.base import Engine
 from rlzoo.errors import UserError
-from rlzoo.models.policy import eos_token_ids, load_tokenizer
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
 

@@ -23,7 +23,7 @@ from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 IN_PYTHON = (  # where the settings go that a message about memory names

@@ -18,8 +18,9 @@ from typing import Any, Literal
 from omegaconf import DictConfig
 
 from rlzoo.compatibility import show_warnings
-from rlzoo.config.composition import compose_config, conf_dir, no_flag, quoted_homes
+from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.errors import UserError, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat, format_table
@@ -164,6 +165,10 @@ def suite_names() -> list[str]:
 
 def check_evaluation(cfg: DictConfig) -> None:
     """`check_settings` for conf/evaluate.yaml."""
+    path = cfg.model.path
+    generates = cfg.compare is None and cfg.rescore is None and bool(cfg.eval)
+    if generates and isinstance(path, str) and not Path(path).expanduser().exists():
+        model_directory(path, "model")  # raises an error before PyTorch is imported
     problems: dict[str, str] = {}
 
     def types() -> Iterator[tuple[str, Any]]:
@@ -185,8 +190,6 @@ def evaluate(cfg: DictConfig) -> None:
         raise UserError(f"eval= is missing: 'eval=[math500,aime24]'. Suites: {names}.")
     if cfg.model.path is None:
         raise UserError("model= is missing: a model directory, a checkpoint, a run or a hub name.")
-    if not Path(cfg.model.path).expanduser().exists():
-        model_directory(cfg.model.path, "model")  # raises an error before PyTorch is imported
     from rlzoo.evaluation.runner import evaluate_model
 
     evaluate_model(cfg)

@@ -20,7 +20,8 @@ from rlzoo.evaluation.model import sampling_params
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.cpu import has_bfloat16_products
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import eos_token_ids, load_frozen, load_policy, load_tokenizer
+from rlzoo.models.policy import load_frozen, load_policy
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rng import response_seed
 from rlzoo.types import BatchRow, collate
 

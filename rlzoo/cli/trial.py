@@ -26,7 +26,7 @@ from rlzoo.cli.partial_gain import (
 )
 from rlzoo.cli.plan import count_work, table
 from rlzoo.cluster.processes import is_first
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.rollout_files import readable

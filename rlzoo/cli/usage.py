@@ -12,7 +12,8 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.types import RunMode
 from omegaconf import OmegaConf
 
-from rlzoo.config.composition import PARTS, complete_keys, conf_dir, hydra_config
+from rlzoo.config.composition import PARTS, complete_keys, hydra_config
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, to_container
 from rlzoo.values import leaves
 

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rlzoo.config import local
-from rlzoo.config.composition import algorithm_file, conf_dir, model_file_for
+from rlzoo.config.composition import algorithm_file, model_file_for
 from rlzoo.config.config_file import sum_rewards
 from rlzoo.config.environment_class import check_environment_class
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import declared_defaults, defaults_of_config
 from rlzoo.sources import SUFFIXES, Arguments, Source, named_sources

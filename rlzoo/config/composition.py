@@ -26,8 +26,9 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from rlzoo.cluster import processes
 from rlzoo.compatibility import OldNameWarning, accept_old_keys, is_old_key, update_settings
 from rlzoo.config import placeholders, texts
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import OPTIONAL_KEYS, all_keys, class_keys, full_name, to_container
-from rlzoo.config.signatures import ancestors, signature_of
+from rlzoo.config.signatures import ancestors, is_known, signature_of
 from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.errors import UserError, one_line
 from rlzoo.models import defaults
@@ -49,26 +50,6 @@ SYNONYMS = (  # names of the same setting for different data
 )
 REWARDS = ("accuracy", "correctness", "exact_match")  # what others call the reward `math`
 MIN_SIMILARITY = 0.7  # difflib's ratio from which a name is suggested for another
-
-
-def conf_dir() -> Path:
-    """The folder that holds train.yaml and the config groups.
-
-    It is rlzoo/conf in a wheel, and conf/ beside the package in a checkout or editable install.
-
-    Raises:
-        UserError: it is missing.
-    """
-    package = Path(__file__).resolve().parents[1]
-    # In this order, because another package's `conf` may be beside an installed rlzoo.
-    folders = [package / "conf", package.parent / "conf"]
-    for folder in folders:
-        if (folder / "train.yaml").is_file():
-            return folder
-    raise UserError(
-        f"conf/train.yaml is neither in {folders[0]} nor in {folders[1]}: this installation of"
-        " rlzoo is incomplete. Install it again, or restore conf/ from the repository."
-    )
 
 
 def near_matches(name: str, candidates: Iterable[str], limit: int = 3) -> list[str]:
@@ -336,7 +317,7 @@ def reads_any_key(cfg: DictConfig, key: str) -> bool:
     if key not in all_keys(cfg) or not isinstance(node := OmegaConf.select(cfg, key), DictConfig):
         return False
     if "_target_" in node:
-        return signature_of(node).open
+        return not is_known(str(node._target_)) and signature_of(node).open
     parent = key.rpartition(".")[0]
     return bool(parent) and "_target_" in OmegaConf.select(cfg, parent)
 

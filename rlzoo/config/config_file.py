@@ -11,7 +11,8 @@ from typing import Any
 import yaml
 from omegaconf import OmegaConf
 
-from rlzoo.config.composition import compose_in_program, compose_node, conf_dir, setting_groups
+from rlzoo.config.composition import compose_in_program, compose_node, setting_groups
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import (
     ALGORITHM_KEYS,
     ENGINES,

@@ -1,12 +1,16 @@
 """The names of all settings, and the full name for a short one: `kl_coef` is `algo.kl_coef`."""
 
+import difflib
+import re
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import AT_MOST, NUM_VALIDATED, PASSES
-from rlzoo.config.signatures import signature_of
+from rlzoo.config.signatures import is_known, signature_of
 from rlzoo.config.texts import UNLESS_TRAINED
 from rlzoo.errors import UserError
 from rlzoo.values import leaves, value_text
@@ -23,6 +27,11 @@ MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards
     "user_prefix": "data.template.user_prefix",
     "user_suffix": "data.template.user_suffix",
 }
+UNLISTED = (  # arguments that no file of conf/ has
+    *("right_reward", "overlong_filter", "coef"),  # of algorithms and teachers
+    *("default_hp_metric", "log_graph", "prefix", "root_dir", "sub_dir"),  # of TensorBoard
+)
+MISSPELT = 0.88  # difflib's ratio from which a name is taken for a misspelt key
 ENGINES = ("engine", "engine.vllm", "engine.transformers")  # engine=auto has the last two
 PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
 END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
@@ -149,14 +158,39 @@ def follows_another(text: str) -> bool:
 
 
 def class_keys(cfg: DictConfig) -> Iterator[str]:
-    """Arguments of the classes of algorithm and sampler, as keys."""
+    """Arguments of a user's classes of algorithm and sampler, as keys."""
     for group in ("algo", "sampler"):
         node = cfg.get(group)
-        if isinstance(node, DictConfig) and "_target_" in node:
+        path = str(node.get("_target_", "rlzoo.")) if isinstance(node, DictConfig) else "rlzoo."
+        if not is_known(path) or ".local." in path:
             yield from (f"{group}.{name}" for name in signature_of(node).arguments)
 
 
 def takes(node: Any, name: str) -> bool:
     """Whether the class of a node has an argument that its configuration does not list."""
-    is_node = isinstance(node, DictConfig) and "_target_" in node
-    return is_node and name in signature_of(node).arguments
+    if not isinstance(node, DictConfig) or "_target_" not in node:
+        return False
+    return not is_misspelt(node, name) and name in signature_of(node).arguments
+
+
+def is_misspelt(node: DictConfig, name: str) -> bool:
+    """Whether conf/ shows that the class of a node has no such argument. Importing the class takes
+    ten seconds.
+
+    conf/ has a key for every argument of rlzoo's classes, but only for some of functions
+    and libraries.
+    """
+    path = str(node._target_)
+    if not is_known(path) or ".local." in path or name in argument_names():
+        return False
+    is_near_key = bool(difflib.get_close_matches(name, [*map(str, node)], 1, MISSPELT))
+    is_own_class = path.startswith("rlzoo.") and path.rpartition(".")[2][0].isupper()
+    return is_own_class or is_near_key
+
+
+@cache
+def argument_names() -> frozenset[str]:
+    """The names of all keys in conf/, and of the arguments that have none."""
+    texts = (file.read_text("utf-8") for file in conf_dir().rglob("*.yaml"))
+    keys = {key for text in texts for key in re.findall(r"(\w+):", text)}
+    return frozenset({*keys, *UNLISTED, *(key.rpartition(".")[2] for key in PASSED_BY_RUN)})

@@ -5,11 +5,10 @@ are the schema (`rlzoo.config.signatures`). The keys of train.yaml and evaluate.
 listed here.
 """
 
-import ast
+import inspect
 import math
 import os
 import re
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from os.path import expanduser, expandvars
 from typing import Any, Literal, NamedTuple
@@ -17,10 +16,9 @@ from typing import Any, Literal, NamedTuple
 from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from rlzoo.config import signatures
 from rlzoo.config.composition import did_you_mean, near_matches, update_old_keys
 from rlzoo.config.names import OPTIONAL_KEYS, to_container
-from rlzoo.config.signatures import HYDRA, Signature, signature_of
+from rlzoo.config.signatures import HYDRA, Signature, ancestors, signature_of, target_of
 from rlzoo.config.source_nodes import REWARDS, reward_keys
 from rlzoo.config.sources import expand_sources
 from rlzoo.config.trainer_arguments import REQUIRED, TRAINER
@@ -95,7 +93,6 @@ ONE = (
 NAMED = ("callbacks", "logger")
 FACTORIES = {  # arguments of functions that are called later, whose annotations lack these types
     **{f"algo.{name}": arguments for name, arguments in FACTORY_ARGUMENTS.items()},
-    "model": {"path": PathText},
 }
 NOT_NULL = {  # a program may leave these to the model; a configuration has their values
     "datamodule.prompts_per_epoch",
@@ -286,8 +283,6 @@ def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature |
     path = node["_target_"]
     try:
         signature = signature_of(node)
-        if "torch" in sys.modules and not path.startswith("rlzoo."):  # before, it takes seconds
-            signatures.target_of(node)
     except UserError as error:
         problems[f"{key}._target_"] = f"={error}"
         return None
@@ -310,15 +305,19 @@ def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature |
 
 def wrong_kind(key: str, path: str) -> str | None:
     """The problem of a class or function that only another setting takes than that of `key`."""
-    _, definition = signatures.find(path)
-    kinds = [KINDS[name] for name in signatures.ancestors(path) if name in KINDS]
-    for node in (definition, *getattr(definition, "body", ())):
-        if isinstance(node, ast.FunctionDef) and (node is definition or node.name == "__call__"):
-            kinds += [REWARD for x in node.args.args if x.arg in RESPONSES]
+    kinds = [KINDS[name] for name in ancestors(path) if name in KINDS]
+    if not RESPONSES.isdisjoint(called_arguments(target_of({"_target_": path}))):
+        kinds.append(REWARD)
     is_one = re.fullmatch(r"algo|sampler|(callbacks|reward\.parts)\.\w+", key)
     if not is_one or not kinds or key.partition(".")[0] in dict(kinds):
         return None
     return f"={path} is {kinds[0][1]}{path}."
+
+
+def called_arguments(target: object) -> list[str]:
+    """The names of the arguments of a function, or of `__call__` if a class defines it."""
+    function = vars(target).get("__call__") if isinstance(target, type) else target
+    return [*inspect.signature(function).parameters] if inspect.isfunction(function) else []
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:

@@ -334,7 +334,7 @@ class PromptTemplate:
     ) -> None:
         """Warns if the chat template ends an answer with a token that does not end a response."""
         from rlzoo.models.loading import limits_of
-        from rlzoo.models.policy import generation_eos_ids
+        from rlzoo.models.tokenizer import generation_eos_ids
 
         turns = [*(prompt.turns or self.turns(prompt)), {"role": "assistant", "content": EXAMPLE}]
         tokens = []  # that follow the answer, at the end of a chat and before the next message

@@ -15,7 +15,8 @@ from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
 from rlzoo.models.loading import limits_of, load_config
 from rlzoo.models.paths import is_address
-from rlzoo.models.policy import eos_token_ids, load_frozen, load_tokenizer
+from rlzoo.models.policy import load_frozen
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Credit, PolicyFactory, Prompt, RolloutBatch, Rollouts
 from rlzoo.values import PathText

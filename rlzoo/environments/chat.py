@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import template_variables, tokenizer_name
 from rlzoo.errors import UserError
-from rlzoo.models.policy import without_special_tokens
+from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
 
 PROBE = "rlzoo_probe"  # name and argument of a made-up call

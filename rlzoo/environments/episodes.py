@@ -17,7 +17,7 @@ from rlzoo.engines.base import Request, Response
 from rlzoo.environments.chat import Call
 from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
 from rlzoo.errors import UserError
-from rlzoo.models.policy import response_text
+from rlzoo.models.tokenizer import response_text
 from rlzoo.rewards.base import Verdict
 from rlzoo.rng import derive_seed
 from rlzoo.types import Episode, Prompt, Rollouts

@@ -21,7 +21,8 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.lora import merged_weights
-from rlzoo.models.policy import eos_token_ids, load_frozen
+from rlzoo.models.policy import load_frozen
+from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 

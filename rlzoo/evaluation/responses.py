@@ -21,7 +21,7 @@ from rlzoo.data.rollout_files import RolloutWriter, answer_spans, read_rollouts,
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.evaluation.scores import CURRENT, read_columns, response_files
-from rlzoo.models.policy import response_text
+from rlzoo.models.tokenizer import response_text
 from rlzoo.ranks import all_gather, world
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.weighted import WeightedReward

@@ -46,7 +46,7 @@ from rlzoo.launch.process_state import redirect_library_logs, set_up_process
 from rlzoo.launch.run_dir import claim, describe, installed, make
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.fitting import resolve_engine_auto
-from rlzoo.models.policy import eos_token_ids, load_tokenizer, read_tokenizer
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import template_in, trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
 

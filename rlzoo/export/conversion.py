@@ -19,7 +19,6 @@ from rlzoo.export.card import summary_at, write_card
 from rlzoo.export.settings import run_config, setting
 from rlzoo.models.checkpoints import checkpoint_format, data_state, policy_weights, read_state
 from rlzoo.models.loading import load_config, model_directory
-from rlzoo.models.policy import load_tokenizer
 from rlzoo.models.saving import (
     ORIGIN,
     generation_fault,
@@ -27,6 +26,7 @@ from rlzoo.models.saving import (
     save_policy,
     write_template,
 )
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.trained_template import trained_template
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Checks the model's path and the data of a run before PyTorch is imported."""
+"""Checks the settings, the model's path and the data of a run before it has a directory."""
 
 import logging
 import re
@@ -32,8 +32,7 @@ TOKENIZER_FILE = r"tok|vocab|tekken|\.(model|spm|py)\b|on the hub"
 
 
 def check_start(cfg: DictConfig) -> None:
-    """Raises a UserError if settings, run directory, model or data cannot be used. Callers import
-    PyTorch afterwards, because it takes seconds."""
+    """Raises a UserError if settings, run directory, model or data cannot be used."""
     check_settings(cfg)
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:  # others follow the data

@@ -15,8 +15,8 @@ from rlzoo.models.from_peft import check_adapters, has_adapters, unwrap
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.loading import NOISE, disable_noise, explain_errors
 from rlzoo.models.lora import merged_weights
-from rlzoo.models.policy import read_tokenizer
 from rlzoo.models.saving import declare_defaults, write_generation_config, write_template
+from rlzoo.models.tokenizer import read_tokenizer
 from rlzoo.models.trained_template import trained_template
 
 

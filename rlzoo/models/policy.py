@@ -1,20 +1,12 @@
-"""Policies, critics, frozen models and tokenizers, from a directory, the hub or a checkpoint."""
+"""Loads a policy from a directory, the hub or a checkpoint."""
 
 import functools
-import json
-import logging
-import re
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 import torch
-from lightning import Trainer
-from tokenizers import Tokenizer
-from torch import Tensor, nn
-from transformers import AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
-from transformers.tokenization_utils_tokenizers import TokenizersBackend
+from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import is_checkpoint, policy_weights
@@ -22,118 +14,20 @@ from rlzoo.models.checks import AUTO, check_after_placement
 from rlzoo.models.gather import (
     is_partitioned,
     load_full_state,
-    match_policy_precision,
-    run_as_forward,
 )
 from rlzoo.models.loading import (
-    TokenLimits,
-    check_tokenizer,
     explain_errors,
     freeze_listed,
-    load_config,
     load_model,
-    longest_sequence,
-    model_directory,
-    model_file,
 )
-from rlzoo.models.logprobs import PACKED, response_hidden, response_scores
-from rlzoo.models.lora import add_lora, initial_policy
-from rlzoo.models.paths import LOADED_MODEL, no_tokenizer
-from rlzoo.models.vocabulary import backbone_of, vocabulary_size
-from rlzoo.types import PolicyFactory, RolloutBatch
-
-log = logging.getLogger(__name__)
-
-SUFFIX = "_logprobs"  # the score of a frozen model is NAME_logprobs
-# A tokenizer of the wrong class loses the spaces or newlines, or splits digits, LaTeX or accents.
-SAMPLE_TEXT = "What is 12 + 3045?\n\nLet $x = \\frac{1}{2}$.  Où est-ce ?"
-
-
-class Critic(nn.Module):
-    """The value function of PPO: a scalar head on hidden states. Its first values are 0.
-
-    Args:
-        hidden_size: D, of the hidden states.
-        backbone: a causal language model, whose output head is not used; None uses the hidden
-            states of the policy.
-    """
-
-    backbone: PreTrainedModel | None
-
-    def __init__(self, hidden_size: int, backbone: PreTrainedModel | None = None) -> None:
-        super().__init__()
-        self.backbone = None if backbone is None else cast(PreTrainedModel, backbone_of(backbone))
-        self.head = nn.Linear(hidden_size, 1)
-        nn.init.zeros_(self.head.weight)
-        nn.init.zeros_(self.head.bias)
-
-    def forward(self, batch: RolloutBatch, policy_hidden: Tensor) -> Tensor:
-        """[M] float32 values of a microbatch's response tokens, row by row.
-
-        Args:
-            policy_hidden: [M, D] result of `response_hidden` for the policy.
-        """
-        hidden = policy_hidden
-        if self.backbone is not None:
-            hidden = response_hidden(self.backbone, batch)
-        with torch.autocast(hidden.device.type, enabled=False):
-            values: Tensor = self.head(hidden.to(self.head.weight.dtype))
-        return values.float()[:, 0]
-
-
-def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBatch:
-    """The batch for another model of the policy's family, whose padded embedding may be smaller.
-
-    Only tokens that the tokenizer lacks are affected. They become the model's last one.
-    """
-    last = vocabulary_size(model.get_output_embeddings()) - 1
-    ids = {name: getattr(batch, name).clamp(max=last) for name in ("input_ids", "response_ids")}
-    return batch.replaced(**ids)
-
-
-class FrozenModels(dict[str, PreTrainedModel]):
-    """Models that are not trained, by name, such as the reference or a teacher.
-
-    It is no ModuleDict: checkpoints and optimizers must not contain these models.
-    """
-
-    def freeze(self, trainer: Trainer | None) -> None:
-        """Freezes the models and converts them to the precision of the policy's passes."""
-        for model in self.values():
-            match_policy_precision(model.eval().requires_grad_(False), trainer)
-
-    def gives(self, score: str) -> bool:
-        """Whether one of these models computes the score."""
-        name = score.removesuffix(SUFFIX)
-        return name != score and (name in self or name == "ref")
-
-    def passes(self, names: Iterable[str]) -> int:
-        """Forward passes that scores need: one for each frozen model, one for all others."""
-        is_frozen = [self.gives(name) for name in names]
-        return sum(is_frozen) + (not all(is_frozen))
-
-    def scores(
-        self, names: Iterable[str], policy: PreTrainedModel, batch: RolloutBatch, temperature: float
-    ) -> dict[str, Tensor]:
-        """Log-probs [B, T] of a microbatch, for those names that a frozen model computes.
-
-        The reference of a policy with LoRA is the same network with its initial adapters.
-        """
-        logprobs = {}
-        for score in filter(self.gives, names):
-            name = score.removesuffix(SUFFIX)
-            context: AbstractContextManager[PreTrainedModel] = initial_policy(policy)
-            if name in self:
-                context = nullcontext(self[name])
-            with context as model:
-                ids = within_vocabulary(batch, model)
-                scores = run_as_forward(model, response_scores, model, ids, temperature)
-            logprobs[score] = scores.logprobs
-        return logprobs
+from rlzoo.models.logprobs import PACKED
+from rlzoo.models.lora import add_lora
+from rlzoo.types import PolicyFactory
+from rlzoo.values import PathText
 
 
 def load_policy(
-    path: str,
+    path: PathText,
     dtype: Literal["float32", "bfloat16", "float16"] = "float32",
     attention: str = AUTO,
     gradient_checkpointing: bool | Literal["auto"] = False,
@@ -184,7 +78,7 @@ def set_checkpointing(policy: PreTrainedModel, enable: bool | Literal["auto"], s
 
 
 def load_frozen(
-    path: str,
+    path: PathText,
     dtype: str = "float32",
     attention: str = AUTO,
     trust_remote_code: bool = False,
@@ -227,153 +121,3 @@ def without_lora(policy: PolicyFactory) -> PolicyFactory:
     del options["lora"]
     options.pop("gradient_checkpointing", None)
     return functools.partial(load_frozen, *policy.args, **options)
-
-
-# Tokenizers
-
-
-def load_tokenizer(
-    path: str, trust_remote_code: bool = False, tokenizer_path: str | None = None
-) -> PreTrainedTokenizerBase:
-    """Loads the tokenizer of a model, with the model's token limits.
-
-    The end-of-sequence token is also the padding token if there is none, or if the model's
-    embedding has no row for it.
-
-    Args:
-        tokenizer_path: a directory or hub name with another tokenizer; None: the model's own.
-
-    Raises:
-        UserError: no tokenizer, or one without end-of-sequence token.
-    """
-    directory = model_directory(path)
-    source = f"model.path={path}"
-    name = f"The tokenizer of {source}"
-    if tokenizer_path is None:
-        check_has_tokenizer(Path(directory))
-    else:
-        directory = str(Path(tokenizer_path).expanduser())
-        name = f"tokenizer={tokenizer_path}"
-    tokenizer = explain_errors(name, lambda: read_tokenizer(directory, trust_remote_code))
-    ids = explain_errors(name, lambda: tokenizer(SAMPLE_TEXT, add_special_tokens=False).input_ids)
-    if {*ids} <= {tokenizer.unk_token_id}:
-        raise no_tokenizer(name.removeprefix("The tokenizer of "))
-    check_tokenizer(tokenizer, source)
-    config = load_config(path, trust_remote_code)
-    rows = getattr(config.get_text_config(), "vocab_size", None)
-    tokenizer.token_limits = TokenLimits(path, rows, longest_sequence(config))
-    if rows is not None and tokenizer.eos_token_id >= rows:
-        raise UserError(
-            f"{source}: the end-of-sequence token {tokenizer.eos_token!r} has id"
-            f" {tokenizer.eos_token_id}, but the model's embedding has {rows} rows (vocab_size)."
-            " Copy tokenizer.json and tokenizer_config.json of the original model."
-        )
-    if tokenizer.pad_token_id is None or (rows is not None and tokenizer.pad_token_id >= rows):
-        tokenizer.pad_token = tokenizer.eos_token
-    return tokenizer
-
-
-def check_has_tokenizer(directory: Path) -> None:
-    """Raises a UserError if the directory describes a loaded model that has no tokenizer."""
-    if directory.name.startswith(LOADED_MODEL) and not any(directory.glob("tokenizer*")):
-        raise UserError(
-            "The policy was not loaded from a directory with a tokenizer. Pass one:"
-            " RolloutDataModule(tokenizer=...), or save_pretrained(tokenizer=...)."
-        )
-
-
-def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTrainedTokenizerBase:
-    """The tokenizer that a directory's `tokenizer.json` describes.
-
-    AutoTokenizer builds the class that tokenizer_config.json names, which is wrong for some models:
-    LlamaTokenizerFast with a byte-level vocabulary loses every space (DeepSeek-R1-Distill-Llama in
-    a local directory, deepseek-math-7b).
-    """
-    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-        directory, trust_remote_code=trust_remote_code
-    )
-    is_custom = type(tokenizer).__module__.startswith("transformers_modules.")
-    file = None if is_custom else model_file(directory, "tokenizer.json")
-    if file is None:
-        return tokenizer
-    reference = Tokenizer.from_file(str(file))
-    reference.no_truncation()
-    reference.no_padding()
-    ids = reference.encode(SAMPLE_TEXT, add_special_tokens=False).ids
-    text = reference.decode(ids, skip_special_tokens=False)
-    agrees = (
-        tokenizer(SAMPLE_TEXT, add_special_tokens=False)["input_ids"] == ids
-        and tokenizer.decode(ids, clean_up_tokenization_spaces=False) == text
-    )
-    if agrees:
-        return tokenizer
-    log.info(f"{directory}: tokenizer.json is loaded without {type(tokenizer).__name__}.")
-    plain: PreTrainedTokenizerBase = TokenizersBackend.from_pretrained(directory)
-    return plain
-
-
-def eos_token_ids(path: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """All tokens that end a response: the tokenizer's, and those of generation_config.json.
-
-    Raises:
-        UserError: see `generation_eos_ids`.
-    """
-    return sorted({tokenizer.eos_token_id, *generation_eos_ids(path)})
-
-
-def generation_eos_ids(path: str) -> list[int]:
-    """The end tokens in a model's generation_config.json.
-
-    Raises:
-        UserError: the file cannot be fetched or read, or its ids are no integers.
-    """
-
-    def read() -> list[int]:
-        file = model_file(model_directory(path), "generation_config.json")
-        ids = None if file is None else json.loads(file.read_text()).get("eos_token_id")
-        ids = [] if ids is None else ids if isinstance(ids, list) else [ids]
-        if not all(type(token) is int for token in ids):
-            raise TypeError(f"eos_token_id={ids}, but token ids are integers")
-        return ids
-
-    return explain_errors(f"generation_config.json of model.path={path}", read)
-
-
-# Responses as text
-
-
-def response_text(
-    tokenizer: PreTrainedTokenizerBase, token_ids: Tensor, end_ids: Collection[int] | None = None
-) -> str:
-    """A response as rewards, judges and users read it.
-
-    Special tokens stay, since they may be tags such as `</think>`. Padding and the tokens that end
-    the response are cut off.
-
-    Args:
-        token_ids: [L]
-        end_ids: tokens that end a response; None: those of the model that `load_tokenizer` read.
-    """
-    if end_ids is None:
-        limits = getattr(tokenizer, "token_limits", None)
-        end_ids = _end_ids(limits.path, tokenizer) if limits else [tokenizer.eos_token_id]
-    ids = token_ids.tolist()
-    pad_token_id = tokenizer.pad_token_id
-    while ids and (ids[-1] in end_ids or ids[-1] == pad_token_id):
-        ids.pop()
-    return str(tokenizer.decode(ids))
-
-
-_end_ids = functools.lru_cache(maxsize=4)(eos_token_ids)  # called for each response
-
-
-def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
-    """A text that can be part of a message: it cannot end the message or begin another one."""
-    return _special_tokens(tokenizer).sub("", text)
-
-
-@functools.lru_cache(maxsize=4)
-def _special_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
-    added = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
-    tokens = sorted({*map(str, tokenizer.all_special_tokens), *added}, key=len, reverse=True)
-    return re.compile("|".join(map(re.escape, tokens)))

@@ -23,7 +23,7 @@ from rlzoo.errors import UserError, atomic_write
 from rlzoo.evaluation.statistics import interval_name, student_quantile
 from rlzoo.logs.panels import COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.run_settings import latest_settings
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.objective import objective_if_known
 from rlzoo.report.runs import (

@@ -14,7 +14,7 @@ from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
-from rlzoo.models.policy import without_special_tokens
+from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, PathText, Text
 

@@ -1,7 +1,7 @@
 """What the name, the signature and the code of a reward function tell: its configuration, the
 framework that it was written for, and whether it compares responses with the reference answer.
 
-Imports nothing heavy, because `rlzoo.train` checks its settings before it imports torch.
+Imports nothing heavy, because the command line reads it before it imports torch.
 """
 
 import dis

@@ -14,12 +14,14 @@ from lightning.pytorch.loggers import CSVLogger
 import rlzoo
 from rlzoo import GRPO, GVM, PPO, Auto, RolloutDataModule
 from rlzoo.assembly import memory as assembly
-from rlzoo.config.composition import compose_config, conf_dir
+from rlzoo.config.composition import compose_config
+from rlzoo.config.folder import conf_dir
 from rlzoo.environments import Environment
 from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import model_defaults
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts import datamodule
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from tests import warm

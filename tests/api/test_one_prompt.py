@@ -18,7 +18,8 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.export import export
 from rlzoo.models.paths import model_directory
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.supervised import SFTDataModule

@@ -12,7 +12,8 @@ import pytest
 
 from rlzoo import __main__ as commands
 from rlzoo.cli import doctor, usage
-from rlzoo.config.composition import compose_config, conf_dir
+from rlzoo.config.composition import compose_config
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from tests.test_docs import rows_of
 
@@ -139,8 +140,10 @@ def test_the_doctor_ends_with_what_there_is_to_fix(monkeypatch, capsys):
         ("--help", "Choices of each group:"),
         ("learning_rate=1e-5", "lr=1e-5"),
         ("--lr=1e-5", "lr=1e-5"),
-        ("algo.clip_low=2", "algo.clip_low must be a number"),
-        ("run_dir=RUN", "already holds a run"),
+        ("algo.clip_lo=0.1", "Did you mean algo.clip_low=0.1"),
+        ("kl_cof=0.1", "Did you mean algo.kl_coef=0.1"),
+        ("trainer.devics=2", "Did you mean trainer.devices=2"),
+        ("datamodule.engine=vllm", "Use engine=NAME"),
     ],
 )
 def test_mistakes_are_reported_before_torch_is_imported(override, message, tmp_path):

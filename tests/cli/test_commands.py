@@ -11,7 +11,8 @@ import pytest
 
 from rlzoo.__main__ import COMMANDS as COMMANDS_OF_RLZOO
 from rlzoo.__main__ import main
-from rlzoo.config.composition import compose_config, conf_dir
+from rlzoo.config.composition import compose_config
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
 from tests.test_docs import PAGES, REPORTS
 

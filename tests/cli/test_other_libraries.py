@@ -2,7 +2,8 @@
 
 import pytest
 
-from rlzoo.config.composition import UnknownKeys, conf_dir, hydra_config
+from rlzoo.config.composition import UnknownKeys, hydra_config
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import all_keys
 from rlzoo.config.other_libraries import KEY, full_key, settings, tables
 from rlzoo.run import message_of

@@ -19,7 +19,7 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import format_ratio
 from rlzoo.logs import machine
 from rlzoo.logs.run_settings import latest_settings
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.runs import cost_to_reach
 from tests import number_run, warm
 from tests.forked import Program

@@ -15,7 +15,7 @@ from hydra.utils import get_class, instantiate
 from omegaconf import DictConfig
 
 import rlzoo.logs.trackers
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.launch.training import build, build_trainer
 from tests.conftest import make_tiny_model
 from tests.rewards.test_classifier import save_classifier

@@ -12,7 +12,8 @@ import yaml
 from hydra.utils import get_object, instantiate
 
 from rlzoo.algos import GSPO, PPO
-from rlzoo.config.composition import compose_node, conf_dir
+from rlzoo.config.composition import compose_node
+from rlzoo.config.folder import conf_dir
 from rlzoo.learning.optimization import learning_rates
 from rlzoo.supervised import SFT
 from tests.conftest import make_tiny_model

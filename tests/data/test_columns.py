@@ -12,7 +12,7 @@ from rlzoo.config.answers import accept_missing_answers
 from rlzoo.config.composition import compose_config
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.frameworks import conversations
 from rlzoo.supervised.data import SFTDataModule
 from rlzoo.types import Prompt

@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow.parquet
 import pytest
 
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from tests import warm
 
 FILE = (

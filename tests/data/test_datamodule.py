@@ -6,7 +6,7 @@ import torch
 
 from rlzoo import rng
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, generate_in_rounds
 from rlzoo.samplers import GVM, Dynamic, Observation, Sampler, TwoRounds, Uniform

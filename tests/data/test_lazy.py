@@ -14,7 +14,7 @@ from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, normalize_space
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from tests.data.test_datamodule import begin_epoch

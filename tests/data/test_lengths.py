@@ -6,7 +6,7 @@ from rlzoo.callbacks.state import Run
 from rlzoo.engines.base import Request, Response, Responses, SamplingParams, longest_first
 from rlzoo.logs.ledger import Ledger, Limits
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 

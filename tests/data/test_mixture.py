@@ -16,7 +16,7 @@ from rlzoo.data.mixture import Mixture
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers.base import Observation
 from rlzoo.supervised import SFTDataModule
 

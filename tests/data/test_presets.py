@@ -10,7 +10,7 @@ import pytest
 from hydra.utils import instantiate
 
 from rlzoo.cli.evaluate import configuration
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from tests.data.test_gold_answers import DATA, needs_data
 from tests.test_values import compose
 

@@ -15,7 +15,7 @@ from rlzoo.data.answers import ANSWER_FORMATS
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import InvalidRow
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.supervised.data import SFTDataModule
 
 Writer = Callable[..., str]

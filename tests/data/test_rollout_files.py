@@ -19,7 +19,7 @@ from rlzoo.data.rollout_files import (
     write_rollouts,
 )
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Verdict
 from rlzoo.supervised.data import correct_responses
 from rlzoo.types import Rollouts

@@ -8,7 +8,7 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from tests.data.test_columns import load
 
 BRIEF = {"role": "system", "content": "Be brief."}

@@ -19,7 +19,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop.updates import missing_signal
 from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from rlzoo.types import BatchRow, Prompt, collate
 from tests import warm

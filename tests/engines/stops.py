@@ -2,7 +2,7 @@
 
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.stop_strings import StopStrings
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 
 
 def tokens_until_stop(tokenizer, token_ids, strings):

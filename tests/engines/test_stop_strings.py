@@ -13,7 +13,7 @@ from rlzoo.engines.stop_strings import StopSearch, StopStrings, make_stop_string
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models.paths import model_directory
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.process import EngineProcess
 from tests.conftest import make_tiny_model
 from tests.engines.stops import check_stop_strings, tokens_until_stop

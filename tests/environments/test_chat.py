@@ -10,7 +10,7 @@ from rlzoo.environments.chat import Call, ToolFormat
 from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 
 # Templates in the manner of three families: JSON in tags, JSON alone, and XML.
 JSON_IN_TAGS = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}

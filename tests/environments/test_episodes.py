@@ -29,7 +29,8 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Verdict
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts, collate

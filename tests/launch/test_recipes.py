@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cli.estimates import SIZES, read_config
 from rlzoo.cli.plan import plan_run
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
 from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from rlzoo.callbacks.preemption import Preempted
 from rlzoo.callbacks.state import Run
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.launch.training import train

@@ -11,7 +11,7 @@ import torch
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config.changes import check_saved_config, differences
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import hash_prompts, prompt_changes
 from rlzoo.data.rollout_files import hash_file, replay_changes
 from rlzoo.errors import UserError

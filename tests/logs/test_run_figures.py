@@ -13,7 +13,7 @@ from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.launch.summary import paragraph, reward_line, validation_scores
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.at_end import RunReport
 from rlzoo.rollouts import generate as draw
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate

@@ -18,8 +18,9 @@ from rlzoo.callbacks import Checkpoint
 from rlzoo.callbacks.checkpoint import asynchronous_io, removed_on_error, replace_link
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import checkpoint_format, read_state, training_setup
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
 from rlzoo.models.saving import save_policy
+from rlzoo.models.tokenizer import load_tokenizer
 
 
 def boundary(checkpoint: Checkpoint, step: int, score: float | None, folder: bool = False) -> None:

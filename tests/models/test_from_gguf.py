@@ -11,7 +11,8 @@ from transformers import AutoConfig, LlamaConfig, LlamaForCausalLM
 
 from rlzoo.errors import UserError
 from rlzoo.models.from_gguf import convert
-from rlzoo.models.policy import eos_token_ids, load_frozen, load_tokenizer
+from rlzoo.models.policy import load_frozen
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 
 Q8 = GGMLQuantizationType.Q8_0
 SPECIAL = ["<|im_start|>", "<|im_end|>"]

@@ -15,7 +15,8 @@ from rlzoo.loop.pilots import gradient_norms
 from rlzoo.models.fast_paths import FastPath, choose_fast_paths
 from rlzoo.models.fused import unfuse_layers
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt, Rollouts, collate
 from tests.devices import on_each_device
 

@@ -14,8 +14,8 @@ from rlzoo.models import from_peft
 from rlzoo.models.loading import TINY, load_config
 from rlzoo.models.logprobs import is_packed
 from rlzoo.models.lora import initial_policy, is_adapter, lora_of, merged_weights
-from rlzoo.models.policy import eos_token_ids, load_tokenizer
 from rlzoo.models.source import PolicySource
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 
 TOKENS = torch.tensor([[3, 4, 5, 6, 7]])
 pytestmark = pytest.mark.filterwarnings("ignore:.*(fan_in_fan_out|tie_word_embeddings|Conv1D)")

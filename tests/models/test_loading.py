@@ -15,7 +15,8 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models.lora import merged_weights
 from rlzoo.models.paths import model_directory
-from rlzoo.models.policy import eos_token_ids, load_policy
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import eos_token_ids
 from tests.conftest import make_tiny_model
 from tests.models.families import saved
 

@@ -16,7 +16,7 @@ from peft import LoraConfig, PeftModel, get_peft_model, inject_adapter_in_model
 from transformers import AutoConfig, AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
 from rlzoo.diagnosis.causes import probe_sequences
 from rlzoo.engines.base import weights_checksum
@@ -39,7 +39,8 @@ from rlzoo.models.lora import (
     merged_weights,
     write_adapter,
 )
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.loop.test_runs import UNIFORM, run, summary_of, weights
 from tests.models.families import saved

@@ -11,7 +11,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from rlzoo.errors import UserError
 from rlzoo.models import loading as hub
-from rlzoo.models.policy import (
+from rlzoo.models.tokenizer import (
     eos_token_ids,
     load_tokenizer,
     read_tokenizer,

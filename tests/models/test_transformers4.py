@@ -8,8 +8,9 @@ from transformers import AutoModelForCausalLM
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from rlzoo.models.paths import TINY
-from rlzoo.models.policy import load_frozen, load_tokenizer
+from rlzoo.models.policy import load_frozen
 from rlzoo.models.saving import save_policy
+from rlzoo.models.tokenizer import load_tokenizer
 
 SIZES = {
     **{"vocab_size": 352, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2},

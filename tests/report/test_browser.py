@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report import html
 from rlzoo.report.__main__ import page_server
 from tests import number_run, warm

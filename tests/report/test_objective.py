@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.objective import (
     RATES,
     algorithm_of,

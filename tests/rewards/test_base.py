@@ -13,7 +13,7 @@ from rlzoo.callbacks.validation import held_out_metrics
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.errors import UserError
 from rlzoo.learning.selection import best_and_worst, mixed_groups, solved_groups, unsolved_groups
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Scores, is_correct
 from rlzoo.samplers import GVM, Dynamic, Observation
 from rlzoo.supervised.data import correct_responses

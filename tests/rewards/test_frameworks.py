@@ -16,7 +16,7 @@ from rlzoo.assembly.rewards import as_reward
 from rlzoo.config import local
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.checks import check_parts
 from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt

@@ -10,7 +10,7 @@ from rlzoo.engines.base import Request, Response, Responses, SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Scores, Verdict
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.math.verifier import MathReward

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from rlzoo.environments.chat import Call
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards import parts
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.extraction import without_thoughts

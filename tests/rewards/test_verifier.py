@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 
 import rlzoo
 from rlzoo.assembly.rewards import as_reward
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verifier import MathReward, VerifierPool

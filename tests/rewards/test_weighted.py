@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 
 from rlzoo.assembly.checks import check_reward
 from rlzoo.assembly.rewards import as_reward
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import MAX_TIMEOUTS, Part

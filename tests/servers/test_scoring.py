@@ -8,7 +8,8 @@ import torch
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from tests.forked import Program, free_port
 from tests.servers.test_vllm_server import OPTIONS, QUICK_START, kill, wait_for

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.engines.base import ServerError
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY

@@ -16,7 +16,8 @@ from rlzoo.engines.base import Request, Response, SamplingParams
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.vllm_server import VLLMServerEngine, serve_command
 from rlzoo.servers.weight_transfer import Replica, sync_client
 from tests.engines.conversations import converse

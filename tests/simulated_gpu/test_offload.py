@@ -27,7 +27,8 @@ from rlzoo.memory.host_state import HostState
 from rlzoo.models import logprobs, probe, vocabulary
 from rlzoo.models.flops import GPUS
 from rlzoo.models.loading import TINY
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench._equal import equal_but_time
 from rlzoo_bench._gpu_items import offloaded_trainer
 from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, random_rollouts, save_policy

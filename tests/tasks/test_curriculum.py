@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from rlzoo.errors import UserError
-from rlzoo.models.policy import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts

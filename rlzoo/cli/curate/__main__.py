@@ -17,7 +17,8 @@ from omegaconf import DictConfig
 
 from rlzoo.cli.curate.pipeline import report, run_stages, summary_table
 from rlzoo.cli.curate.stage import TEXTS, load_rows, readable, write_rows
-from rlzoo.config.composition import compose_config, conf_dir, quoted_homes
+from rlzoo.config.composition import compose_config, quoted_homes
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture

@@ -10,7 +10,7 @@ from hydra.utils import instantiate
 
 import rlzoo.cli.curate.rules
 from rlzoo.cli.curate.__main__ import configuration, curate
-from rlzoo.config.composition import conf_dir
+from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from tests.forked import Program

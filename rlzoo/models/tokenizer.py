@@ -1,0 +1,177 @@
+"""Loads the tokenizer of a model, finds its end tokens, and turns responses into text."""
+
+import functools
+import json
+import logging
+import re
+from collections.abc import Collection
+from pathlib import Path
+
+from tokenizers import Tokenizer
+from torch import Tensor
+from transformers import AutoTokenizer, PreTrainedTokenizerBase
+from transformers.tokenization_utils_tokenizers import TokenizersBackend
+
+from rlzoo.errors import UserError
+from rlzoo.models.loading import (
+    TokenLimits,
+    check_tokenizer,
+    explain_errors,
+    load_config,
+    longest_sequence,
+    model_directory,
+    model_file,
+)
+from rlzoo.models.paths import LOADED_MODEL, no_tokenizer
+
+log = logging.getLogger(__name__)
+
+# A tokenizer of the wrong class loses the spaces or newlines, or splits digits, LaTeX or accents.
+SAMPLE_TEXT = "What is 12 + 3045?\n\nLet $x = \\frac{1}{2}$.  Où est-ce ?"
+
+
+def load_tokenizer(
+    path: str, trust_remote_code: bool = False, tokenizer_path: str | None = None
+) -> PreTrainedTokenizerBase:
+    """Loads the tokenizer of a model, with the model's token limits.
+
+    The end-of-sequence token is also the padding token if there is none, or if the model's
+    embedding has no row for it.
+
+    Args:
+        tokenizer_path: a directory or hub name with another tokenizer; None: the model's own.
+
+    Raises:
+        UserError: no tokenizer, or one without end-of-sequence token.
+    """
+    directory = model_directory(path)
+    source = f"model.path={path}"
+    name = f"The tokenizer of {source}"
+    if tokenizer_path is None:
+        check_has_tokenizer(Path(directory))
+    else:
+        directory = str(Path(tokenizer_path).expanduser())
+        name = f"tokenizer={tokenizer_path}"
+    tokenizer = explain_errors(name, lambda: read_tokenizer(directory, trust_remote_code))
+    ids = explain_errors(name, lambda: tokenizer(SAMPLE_TEXT, add_special_tokens=False).input_ids)
+    if {*ids} <= {tokenizer.unk_token_id}:
+        raise no_tokenizer(name.removeprefix("The tokenizer of "))
+    check_tokenizer(tokenizer, source)
+    config = load_config(path, trust_remote_code)
+    rows = getattr(config.get_text_config(), "vocab_size", None)
+    tokenizer.token_limits = TokenLimits(path, rows, longest_sequence(config))
+    if rows is not None and tokenizer.eos_token_id >= rows:
+        raise UserError(
+            f"{source}: the end-of-sequence token {tokenizer.eos_token!r} has id"
+            f" {tokenizer.eos_token_id}, but the model's embedding has {rows} rows (vocab_size)."
+            " Copy tokenizer.json and tokenizer_config.json of the original model."
+        )
+    if tokenizer.pad_token_id is None or (rows is not None and tokenizer.pad_token_id >= rows):
+        tokenizer.pad_token = tokenizer.eos_token
+    return tokenizer
+
+
+def check_has_tokenizer(directory: Path) -> None:
+    """Raises a UserError if the directory describes a loaded model that has no tokenizer."""
+    if directory.name.startswith(LOADED_MODEL) and not any(directory.glob("tokenizer*")):
+        raise UserError(
+            "The policy was not loaded from a directory with a tokenizer. Pass one:"
+            " RolloutDataModule(tokenizer=...), or save_pretrained(tokenizer=...)."
+        )
+
+
+def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTrainedTokenizerBase:
+    """The tokenizer that a directory's `tokenizer.json` describes.
+
+    AutoTokenizer builds the class that tokenizer_config.json names, which is wrong for some models:
+    LlamaTokenizerFast with a byte-level vocabulary loses every space (DeepSeek-R1-Distill-Llama in
+    a local directory, deepseek-math-7b).
+    """
+    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+        directory, trust_remote_code=trust_remote_code
+    )
+    is_custom = type(tokenizer).__module__.startswith("transformers_modules.")
+    file = None if is_custom else model_file(directory, "tokenizer.json")
+    if file is None:
+        return tokenizer
+    reference = Tokenizer.from_file(str(file))
+    reference.no_truncation()
+    reference.no_padding()
+    ids = reference.encode(SAMPLE_TEXT, add_special_tokens=False).ids
+    text = reference.decode(ids, skip_special_tokens=False)
+    agrees = (
+        tokenizer(SAMPLE_TEXT, add_special_tokens=False)["input_ids"] == ids
+        and tokenizer.decode(ids, clean_up_tokenization_spaces=False) == text
+    )
+    if agrees:
+        return tokenizer
+    log.info(f"{directory}: tokenizer.json is loaded without {type(tokenizer).__name__}.")
+    plain: PreTrainedTokenizerBase = TokenizersBackend.from_pretrained(directory)
+    return plain
+
+
+def eos_token_ids(path: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """All tokens that end a response: the tokenizer's, and those of generation_config.json.
+
+    Raises:
+        UserError: see `generation_eos_ids`.
+    """
+    return sorted({tokenizer.eos_token_id, *generation_eos_ids(path)})
+
+
+def generation_eos_ids(path: str) -> list[int]:
+    """The end tokens in a model's generation_config.json.
+
+    Raises:
+        UserError: the file cannot be fetched or read, or its ids are no integers.
+    """
+
+    def read() -> list[int]:
+        file = model_file(model_directory(path), "generation_config.json")
+        ids = None if file is None else json.loads(file.read_text()).get("eos_token_id")
+        ids = [] if ids is None else ids if isinstance(ids, list) else [ids]
+        if not all(type(token) is int for token in ids):
+            raise TypeError(f"eos_token_id={ids}, but token ids are integers")
+        return ids
+
+    return explain_errors(f"generation_config.json of model.path={path}", read)
+
+
+# Responses as text
+
+
+def response_text(
+    tokenizer: PreTrainedTokenizerBase, token_ids: Tensor, end_ids: Collection[int] | None = None
+) -> str:
+    """A response as rewards, judges and users read it.
+
+    Special tokens stay, since they may be tags such as `</think>`. Padding and the tokens that end
+    the response are cut off.
+
+    Args:
+        token_ids: [L]
+        end_ids: tokens that end a response; None: those of the model that `load_tokenizer` read.
+    """
+    if end_ids is None:
+        limits = getattr(tokenizer, "token_limits", None)
+        end_ids = _end_ids(limits.path, tokenizer) if limits else [tokenizer.eos_token_id]
+    ids = token_ids.tolist()
+    pad_token_id = tokenizer.pad_token_id
+    while ids and (ids[-1] in end_ids or ids[-1] == pad_token_id):
+        ids.pop()
+    return str(tokenizer.decode(ids))
+
+
+_end_ids = functools.lru_cache(maxsize=4)(eos_token_ids)  # called for each response
+
+
+def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
+    """A text that can be part of a message: it cannot end the message or begin another one."""
+    return _special_tokens(tokenizer).sub("", text)
+
+
+@functools.lru_cache(maxsize=4)
+def _special_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
+    added = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
+    tokens = sorted({*map(str, tokenizer.all_special_tokens), *added}, key=len, reverse=True)
+    return re.compile("|".join(map(re.escape, tokens)))

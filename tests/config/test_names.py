@@ -1,0 +1,32 @@
+"""A misspelt key is told from conf/ alone, which must never refuse an argument that exists."""
+
+import pytest
+import yaml
+from omegaconf import OmegaConf
+
+from rlzoo.config.folder import conf_dir
+from rlzoo.config.names import is_misspelt
+from rlzoo.config.signatures import signature_of
+
+
+def nodes(value):
+    if isinstance(value, dict):
+        if value.get("_target_", "???") != "???":
+            yield value
+        for child in value.values():
+            yield from nodes(child)
+
+
+def test_no_argument_of_a_target_counts_as_misspelt():
+    refused = set()
+    for file in conf_dir().rglob("*.yaml"):
+        for node in nodes(yaml.load(file.read_text(), yaml.CSafeLoader)):
+            config = OmegaConf.create(dict.fromkeys(node) | {"_target_": node["_target_"]})
+            names = signature_of(node).arguments
+            refused |= {(node["_target_"], name) for name in names if is_misspelt(config, name)}
+    assert not refused, f"Add these to conf/: {sorted(refused)}"
+
+
+@pytest.mark.parametrize("target", ["rlzoo.algos.GRPO", "lightning.Trainer"])
+def test_near_miss_of_a_key_is_misspelt(target):
+    assert is_misspelt(OmegaConf.create({"_target_": target, "devices": 1}), "devics")
