@@ -50,7 +50,8 @@ def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
     Raises:
         UserError: a changed setting would be overwritten by the checkpoint, or contradicts it.
     """
-    texts = describe_changes(changed_settings(saved_settings(checkpoint), trainer_record(trainer)))
+    changed = changed_settings(saved_settings(checkpoint), trainer_record(trainer))
+    texts = describe_changes(changed, vars(trainer)["datamodule"])
     if refused := texts["fixed"] + texts["optimizer"]:
         lines = "".join(f"\n  {text}" for text in refused)
         algorithm = type(trainer.lightning_module).__name__

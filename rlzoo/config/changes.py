@@ -1,4 +1,4 @@
-"""Compares the settings of a resumed run with those that it had. Imports no PyTorch."""
+"""Compares the settings of a resumed run with those that it had."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,20 +12,19 @@ from rlzoo.compatibility import present_name
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import AT_MOST, AUTO_PRECISION, PASSES
+from rlzoo.config.signatures import target_of
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import read_settings
 from rlzoo.values import leaves
 
-# Which settings may change when a run resumes. The first pattern that matches a key counts.
+# Which settings may change when a run resumes. The first pattern that matches a key counts. A data
+# module has the rules for its arguments in `fixed_on_resume` and `free_on_resume`.
 #   fixed: may not change     weights: may change with resume=weights, as all keys not listed here
 #   free: may change          rounding: may change, and results are equal up to rounding
 #   optimizer: as weights; the state of the optimizer holds the old value
 RULES = (
     ("free", "*run_dir"),
     ("fixed", "sampler.*|seed|init_from|algo._target_|datamodule._target_|model._target_"),
-    ("fixed", "datamodule.prompts_per_epoch|datamodule.responses_per_*|datamodule.batch_size"),
-    ("fixed", "datamodule.updates_per_step|datamodule.corpus*|datamodule.seed"),
-    ("fixed", "datamodule.group_by_length"),
     ("fixed", "sizes.prompts_per_epoch|sizes.responses_per_step"),
     ("weights", "algo.scheduler.num_*"),  # of transformers, whose schedules are not saved
     ("optimizer", "algo.optimizer*|algo.scheduler*|algo.lr|algo.critic_lr"),
@@ -38,12 +37,9 @@ RULES = (
     ("free", "ckpt_path|resume|debug|trial|plan|report*|val_every|eval*|sizes.*|limits.*|logger*"),
     ("free", "hydra.*|callbacks*|trainer*|algo.max_logprob_gap|algo.max_skipped_updates"),
     # Compared by fingerprints of the prompts, rollouts and weights.
-    ("free", "data.*|datamodule.rollouts|datamodule.replay|replay|model.path|tokenizer"),
-    ("free", "datamodule.max_prompt_tokens|datamodule.on_too_long|datamodule.val_responses"),
-    ("free", "datamodule.allow_truncated_sampling|model.trust_remote_code"),
-    ("free", "datamodule.partial_rollout_tokens"),  # open groups go on with the new number
+    ("free", "data.*|replay|model.path|tokenizer"),
+    ("free", "model.trust_remote_code"),
     ("free", "model.gradient_checkpointing|reward*.num_workers|reward*.processes"),
-    ("free", "datamodule.offload_trainer"),
     ("free", "reward*.seconds_per_answer|reward*.memory_mb|reward*.recycle_after|reward*.seconds"),
     ("free", "reward.on_verifier_trouble|reward.max_unverifiable|reward*.seconds_per_program"),
     ("free", "reward*.address|reward*.cache|reward*.concurrency|reward*.timeout|reward*.api_key_*"),
@@ -70,7 +66,11 @@ def check_saved_config(cfg: DictConfig) -> None:
         before = read_settings(file)
         changed = differences(before, cfg, [], overrides_given())
         known = {key: pair for key, pair in changed.items() if not is_automatic(cfg, key, pair[1])}
-        messages.append(refusal(describe_changes(known), folder, cfg.resume == "exact"))
+        messages.append(
+            refusal(
+                describe_changes(known, target_of(cfg.datamodule)), folder, cfg.resume == "exact"
+            )
+        )
     if messages and all(messages):
         raise UserError(messages[-1])
 
@@ -85,11 +85,19 @@ def is_automatic(cfg: DictConfig, key: str, value: Any) -> bool:
     return value == "auto" or any(x.fullmatch(text) for x in (AT_MOST, AUTO_PRECISION, PASSES))
 
 
-def describe_changes(changed: Mapping[str, tuple[Any, Any]]) -> dict[str, list[str]]:
-    """`key: old -> new` of changed settings, by their rule."""
+def describe_changes(
+    changed: Mapping[str, tuple[Any, Any]], datamodule: object
+) -> dict[str, list[str]]:
+    """`key: old -> new` of changed settings, by their rule.
+
+    Args:
+        datamodule: of the run, or its class.
+    """
     texts: dict[str, list[str]] = {rule: [] for rule, _ in RULES}
     for key, (old, new) in changed.items():
-        texts[change_rule(key)].append(f"{key}: {format_value(old)} -> {format_value(new)}")
+        texts[change_rule(key, datamodule)].append(
+            f"{key}: {format_value(old)} -> {format_value(new)}"
+        )
     return texts
 
 
@@ -115,7 +123,13 @@ def refusal(texts: Mapping[str, list[str]], source: Path, exact: bool) -> str:
     )
 
 
-def change_rule(key: str) -> str:
+def change_rule(key: str, datamodule: object) -> str:
+    if key.startswith("datamodule."):
+        argument = key.split(".")[1]
+        if argument in getattr(datamodule, "fixed_on_resume", ()):
+            return "fixed"
+        if argument in getattr(datamodule, "free_on_resume", ()):
+            return "free"
     for rule, patterns in RULES:
         if any(fnmatchcase(key, pattern) for pattern in patterns.split("|")):
             return rule

@@ -20,6 +20,7 @@ from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import estimate, question_scores
+from rlzoo.introspection import checked
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.sources import SOURCE_COLUMN
@@ -76,6 +77,7 @@ class PreparedSuite(NamedTuple):
         return {column: fmean(group) for column, group in sorted(groups.items())}
 
 
+@checked
 class Suite:
     """Questions with reference answers, and settings for the responses.
 

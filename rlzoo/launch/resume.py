@@ -13,6 +13,7 @@ from rlzoo.assembly.memory import describe_workload
 from rlzoo.assembly.resolve import Resolved
 from rlzoo.config.changes import describe_changes, differences, refusal
 from rlzoo.config.composition import overrides_given
+from rlzoo.config.signatures import target_of
 from rlzoo.data.rollout_files import hash_file, rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -163,7 +164,7 @@ def check_changes(
     if before is None:
         return []
     changed = differences(before["config"], cfg, before["overrides"], overrides_given(), record)
-    texts = describe_changes(changed)
+    texts = describe_changes(changed, target_of(cfg.datamodule))
     model = model_fingerprint(cfg.model.path)
     if model and before["model"] and model != before["model"]:
         texts["fixed"].append(f"the weights or config.json at model.path={cfg.model.path}")

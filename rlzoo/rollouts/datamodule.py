@@ -148,6 +148,13 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     """
 
     loop_class = "rlzoo.loop.RolloutLoop"  # that trains on this data
+    # Arguments that a resume may never, or always, change; see `rlzoo.config.changes` for others.
+    fixed_on_resume = ("prompts_per_epoch", "responses_per_prompt", "responses_per_step", "seed")
+    free_on_resume = (
+        *("replay", "max_prompt_tokens", "on_too_long"),  # fingerprints compare what they lead to
+        *("val_responses", "allow_truncated_sampling", "offload_trainer"),
+        "partial_rollout_tokens",  # open groups go on with the new number
+    )
     tokens_per_microbatch = AUTO_TOKENS  # that fit into memory beside the engine
     needs_offload = False  # whether the memory forecast has the trainer offloaded
     source: PromptSource

@@ -75,6 +75,9 @@ class SFTDataModule(lightning.LightningDataModule):
     """
 
     loop_class = "rlzoo.supervised.SupervisedLoop"  # in place of `rlzoo.loop.RolloutLoop`
+    # Arguments that a resume may never, or always, change; see `rlzoo.config.changes` for others.
+    fixed_on_resume = ("corpus", "batch_size", "updates_per_step", "group_by_length", "seed")
+    free_on_resume = ("rollouts", "max_prompt_tokens", "on_too_long")  # compared by fingerprints
 
     def __init__(
         self,

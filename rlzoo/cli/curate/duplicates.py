@@ -26,6 +26,7 @@ from rlzoo.cli.curate.stage import cells, short
 from rlzoo.data.lazy import first_occurrences, text_hash
 from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError, import_optional
+from rlzoo.introspection import checked
 from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, ShareAbove0
@@ -321,6 +322,7 @@ def load_suite(name: str, source: PromptSource) -> Sequence[Prompt]:
         ) from error
 
 
+@checked
 class Overlap:
     """A stage that removes questions of evaluation sets.
 

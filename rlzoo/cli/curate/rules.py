@@ -16,6 +16,7 @@ from datasets import Dataset
 from rlzoo.cli.curate.stage import Sifted, cells, short, write_rows
 from rlzoo.errors import UserError
 from rlzoo.evaluation.responses import pass_rates
+from rlzoo.introspection import checked
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.extraction import boxed_answer
@@ -183,6 +184,7 @@ def mix(
     return why
 
 
+@checked
 class PassRate:
     """A stage that measures how often a model solves each question, and removes questions by that.
 
