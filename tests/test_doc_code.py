@@ -16,7 +16,7 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.logs.loggers import read_rows
 from rlzoo.rewards.code.reward import CodeReward
 from tests import warm
-from tests.test_docs import ROOT
+from tests.doc_pages import ROOT
 
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 TRIED = {

@@ -6,12 +6,9 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.test_layout import LAYERS
+from tests.doc_pages import HISTORY, PAGES, REPORTS, ROOT, rows_of
+from tests.layers import LAYERS
 
-ROOT = Path(__file__).parents[1]
-HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
-PAGES = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("tests/*.md")} - {HISTORY})
-REPORTS = sorted(ROOT.glob("experiments/**/*.md"))
 SOURCES = [("rlzoo", "*.py"), ("conf", "*.yaml"), ("tests", "*.py")]
 CODE = [path for folder, files in SOURCES for path in (ROOT / folder).rglob(files)]
 
@@ -138,12 +135,6 @@ def test_every_study_is_in_the_list_of_studies():
     index = (ROOT / "experiments/README.md").read_text()
     studies = [path.parent.name for path in ROOT.glob("experiments/*/README.md")]
     assert not [name for name in studies if f"]({name}/README.md)" not in index]
-
-
-def rows_of(page: str, title: str) -> list[str]:
-    """The rows of the table under a heading, its own head left out."""
-    section = (ROOT / page).read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
-    return [line for line in section.splitlines() if line.startswith("|")][2:]
 
 
 def test_each_step_of_the_walkthrough_names_a_function():

@@ -12,48 +12,9 @@ from pathlib import Path
 
 import rlzoo
 from rlzoo_bench.readability import OPTIONAL
+from tests.layers import LAYERS
 
 ROOT = Path(rlzoo.__file__).parent
-LAYERS = (  # whole packages and the modules of the root, from the lowest up
-    "compatibility",  # names, settings and stored formats of released versions
-    "errors",  # the one exception a user reads
-    "values",  # what a setting may hold
-    "introspection",  # the arguments of a class
-    "rng",  # a seed for every response
-    "ranks",  # what ranks exchange, and the status of each
-    "types",  # prompts, rollouts, microbatches
-    "sources",  # `Source`, and the names and weights of sources, for data and rewards
-    "cluster",  # which process of a run this is
-    "logs",  # costs and their limits, metrics files, progress bars
-    "models",  # policies, critics, adapters, checkpoints; their logits and log-probs
-    "rewards",  # from a response to a reward
-    "learning",  # from rewards to updates: advantages, microbatches, losses, optimizer steps
-    "samplers",  # budgets: how many responses each prompt gets
-    "engines",  # inference engines
-    "diagnosis",  # why engine and trainer disagree
-    "data",  # prompts, templates, data sets
-    "config",  # from the command line and conf/ to settings
-    "memory",  # the memory that a run needs
-    "assembly",  # from settings and objects to the parts of a run
-    "rollouts",  # the data module, and generation of scored responses
-    "strategies",  # how ranks share the model
-    "algos",  # the algorithms
-    "export",  # a checkpoint as a model directory
-    "callbacks",  # the components of the loop that a configuration chooses
-    "loop",  # the rollout step, in order
-    "launch",  # from a configuration to a trainer
-    "run",  # the command line
-    "servers",  # engines in other processes
-    "distillation",  # teachers
-    "supervised",  # supervised fine-tuning
-    "tasks",  # generated data
-    "environments",  # tools that the policy calls
-    "evaluation",  # benchmarks
-    "report",  # the HTML page of a run
-    "cli",  # the other commands
-    "api",  # `rlzoo.train`, `rlzoo.load` and `rlzoo ask`
-    "__main__",  # all commands under one name
-)
 
 
 BY_NAME = {  # where the core finds optional parts by name; elsewhere conf/ names them (`_target_`)
@@ -173,3 +134,26 @@ def test_imports_within_functions_are_read(tmp_path):
     found = imports(root)
     assert arrows_up(found) == ["errors -> models.policy"]
     assert set(circle(found)) == {"models.lora", "models.policy"}
+
+
+def imported_names(file: Path) -> list[str]:
+    """The full name of all that a file imports, within functions too."""
+    names = []
+    for node in ast.walk(ast.parse(file.read_text())):
+        if isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            names += [f"{node.module}.{alias.name}" for alias in node.names]
+    return names
+
+
+def test_tests_import_helpers_and_no_other_tests():
+    tests = Path(__file__).parent
+    test_modules = {file.stem for file in tests.rglob("test_*.py")}
+    ties = [
+        f"{file.relative_to(tests)} -> {name}"
+        for file in sorted(tests.rglob("*.py"))
+        for name in imported_names(file)
+        if test_modules.intersection(name.split("."))
+    ]
+    assert not ties

@@ -9,23 +9,14 @@ from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.loop import planning
 from rlzoo.rewards.base import Verdict
-from rlzoo.types import RolloutBatch, Rollouts
-from tests.recorded import judged, recorded_rollouts
-from tests.test_values import refusal
+from rlzoo.types import RolloutBatch
+from tests.algos.scored_steps import step
+from tests.overrides import refusal
+from tests.recorded import recorded_rollouts
 from tests.zoo import build, gradient, prepared, train_all
 
 OUT = None  # does not train
 TENSORS = (*RolloutBatch.ALWAYS, "old_logprobs")
-
-
-def step(*groups: list[float], seed: int = 0) -> Rollouts:
-    """Rollouts with these rewards by group; each one's engine log-probs are its own index."""
-    rollouts = recorded_rollouts(tuple(map(len, groups)), seed)
-    judged(rollouts, [reward for group in groups for reward in group])
-    rollouts.engine_logprobs = [
-        torch.full_like(x, i) for i, x in enumerate(rollouts.engine_logprobs)
-    ]
-    return rollouts
 
 
 def rows(batches: list[RolloutBatch]) -> list[int]:

@@ -19,7 +19,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
 from tests import forked, warm
-from tests.models.test_loaded import TOKENS, gpt2, logits, tiny, with_trained_adapters
+from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 from tests.strategies.steps import STRATEGIES
 
 SIZES = {

@@ -25,7 +25,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts import datamodule
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from tests import warm
-from tests.api.test_lightning import SIZES, plain_trainer
+from tests.api.plain_trainers import SIZES, plain_trainer
 
 ROWS = [{"question": f"What is {i} + 1?", "answer": str(i + 1)} for i in range(12)]
 

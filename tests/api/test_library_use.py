@@ -23,7 +23,7 @@ from rlzoo.launch.process_state import redirect_library_logs, restored_process
 from rlzoo.launch.training import train
 from rlzoo_bench._equal import equal_but_time
 from tests import warm
-from tests.loop.test_runs import SMALL
+from tests.loop.whole_runs import SMALL
 
 
 def process_state() -> dict[str, object]:

@@ -21,13 +21,10 @@ from rlzoo import GRPO, GSPO, GVM, RolloutDataModule, Uniform
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_rows
+from tests.api.plain_trainers import SIZES, plain_trainer
 from tests.forked_popen import run_launcher
 
 EXAMPLE = Path(__file__).parents[2] / "examples/lightning_trainer.py"
-SIZES = {
-    **{"num_train": 64, "num_val": 4, "max_response_tokens": 24},
-    **{"prompts_per_epoch": 8, "responses_per_step": 32},  # two rollout steps an epoch
-}
 
 
 class Steps(Callback):
@@ -39,12 +36,6 @@ class Steps(Callback):
     def on_train_batch_start(self, trainer, algo, update, batch_idx):
         if "reward" in trainer.callback_metrics and update.index == 0:
             self.rewards.append(float(trainer.callback_metrics["reward"]))
-
-
-def plain_trainer(folder: Path, *callbacks: Callback, **settings: object) -> Trainer:
-    defaults = {"accelerator": "cpu", "logger": False, "enable_progress_bar": False}
-    defaults |= {"enable_model_summary": False, "default_root_dir": folder}
-    return Trainer(callbacks=[*callbacks], **(defaults | settings))
 
 
 def test_example_trains_validates_and_keeps_the_best_policy(tmp_path, monkeypatch):

@@ -15,8 +15,8 @@ from rlzoo.models.trained_template import trained_template
 from rlzoo.report.html import page_data
 from rlzoo.report.runs import read_run
 from tests import warm
-from tests.data.test_mixture import sums, write
-from tests.loop.test_runs import killed_after, run
+from tests.data.source_files import sums, write
+from tests.loop.whole_runs import killed_after, run
 
 HOSTILE = "=1+1, <script>/$x_$"
 POEMS = [{"prompt": f"Write {i} words."} for i in range(12)]

@@ -25,7 +25,7 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.supervised import SFTDataModule
 from rlzoo.supervised import data as supervised_data
 from tests import warm
-from tests.evaluation import test_evaluate
+from tests.evaluation.evaluations import passed
 from tests.other_model import make_other_model, make_random_smollm
 
 QUESTION = "What is 12 + 30?"
@@ -134,7 +134,7 @@ def train(run_dir, file, *overrides, template=None, **settings):
 def evaluate(run_dir, model, file, *overrides):
     suite = ["eval=file", f"eval.file.path={file}", "k=1", "max_response_tokens=2"]
     common = [f"run_dir={run_dir}", "engine=transformers", "num_threads=1"]
-    test_evaluate.passed(f"model={model}", *suite, *common, *overrides)
+    passed(f"model={model}", *suite, *common, *overrides)
 
 
 def generated_from(run):

@@ -20,7 +20,7 @@ from rlzoo.launch import training
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests import warm
-from tests.api.test_lightning import plain_trainer
+from tests.api.plain_trainers import plain_trainer
 
 
 def classes_of_conf():

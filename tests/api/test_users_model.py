@@ -4,9 +4,7 @@
 """
 
 import datetime
-import json
 import shutil
-import zlib
 from types import SimpleNamespace
 
 import pandas as pd
@@ -18,23 +16,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import rlzoo
 from rlzoo.export import export
 from tests import warm
+from tests.api.users_data import COMMON, LENGTH, ROWS, SIZES, checksum, reinforce, train, write_rows
 from tests.other_model import GPT2, SMOLLM, make_other_model
 
-ROWS = [
-    {"question": f"What is {a} + 30?", "answer": str(a + 30), "solution": f"\\boxed{{{a + 30}}}"}
-    for a in (12, 13)
-]
 DATE = datetime.date(2024, 7, 26)
-LENGTH = 6  # tokens of a response
-SIZES = {
-    "prompts_per_epoch": 2,
-    "responses_per_prompt": 2,
-    "responses_per_step": 4,
-    "val_responses": 1,
-    "max_response_tokens": LENGTH,
-    "engine": "transformers",
-}
-COMMON = {"num_threads": 1, "logger": "csv", "report": False, "lr": 1e-5}
 SFT = {
     "algo": "sft",
     "batch_size": 2,
@@ -44,11 +29,6 @@ SFT = {
     "system": "Be brief.",
     "user_suffix": "",
 }
-
-
-def checksum(completions, **kwargs):
-    """A reward that differs between any two responses."""
-    return [zlib.crc32(text.encode()) / 2**32 for text in completions]
 
 
 def chat(row):
@@ -83,25 +63,6 @@ class FinalLogprobs(Callback):
 
     def on_train_end(self, trainer, algo):
         self.logprobs = logprobs(algo.policy, self.ids)
-
-
-def train(run_dir, file, **settings):
-    with warm.process_kept():
-        data = {"data": str(file), "data.val_path": str(file)}
-        return rlzoo.train(run_dir=str(run_dir), **COMMON, **data, **settings)
-
-
-def reinforce(run_dir, file, start, steps, **settings):
-    sizes = SIZES | {"max_responses": 4 * steps, "updates": 1}
-    return train(
-        run_dir, file, model=start, sampler="uniform", reward=checksum, **sizes, **settings
-    )
-
-
-def write_rows(folder):
-    file = folder / "rows.jsonl"
-    file.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
-    return file
 
 
 @pytest.fixture(scope="module", params=["llama", pytest.param("smollm", marks=pytest.mark.slow)])

@@ -12,8 +12,8 @@ import rlzoo
 from rlzoo.callbacks import preemption
 from tests import warm
 from tests.forked import Ranks
-from tests.launch.test_rank_failures import TWO_RANKS
-from tests.loop.test_runs import assert_same_run, finish, start, wait_for
+from tests.launch.two_ranks import TWO_RANKS
+from tests.loop.whole_runs import assert_same_run, finish, start, wait_for
 
 INT, TERM, HUP = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 RUNNING = "JobState=RUNNING Reason=None Requeue=1 StartTime=2026-01-02T10:00:00 "

@@ -23,7 +23,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.memory.formulas import shape_of
 from rlzoo.models.flops import GPUS, Gpu
 from tests import warm
-from tests.config.test_configs import compose
+from tests.config.composed import compose
 
 ROOT = Path(__file__).parents[2]
 PARAMETERS = {  # of the model's safetensors, as its page on the hub counts them

@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from copy import deepcopy
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,15 +20,10 @@ from hydra.utils import get_object
 
 from rlzoo.__main__ import main
 from rlzoo.compatibility import is_old_key, update_settings
-from tests.cli.test_commands import HYDRA, check_overrides, parse_options
+from tests.cli.command_checks import HYDRA, check_overrides, parse_options
+from tests.compatibility.releases import LOADER, RELEASED, TESTS
 
-TESTS = Path(__file__).parents[1]
 CONF = TESTS.parent / "conf"
-LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-RELEASED = {  # by commit
-    commit: yaml.load((TESTS / f"fixtures/public_{commit}.yaml").read_text(), LOADER)
-    for commit in ("aa0b002", "029a03f", "d7a761c8", "6e5b424b")
-}
 COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b")  # whose settings and commands are recorded too
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

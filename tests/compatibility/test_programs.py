@@ -14,7 +14,7 @@ import rlzoo
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.models.policy import load_policy
 from tests import warm
-from tests.compatibility.test_documented import RELEASED
+from tests.compatibility.releases import RELEASED
 from tests.compatibility.trainer_checkpoints import SETTINGS
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -30,10 +30,10 @@ from rlzoo.report import html
 from rlzoo.report.runs import read_run
 from rlzoo.samplers import GVM, Sampler
 from tests import warm
-from tests.algos.test_algorithms import step
+from tests.algos.scored_steps import step
 from tests.compatibility import trainer_checkpoints
 from tests.conftest import make_tiny_model
-from tests.evaluation import test_evaluate
+from tests.evaluation.evaluations import passed
 from tests.released import FIXTURES, fill
 
 
@@ -182,7 +182,7 @@ def test_a_released_checkpoint_is_exported_and_evaluated(released, tmp_path):
     assert model.num_parameters() > 800_000
     suite = ["eval=arithmetic", "eval.arithmetic.data.num_test=4", "k=1", "max_response_tokens=32"]
     evaluation = [f"model={released}", f"run_dir={tmp_path / 'evaluation'}", "num_threads=1"]
-    assert "arithmetic" in test_evaluate.passed(*evaluation, *suite)
+    assert "arithmetic" in passed(*evaluation, *suite)
 
 
 @pytest.mark.slow

@@ -5,20 +5,19 @@ import sys
 from itertools import pairwise
 from pathlib import Path
 
-import hydra
 import lightning
 import pyarrow
 import pyarrow.parquet
 import pytest
 import torch
 from hydra.utils import get_class, instantiate
-from omegaconf import DictConfig
 
 import rlzoo.logs.trackers
 from rlzoo.config.folder import conf_dir
 from rlzoo.launch.training import build, build_trainer
+from tests.config.composed import compose
 from tests.conftest import make_tiny_model
-from tests.rewards.test_classifier import save_classifier
+from tests.rewards.classifiers import save_classifier
 
 GROUPS = sorted(p for p in conf_dir().iterdir() if p.is_dir())
 BASES = ("algo/shared", "algo/clipped")  # keys that algorithms share, no choice of their own
@@ -57,11 +56,6 @@ NEEDS = {  # what a user has to give besides the choice, and what this machine h
     "trainer/gpu8": ON_CPU,
     "trainer/slurm": ON_CPU,
 }
-
-
-def compose(*overrides: str) -> DictConfig:
-    with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
-        return hydra.compose("train", overrides=["run_dir=unused", *overrides])
 
 
 @pytest.mark.quick(

@@ -20,7 +20,7 @@ from rlzoo.logs.loggers import CSVLogger
 from rlzoo.loop import RolloutLoop
 from rlzoo.samplers.base import Uniform
 from rlzoo.supervised.data import SFTDataModule
-from tests.test_values import compose
+from tests.overrides import compose
 
 
 class OwnEngine(TransformersEngine):

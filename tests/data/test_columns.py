@@ -15,14 +15,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.frameworks import conversations
 from rlzoo.supervised.data import SFTDataModule
-from rlzoo.types import Prompt
-
-
-def load(folder: Path, rows: list[dict[str, Any]], **options: Any) -> list[Prompt]:
-    (folder / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    source = FilePrompts(str(folder / "rows.jsonl"), **{"val_fraction": 0.0} | options)
-    return list(source.load("train"))
-
+from tests.data.loaded_rows import load
 
 GUESSED: list[tuple[dict[str, Any], str]] = [  # a row, and what is said of it
     ({"problem": "1+1", "answer": 2}, "'problem', answer from 'answer' (plain)"),

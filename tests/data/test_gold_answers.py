@@ -1,4 +1,3 @@
-import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,13 +16,7 @@ from rlzoo_bench.gold import (
     same_value,
     symbolic_failures,
 )
-
-BESIDE = Path(__file__).parents[2].parent / "shared" / "data"
-DATA = Path(os.environ.get("RLZOO_SHARED_DATA", BESIDE))
-needs_data = pytest.mark.skipif(
-    not DATA.is_dir(),
-    reason="the real data is not at ../shared/data beside the repository, nor at RLZOO_SHARED_DATA",
-)
+from tests.data.shared_data import DATA, needs_data
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
-from tests.data.test_datamodule import begin_epoch
+from tests.rollouts.epochs import begin_epoch
 
 SIZES = {"prompts_per_epoch": 16, "responses_per_prompt": 4, "responses_per_step": 16}
 

@@ -1,6 +1,5 @@
 """Several sources in one data module: names, shares, order and position, without training."""
 
-import json
 import logging
 from collections import Counter
 from pathlib import Path
@@ -19,21 +18,9 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers.base import Observation
 from rlzoo.supervised import SFTDataModule
+from tests.data.source_files import sums, write
 
 TOKENIZER = load_tokenizer("tiny")
-
-
-def sums(count: int, start: int = 0, **columns) -> list[dict]:
-    return [
-        {"question": f"What is {i} + 2?", "answer": str(i + 2), **columns}
-        for i in range(start, start + count)
-    ]
-
-
-def write(path: Path, rows: list[dict]) -> str:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
-    return str(path)
 
 
 def mixture(folder: Path, **sizes_and_weights: tuple[int, float | None]) -> Mixture:

@@ -9,7 +9,7 @@ from rlzoo.data.saved_rows import save_rows
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
-from tests.data.test_columns import load
+from tests.data.loaded_rows import load
 
 BRIEF = {"role": "system", "content": "Be brief."}
 USER = {"role": "user", "content": "1+1"}

@@ -12,7 +12,7 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate, template_variables
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from tests.test_values import compose
+from tests.overrides import compose
 
 CHATML = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n"

@@ -23,10 +23,10 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from rlzoo.types import BatchRow, Prompt, collate
 from tests import warm
-from tests.api.test_lightning import plain_trainer
+from tests.api.plain_trainers import plain_trainer
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.recorded import judged, recorded_rollouts
-from tests.servers.test_weight_transfer import recorder
+from tests.servers.recording_server import recorder
 from tests.zoo import build, calm_model, gradient, prepared
 
 

@@ -10,7 +10,7 @@ from rlzoo.engines.auto import missing_build_tools, why_not_vllm
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
-from tests.config.test_configs import compose
+from tests.config.composed import compose
 
 
 @pytest.fixture(autouse=True)

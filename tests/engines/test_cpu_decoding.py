@@ -11,9 +11,9 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models import cpu
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy
-from tests.engines.test_transformers import CPU, PROMPTS, requests
+from tests.engines.sample_requests import CPU, PROMPTS, requests
+from tests.models.call_counts import count_calls
 from tests.models.families import saved
-from tests.models.test_cpu import count_calls
 
 PARAMS = SamplingParams(temperature=1.0, max_response_tokens=40)  # the cache has to grow
 

@@ -8,7 +8,7 @@ import pytest
 
 import rlzoo
 from rlzoo.errors import UserError
-from tests.engines.test_stop_strings import model_with_stop_strings
+from tests.engines.stopping_model import model_with_stop_strings
 
 QUESTIONS = [{"question": f"What is {10 + i} + 21 + 3?", "answer": str(34 + i)} for i in range(12)]
 SIZES = {

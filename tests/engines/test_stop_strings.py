@@ -1,8 +1,6 @@
 """Stop strings: where they end a response, for each kind of tokenizer, and where they come from."""
 
-import json
 import random
-import shutil
 from functools import partial
 
 import pytest
@@ -12,10 +10,10 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from rlzoo.engines.stop_strings import StopSearch, StopStrings, make_stop_strings
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
-from rlzoo.models.paths import model_directory
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.process import EngineProcess
 from tests.conftest import make_tiny_model
+from tests.engines.stopping_model import model_with_stop_strings
 from tests.engines.stops import check_stop_strings, tokens_until_stop
 
 TEXT = "So x = 12.\n\nQuestion: 答案是四十二。 🙂 Größe </answer> <end> The end"
@@ -89,13 +87,6 @@ def test_engine_stops_at_strings(engine_class):
         check_stop_strings(engine, 5)
     finally:
         engine.close()
-
-
-def model_with_stop_strings(folder, stop_strings):
-    path = shutil.copytree(model_directory("tiny"), folder / "model")
-    file = path / "generation_config.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"stop_strings": stop_strings}))
-    return str(path)
 
 
 @pytest.mark.parametrize(

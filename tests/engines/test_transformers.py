@@ -15,10 +15,9 @@ from rlzoo.models.logprobs import response_scores, sequence_logprobs
 from rlzoo.types import BatchRow, Prompt, Rollouts, collate
 from tests.conftest import make_tiny_model
 from tests.engines.conversations import Conversations
+from tests.engines.sample_requests import CPU, PROMPTS, requests
 
-CPU = torch.device("cpu")
 PARAMS = SamplingParams(temperature=0.9, max_response_tokens=24)
-PROMPTS = [(5, 6, 7), (8,), (9, 10, 11, 12, 13, 14), (3, 4)]
 
 
 def make_engine(max_rows: int = 64, precision: str = "32-true") -> TransformersEngine:
@@ -27,13 +26,6 @@ def make_engine(max_rows: int = 64, precision: str = "32-true") -> TransformersE
     assert engine.model.config._attn_implementation == decoding.ATTENTION
     engine.load_weights(make_tiny_model(seed=3).named_parameters(), version=5)
     return engine
-
-
-def requests(*sizes: int) -> list[Request]:
-    return [
-        Request(prompt, tuple(100 * i + j for j in range(n)))
-        for i, (prompt, n) in enumerate(zip(PROMPTS, sizes, strict=False))
-    ]
 
 
 def test_log_probs_are_the_trainers():

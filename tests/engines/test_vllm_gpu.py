@@ -13,30 +13,16 @@ import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
 
-from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.models.policy import load_policy
-from tests.engines.test_vllm import EOS, GAP, PARAMS, gaps, make_policy, requests
+from tests.engines.gpu_engines import SHARE, make_engine, one_gpu
+from tests.engines.vllm_policies import GAP, PARAMS, gaps, make_policy, requests
 from tests.forked import forks_for_spawn
-from tests.servers.test_vllm_server import NCCL, drawn_tokens, make, served
-from tests.servers.test_vllm_server import requests as server_requests
+from tests.servers.running_servers import NCCL, drawn_tokens, make, served
+from tests.servers.running_servers import requests as server_requests
 
 pytestmark = pytest.mark.vllm
-one_gpu = [
-    pytest.mark.gpu,
-    pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device"),
-]
 two_gpus = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
-SHARE = 0.2  # of a GPU's memory
 TINY = str(Path(__file__).parents[2] / "rlzoo" / "models" / "tiny")
-
-
-def make_engine(folder: str, rank: int = 0, **options: object) -> VLLMEngine:
-    log_file = f"{folder}/{rank}.log"
-    lengths = {"max_prompt_tokens": 32, "max_response_tokens": 32}
-    common = {"gpu_memory_share": SHARE, "max_num_seqs": 64, "enforce_eager": True}
-    if not torch.cuda.is_available():
-        common["kv_cache_gb"] = 0.1
-    return VLLMEngine(folder, [EOS], log_file=log_file, **lengths, **common | options)
 
 
 def memory_used() -> float:

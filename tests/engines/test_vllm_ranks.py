@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from rlzoo.engines.vllm import VLLMEngine
 from tests import forked
-from tests.engines.test_vllm import EOS, PARAMS, gaps, make_policy, requests
+from tests.engines.vllm_policies import EOS, PARAMS, gaps, make_policy, requests
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 

@@ -11,6 +11,7 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
+from tests.environments.tool_chats import CALL, tool_format
 
 # Templates in the manner of three families: JSON in tags, JSON alone, and XML.
 JSON_IN_TAGS = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
@@ -43,13 +44,6 @@ NEEDING_TOOLS = """<|system|>{% for tool in tools %}{{ tool | tojson }}{% endfor
 REWRITING = """{% for m in messages %}{% if loop.last or m.role != 'user' %}<|{{ m.role }}|>
 {{- m.content }}<|end|>{% endif %}{% endfor %}
 {%- if add_generation_prompt %}<|assistant|>{% endif %}"""
-CALL = '{"name": "calculator", "arguments": {"expression": "1+2"}}'
-
-
-def tool_format(template: str | None = None) -> ToolFormat:
-    tokenizer = load_tokenizer("tiny")
-    tokenizer.chat_template = template or tokenizer.chat_template
-    return ToolFormat(tokenizer, [make_schema(calculator)], {}, [tokenizer.eos_token_id])
 
 
 def test_a_template_without_tools_gets_them_in_the_first_message():

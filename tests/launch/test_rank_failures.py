@@ -9,15 +9,9 @@ import pytest
 
 from rlzoo.logs.loggers import read_rows
 from tests.forked import Program, Ranks
-from tests.loop.test_runs import SMALL, assert_same_run, finish, run, start, wait_for
+from tests.launch.two_ranks import TWO_RANKS
+from tests.loop.whole_runs import assert_same_run, finish, run, start, wait_for
 
-TWO_RANKS = (
-    *(option for option in SMALL if not option.startswith("limits")),
-    "limits.max_responses=192",  # four rollout steps
-    "trainer.devices=2",
-    "strategy=ddp",
-    "algo.tokens_per_microbatch=400",
-)
 BAR = 60.0  # seconds that a rank may outlive another one
 
 

@@ -18,7 +18,7 @@ from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.values import leaves
 from tests import warm
-from tests.config.test_configs import compose
+from tests.config.composed import compose
 
 ROOT = Path(__file__).parents[2]
 PAPERS = ("minimalist", "gvm", "open_rs")

@@ -33,7 +33,7 @@ from rlzoo_bench.resume import (
     weights,
 )
 from tests.forked import SERVER, Ranks
-from tests.loop.test_runs import run
+from tests.loop.whole_runs import run
 
 STEPS = 3  # the second ends an epoch
 SINGLE = (

@@ -22,7 +22,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.supervised.data import hash_corpus
 from rlzoo.types import Prompt
 from tests import warm
-from tests.loop.test_ends import contents
+from tests.loop.run_files import contents
 
 
 def compose(*overrides: str) -> DictConfig:

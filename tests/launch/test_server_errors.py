@@ -10,7 +10,7 @@ import pytest
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.transformers import TransformersEngine
 from tests import warm
-from tests.loop.test_loop import loop_of
+from tests.loop.small_loop import loop_of
 
 # Epochs of two steps, with a validation after each
 RUN = (

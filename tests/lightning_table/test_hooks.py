@@ -5,11 +5,13 @@ import inspect
 import pytest
 import torch
 from lightning import Callback, LightningDataModule, LightningModule
-from lightning.pytorch.core import hooks
 from lightning.pytorch.demos.boring_classes import BoringDataModule, BoringModel
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
+from tests.lightning_table.hook_names import (
+    TRACED,
+)
 from tests.lightning_table.programs import (
     SMALL_MICROBATCHES,
     Watch,
@@ -21,28 +23,6 @@ from tests.lightning_table.programs import (
 )
 
 pytestmark = pytest.mark.slow
-
-
-def methods(*kinds):
-    members = (item for kind in kinds for item in vars(kind).items())
-    return {name for name, member in members if inspect.isfunction(member) and name[0] != "_"}
-
-
-LOADERS = {"train_dataloader", "val_dataloader", "test_dataloader", "predict_dataloader"}
-STATES = {"state_dict", "load_state_dict"}
-STEPS = {"training_step", "validation_step", "test_step", "predict_step", "backward"}
-OPTIMIZER = {"configure_optimizers", "optimizer_step", "configure_callbacks"}
-DATA_HOOKS = methods(hooks.DataHooks) - LOADERS
-TRACED = {
-    Callback: methods(Callback),
-    LightningDataModule: DATA_HOOKS | STATES | {"on_exception"},
-    LightningModule: (
-        methods(hooks.ModelHooks, hooks.CheckpointHooks) - {"configure_sharded_model"}
-        | DATA_HOOKS
-        | STEPS
-        | OPTIMIZER
-    ),
-}
 
 
 def traced(parent, base, calls):

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 import torch
 from lightning import Callback
-from lightning.pytorch.strategies import StrategyRegistry
 
 import rlzoo
 from rlzoo import GRPO
@@ -20,10 +19,9 @@ from tests.lightning_table.programs import (
     make_data,
     make_trainer,
 )
+from tests.lightning_table.strategy_names import DDP_NAMES
 
 pytestmark = pytest.mark.slow
-
-DDP_NAMES = [name for name in StrategyRegistry.available_strategies() if name.startswith("ddp")]
 ZERO = [pytest.param(name, marks=pytest.mark.deepspeed) for name in ("zero2", "zero3")]
 COMPARED = ("reward", "grad_norm", "tokens", "val/reward", "mine/responses", "mine/tokens")
 

@@ -17,13 +17,10 @@ from lightning.pytorch.core import hooks
 from lightning.pytorch.tuner import Tuner
 
 from rlzoo.rollouts.generate import RolloutGenerator
-from tests.lightning_table import test_arguments as arguments
-from tests.lightning_table import test_callbacks as shipped
-from tests.lightning_table import test_hooks as overridden
-from tests.lightning_table import test_on_device as on_device
-from tests.lightning_table import test_self_log as self_log
-from tests.lightning_table import test_strategies as ranks
+from tests.lightning_table.hook_names import LOADERS, TRACED
+from tests.lightning_table.hook_names import methods as hooks_methods
 from tests.lightning_table.refused import REFUSED
+from tests.lightning_table.strategy_names import DDP_NAMES
 
 DOCUMENT = Path(__file__).parents[2] / "docs/lightning.md"
 
@@ -34,75 +31,84 @@ def named(prefix, names):
 
 
 WORKS = {
-    arguments.test_length_and_validations: named(
+    "test_arguments.py::test_length_and_validations": named(
         "Trainer",
         "fit max_epochs max_steps max_time fast_dev_run num_sanity_val_steps limit_val_batches"
         " val_check_interval check_val_every_n_epoch reload_dataloaders_every_n_epochs",
     ),
-    arguments.test_limited_epochs_train_on_all_that_they_generate: {"Trainer.limit_train_batches"},
-    arguments.test_stop_waits_for_the_minimum: named("Trainer", "min_epochs min_steps"),
-    arguments.test_flags_logs_and_files: named(
+    "test_arguments.py::test_limited_epochs_train_on_all_that_they_generate": {
+        "Trainer.limit_train_batches"
+    },
+    "test_arguments.py::test_stop_waits_for_the_minimum": named("Trainer", "min_epochs min_steps"),
+    "test_arguments.py::test_flags_logs_and_files": named(
         "Trainer",
         "logger log_every_n_steps detect_anomaly deterministic benchmark profiler callbacks"
         " enable_checkpointing enable_autolog_hparams enable_progress_bar",
     ),
-    arguments.test_barebones_trains_the_same_and_writes_nothing: named(
+    "test_arguments.py::test_barebones_trains_the_same_and_writes_nothing": named(
         "Trainer", "barebones default_root_dir"
     ),
-    arguments.test_gradient_is_clipped_by_its_norm: named(
+    "test_arguments.py::test_gradient_is_clipped_by_its_norm": named(
         "Trainer", "gradient_clip_val gradient_clip_algorithm"
     ),
-    arguments.test_precision_is_that_of_training_and_not_of_the_engine: (
+    "test_arguments.py::test_precision_is_that_of_training_and_not_of_the_engine": (
         {"Trainer.precision", "accelerator.cpu"}
         | named("precision", "32-true bf16-mixed bf16-true 64-true")
         | named("plugins", "Precision MixedPrecision HalfPrecision DoublePrecision")
     ),
-    arguments.test_checkpoint_plugins_write_the_checkpoint: (
+    "test_arguments.py::test_checkpoint_plugins_write_the_checkpoint": (
         named("Trainer", "plugins save_checkpoint")
         | named("plugins", "CheckpointIO TorchCheckpointIO AsyncCheckpointIO")
     ),
-    arguments.test_validation_between_two_fits: named("Trainer", "validate inference_mode"),
-    arguments.test_test_scores_the_test_split_of_the_best_checkpoint: named(
+    "test_arguments.py::test_validation_between_two_fits": named(
+        "Trainer", "validate inference_mode"
+    ),
+    "test_arguments.py::test_test_scores_the_test_split_of_the_best_checkpoint": named(
         "Trainer", "test limit_test_batches"
     ),
-    arguments.test_predict_runs_a_predict_step_of_ones_own: (
+    "test_arguments.py::test_predict_runs_a_predict_step_of_ones_own": (
         named("Trainer", "predict limit_predict_batches") | {"callbacks.BasePredictionWriter"}
     ),
-    on_device.test_engine_starts_outside_of_autocast: {"Trainer.accelerator", "accelerator.cuda"},
-    shipped.test_monitors_log: named(
+    "test_on_device.py::test_engine_starts_outside_of_autocast": {
+        "Trainer.accelerator",
+        "accelerator.cuda",
+    },
+    "test_callbacks.py::test_monitors_log": named(
         "callbacks", "DeviceStatsMonitor LearningRateMonitor ThroughputMonitor LambdaCallback Timer"
     ),
-    shipped.test_progress_bar_and_summary: (
+    "test_callbacks.py::test_progress_bar_and_summary": (
         named("callbacks", "ProgressBar TQDMProgressBar RichProgressBar")
         | named("callbacks", "ModelSummary RichModelSummary")
         | {"Trainer.enable_model_summary"}
     ),
-    shipped.test_weights_end_as_their_average: named(
+    "test_callbacks.py::test_weights_end_as_their_average": named(
         "callbacks", "WeightAveraging EMAWeightAveraging"
     ),
-    shipped.test_spike_of_the_loss_ends_the_run: {"callbacks.SpikeDetection"},
-    shipped.test_checkpoint_of_an_error_in_generation_resumes_exactly: {
+    "test_callbacks.py::test_spike_of_the_loss_ends_the_run": {"callbacks.SpikeDetection"},
+    "test_callbacks.py::test_checkpoint_of_an_error_in_generation_resumes_exactly": {
         "callbacks.OnExceptionCheckpoint"
     },
-    shipped.test_best_checkpoint_and_early_stopping_follow_the_validation: named(
+    "test_callbacks.py::test_best_checkpoint_and_early_stopping_follow_the_validation": named(
         "callbacks", "Checkpoint ModelCheckpoint EarlyStopping"
     ),
-    ranks.test_two_ranks_train_and_log_as_one: (
+    "test_strategies.py::test_two_ranks_train_and_log_as_one": (
         named("Trainer", "strategy devices num_nodes sync_batchnorm use_distributed_sampler")
-        | named("strategy", [*ranks.DDP_NAMES, "single_device"])
+        | named("strategy", [*DDP_NAMES, "single_device"])
         | named("strategies", "Strategy SingleDeviceStrategy ParallelStrategy DDPStrategy")
         | named("plugins", "LayerSync TorchSyncBatchNorm DeepSpeedPrecision")
     ),
-    overridden.test_hooks_are_called_as_for_lightnings_own_example: (
-        {f"{base.__name__}.{name}" for base, names in overridden.TRACED.items() for name in names}
+    "test_hooks.py::test_hooks_are_called_as_for_lightnings_own_example": (
+        {f"{base.__name__}.{name}" for base, names in TRACED.items() for name in names}
         | {"callbacks.Callback", "LightningModule.forward"}
         | {"LightningDataModule.predict_dataloader"}
     ),
-    overridden.test_overridden_hook_reaches_every_microbatch_once: named(
-        "LightningModule", overridden.LOADERS
+    "test_hooks.py::test_overridden_hook_reaches_every_microbatch_once": named(
+        "LightningModule", LOADERS
     ),
-    overridden.test_own_optimizer_and_scheduler: {"LightningModule.lr_scheduler_step"},
-    self_log.test_values_are_in_the_row_of_their_step: named("LightningModule", "log log_dict"),
+    "test_hooks.py::test_own_optimizer_and_scheduler": {"LightningModule.lr_scheduler_step"},
+    "test_self_log.py::test_values_are_in_the_row_of_their_step": named(
+        "LightningModule", "log log_dict"
+    ),
 }
 # Methods that a program calls, and the Trainer does not.
 NO_HOOKS = named("Trainer", "init_module print") | named(
@@ -121,7 +127,7 @@ def classes(module):
 
 
 def entries_of_lightning():
-    methods = overridden.methods
+    methods = hooks_methods
     module_hooks = (hooks.ModelHooks, hooks.DataHooks, hooks.CheckpointHooks)
     parameters = inspect.signature(Trainer).parameters
     shipped_strategies = [name for name in classes(strategies) if name.endswith("Strategy")]
@@ -142,6 +148,8 @@ def entries_of_lightning():
 
 
 def test_table_has_exactly_the_entries_of_lightning():
+    for file, name in (test.split("::") for test in WORKS):
+        assert f"\ndef {name}(" in Path(__file__).with_name(file).read_text(), name
     working = set().union(*WORKS.values())
     refused = {entry for entry in REFUSED if ":" not in entry}
     partly_refused = {entry.partition(":")[0] for entry in REFUSED if ":" in entry}

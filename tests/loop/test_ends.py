@@ -22,6 +22,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.report.at_end import RunReport
 from rlzoo_bench._equal import equal_but_time
 from tests import warm
+from tests.loop.run_files import contents
 
 ONE_STEP = "limits.max_responses=16"
 SFT = (
@@ -35,17 +36,6 @@ SFT = (
     "num_threads=1",
     "lr=1e-4",
 )
-
-
-def contents(run_dir: Path) -> dict[str, bytes | str]:
-    """Everything in a run directory but its log, links as what they point to."""
-    return {
-        str(path.relative_to(run_dir)): path.readlink().name
-        if path.is_symlink()
-        else path.read_bytes()
-        for path in sorted(run_dir.rglob("*"))
-        if (path.is_file() or path.is_symlink()) and path.name != "log.txt"
-    }
 
 
 @pytest.fixture(scope="module")

@@ -1,91 +1,28 @@
 """Whole runs, as a user starts them: determinism, resume, real data, every algorithm."""
 
-import json
 import os
-import random
 import signal
 import subprocess
-import sys
-import time
 from pathlib import Path
 
 import pytest
-import torch
 
 from rlzoo.logs.loggers import read_rows
-from rlzoo_bench._equal import equal_but_time
-from tests import warm
-from tests.forked import Program, Ranks
-
-ROOT = Path(__file__).parents[2]
-SHARED_DATA = Path(os.environ.get("RLZOO_SHARED_DATA", ROOT.parent / "shared" / "data"))
-SMALL = (
-    "num_threads=1",
-    "val_every=2",
-    "data.num_train=64",
-    "data.num_val=8",
-    "datamodule.prompts_per_epoch=16",
-    "datamodule.responses_per_prompt=4",
-    "datamodule.responses_per_step=32",  # two rollout steps an epoch
-    "datamodule.max_response_tokens=32",  # most of the tiny policy's answers have fewer
-    "sampler=gvm",
-    "sampler.pilots=2",
-    "limits.max_responses=192",  # two epochs of 32 pilots and 64 responses
-    "algo.updates=2",
-    "report=false",
+from tests.loop.whole_runs import (
+    ROOT,
+    SMALL,
+    UNIFORM,
+    assert_same_run,
+    finish,
+    killed_after,
+    run,
+    start,
+    summary_of,
+    wait_for,
+    weights,
 )
 
-
-def start(run_dir: Path, *overrides: str, program: str = "rlzoo.run", cwd: Path = ROOT) -> Program:
-    """A run in a process of its own; of several ranks, the first starts the others."""
-    arguments = [f"run_dir={run_dir}", *overrides]
-    return Program(program, arguments, run_dir.with_suffix(".txt"), cwd=cwd)
-
-
-def start_anew(run_dir: Path, *overrides: str) -> subprocess.Popen:
-    """The same from a shell, imports included."""
-    command = [sys.executable, "-m", "rlzoo.run", f"run_dir={run_dir}", *overrides]
-    options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    env = os.environ | {"OMP_NUM_THREADS": "1"}
-    return subprocess.Popen(command, cwd=ROOT, env=env, **options)
-
-
-def finish(process: Program | Ranks | subprocess.Popen, expected: int = 0) -> str:
-    output, _ = process.communicate(timeout=600)  # a slow machine takes over 240
-    assert process.returncode == expected, output
-    return output
-
-
-def run(run_dir: Path, *overrides: str, expected: int = 0) -> str:
-    """The output of a run: in this process, but for one with a number of ranks, each in its own."""
-    devices = [option for option in overrides if option.startswith("trainer.devices=")]
-    if devices:
-        arguments, said = [f"run_dir={run_dir}", *overrides], run_dir.with_suffix(".txt")
-        count = int(devices[-1].removeprefix("trainer.devices="))
-        return finish(Ranks("rlzoo.run", arguments, said, count=count), expected)
-    outcome = warm.run(run_dir, *overrides, small=False)
-    assert outcome.code == expected, outcome.output
-    return outcome.output
-
-
-def weights(run_dir: Path) -> dict[str, torch.Tensor]:
-    checkpoint = run_dir / "checkpoints" / "last.ckpt"
-    return torch.load(checkpoint, map_location="cpu", weights_only=True)["state_dict"]
-
-
-def summary_of(run_dir: Path) -> dict:
-    return json.loads((run_dir / "summary.json").read_text())
-
-
-def assert_same_run(run_dir: Path, other: Path) -> None:
-    assert equal_but_time(run_dir / "metrics.csv", other / "metrics.csv") == []
-    assert equal_but_time(run_dir / "ledger.csv", other / "ledger.csv") == []
-    ours, theirs = weights(run_dir), weights(other)
-    assert ours.keys() == theirs.keys()
-    assert all(torch.equal(ours[name], theirs[name]) for name in ours)
-    for folder in ("rollouts", "budgets"):
-        names = [sorted(p.name for p in (d / folder).iterdir()) for d in (run_dir, other)]
-        assert names[0] == names[1]
+SHARED_DATA = Path(os.environ.get("RLZOO_SHARED_DATA", ROOT.parent / "shared" / "data"))
 
 
 @pytest.fixture(scope="module")
@@ -132,15 +69,6 @@ def test_another_seed_gives_another_run(reference, tmp_path):
     assert other["rollout_step"] == first["rollout_step"] and other["tokens"] != first["tokens"]
 
 
-def killed_after(step: int, run_dir: Path, *options: str) -> None:
-    """Starts a run and kills it at a moment that comes soon after so many rollout steps."""
-    process = start(run_dir, *options)
-    wait_for(run_dir / "rollouts" / f"step_{step - 1:06d}.parquet", process)
-    time.sleep(random.Random(step).uniform(0.0, 0.3))
-    process.send_signal(signal.SIGKILL)
-    process.wait()
-
-
 @pytest.mark.slow
 def test_killed_and_interrupted_run_resumes_equally(reference, tmp_path):
     run_dir, again = tmp_path / "stopped", (*SMALL, "ckpt_path=last")
@@ -162,16 +90,6 @@ def test_run_killed_after_every_boundary_resumes_equally(reference, tmp_path):
         options = (*SMALL, "ckpt_path=last")
     run(run_dir, *options)
     assert_same_run(run_dir, reference)
-
-
-def wait_for(path: Path, process: Program | Ranks) -> None:
-    deadline = time.monotonic() + 120
-    while not path.exists():
-        assert process.poll() is None and time.monotonic() < deadline, process.communicate()[0]
-        time.sleep(0.01)
-
-
-UNIFORM = (*(o for o in SMALL if not o.startswith(("sampler", "limits"))), "sampler=uniform")
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ from rlzoo.ranks import all_gather
 from rlzoo.types import RolloutBatch, Rollouts
 from tests import forked
 from tests.recorded import judged, recorded_rollouts
-from tests.supervised.test_sft import rank_gradient, rank_loss
+from tests.supervised.sft_runs import rank_gradient, rank_loss
 from tests.zoo import ABLATIONS, NAMES, build, gradient, train_all
 
 DISTINCT = [name for name in NAMES if name not in ABLATIONS]

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from rlzoo.logs.loggers import read_rows
 from tests.forked import Program, Ranks
-from tests.loop.test_runs import UNIFORM, finish, run, start, summary_of, wait_for
+from tests.loop.whole_runs import UNIFORM, finish, run, start, summary_of, wait_for
 
 pytestmark = pytest.mark.vllm
 VLLM = (*UNIFORM, "engine=vllm", "engine.kv_cache_gb=0.25", "limits.max_responses=64")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from omegaconf import DictConfig
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import (
     AutoModelForCausalLM,
@@ -26,7 +25,6 @@ from rlzoo.memory import fitting, formulas, inputs
 from rlzoo.memory import forecast as forecasts
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import saved_by_layer, shape_of
-from rlzoo.memory.workload import on_gpu
 from rlzoo.models import logprobs
 from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fused import fuse_layers
@@ -36,40 +34,11 @@ from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate
 from rlzoo_bench._live import Live
 from tests import warm
-from tests.config.test_configs import compose
+from tests.config.composed import compose
+from tests.memory.forecasts import GPU, LARGE, foreseen
 from tests.simulated_gpu import run_on_simulated_gpu
 
 ROOT = Path(__file__).parents[2]
-GPU = 85.0e9  # bytes of a GPU of 80 GB
-LARGE: dict[str, PretrainedConfig] = {  # of config.json
-    "1.5B": Qwen2Config(
-        vocab_size=151936,
-        hidden_size=1536,
-        intermediate_size=8960,
-        num_hidden_layers=28,
-        num_attention_heads=12,
-        num_key_value_heads=2,
-        tie_word_embeddings=True,
-    ),
-    "7B": Qwen2Config(
-        vocab_size=152064,
-        hidden_size=3584,
-        intermediate_size=18944,
-        num_hidden_layers=28,
-        num_attention_heads=28,
-        num_key_value_heads=4,
-        tie_word_embeddings=False,
-    ),
-    "70B": LlamaConfig(
-        vocab_size=128256,
-        hidden_size=8192,
-        intermediate_size=28672,
-        num_hidden_layers=80,
-        num_attention_heads=64,
-        num_key_value_heads=8,
-        tie_word_embeddings=False,
-    ),
-}
 SIZES = {"1.5B": 1.54e9, "7B": 7.62e9, "70B": 70.6e9}  # parameters, as their makers say
 
 
@@ -77,13 +46,6 @@ SIZES = {"1.5B": 1.54e9, "7B": 7.62e9, "70B": 70.6e9}  # parameters, as their ma
 def large() -> dict[str, PreTrainedModel]:
     """Without weights."""
     return {name: empty_model(config) for name, config in LARGE.items()}
-
-
-def foreseen(model: PreTrainedModel, *overrides: str, total: float = GPU) -> Forecast:
-    cfg: DictConfig = compose("model=hf", "model.path=somewhere", *overrides)
-    return forecasts.forecast_memory(
-        inputs.memory_inputs(describe_workload(cfg), model, total, vllm=on_gpu(cfg))
-    )
 
 
 # --- formulas against tensors --------------------------------------------------------------------

@@ -11,8 +11,8 @@ from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import forecast as forecasts
 from rlzoo.models.flops import GPUS
-from tests.config.test_configs import compose
-from tests.memory.test_forecast import LARGE, foreseen
+from tests.config.composed import compose
+from tests.memory.forecasts import LARGE, foreseen
 
 CARD = GPUS["rtx4090"].memory
 LORA = (

@@ -14,7 +14,7 @@ from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
 import rlzoo
 from rlzoo.api.trained_run import TrainedRun
 from rlzoo.models.loading import TINY
-from tests.rewards.test_classifier import save_classifier
+from tests.rewards.classifiers import save_classifier
 
 STARTS = [f"{subject} {verb}" for subject in ("It", "This film") for verb in "abcde"]
 # What only fits answers that are correct or wrong

@@ -14,9 +14,10 @@ from rlzoo.models.fast_paths import FastPath
 from rlzoo.models.logprobs import packed_attention
 from rlzoo.models.policy import load_policy
 from tests.conftest import make_tiny_model
+from tests.models.call_counts import count_calls
 from tests.models.families import saved
-from tests.models.test_fast_paths import AUTOCAST, ON_A_CPU, choose
-from tests.models.test_packed import scores_and_gradient
+from tests.models.packed_batches import scores_and_gradient
+from tests.models.path_choices import AUTOCAST, ON_A_CPU, choose
 
 QUERIES = [11, 1, 9, 3]
 KEYS = [11, 1, 16, 20]  # the last two rows have a shared prompt
@@ -30,18 +31,6 @@ def all_are_wide(monkeypatch):
     monkeypatch.setattr(cpu, "LARGE_LAYER", 0)
     monkeypatch.setattr(cpu, "has_slow_mkl", lambda: True)
     monkeypatch.setattr("rlzoo.models.fast_paths.has_slow_mkl", lambda: True)
-
-
-def count_calls(monkeypatch, owner, name):
-    calls = []
-    function = getattr(owner, name)
-
-    def counted(*arguments):
-        calls.append(name)
-        return function(*arguments)
-
-    monkeypatch.setattr(owner, name, counted)
-    return calls
 
 
 @pytest.mark.parametrize("window", [0, 5])

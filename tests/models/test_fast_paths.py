@@ -2,13 +2,11 @@
 
 import os
 from contextlib import nullcontext
-from functools import partial
 
 import pytest
 import torch
 
 from rlzoo.models import logprobs
-from rlzoo.models.fast_paths import FastPath, choose_fast_paths
 from rlzoo.models.logprobs import is_packed, shares_prompts, token_scores, use_tiles
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform
@@ -16,20 +14,11 @@ from tests import forked
 from tests.conftest import make_tiny_model
 from tests.models.families import saved
 from tests.models.faults import KINDS, PLACES, planted, recorded_warnings, switched_off
-from tests.models.test_packed import scores_and_gradient
+from tests.models.packed_batches import scores_and_gradient
+from tests.models.path_choices import AUTOCAST, ON_A_CPU, choose
 from tests.strategies.steps import STRATEGIES, Case, one_step
-from tests.strategies.test_steps import moved
+from tests.strategies.weight_changes import moved
 from tests.torchrun import variables_of_rank
-
-ON_A_CPU = [FastPath.TILED_HEAD, FastPath.PACKING, FastPath.SHARED_PROMPTS]
-AUTOCAST = partial(torch.autocast, "cpu", torch.bfloat16)
-
-
-def choose(policy, *frozen, precision=nullcontext, **options):
-    """The paths that are on, and those that warnings name."""
-    with recorded_warnings() as messages:
-        paths = choose_fast_paths(policy, policy.train(), frozen, precision, **options)
-    return paths, switched_off(messages)
 
 
 @pytest.mark.parametrize("kind", KINDS)

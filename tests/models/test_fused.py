@@ -14,7 +14,7 @@ from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fused import ROTARY, code_of, fuse_layers, unfuse_layers
 from rlzoo.models.logprobs import response_scores
 from rlzoo_bench._tiny_models import tiny_model
-from tests.models.test_packed import batch
+from tests.models.packed_batches import batch
 
 
 def make_policy(family: str, monkeypatch: pytest.MonkeyPatch) -> PreTrainedModel:

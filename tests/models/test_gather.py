@@ -14,7 +14,7 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models.lora import merged_weights
 from tests import forked
 from tests.conftest import make_tiny_model
-from tests.engines.test_vllm_families import make_policy as make_family
+from tests.engines.vllm_families import make_policy as make_family
 
 
 def make_policy(family: str, folder: Path | str) -> PreTrainedModel:

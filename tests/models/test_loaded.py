@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from peft import IA3Config, LoraConfig, PeftModel, PromptTuningConfig, get_peft_model
-from transformers import AutoModel, AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
+from transformers import AutoModel, AutoModelForCausalLM
 
 from rlzoo.errors import UserError
 from rlzoo.models import from_peft
@@ -16,33 +16,9 @@ from rlzoo.models.logprobs import is_packed
 from rlzoo.models.lora import initial_policy, is_adapter, lora_of, merged_weights
 from rlzoo.models.source import PolicySource
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
+from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 
-TOKENS = torch.tensor([[3, 4, 5, 6, 7]])
 pytestmark = pytest.mark.filterwarnings("ignore:.*(fan_in_fan_out|tie_word_embeddings|Conv1D)")
-
-
-def tiny(**options):
-    """The tiny policy with weights that no directory has."""
-    model = AutoModelForCausalLM.from_pretrained(TINY, **options)
-    model.model.norm.weight.data *= 0.9
-    return model
-
-
-def gpt2(vocab_size=128):
-    """A model with dropout, Conv1D layers and no name."""
-    torch.manual_seed(0)
-    return GPT2LMHeadModel(GPT2Config(vocab_size=vocab_size, n_embd=16, n_layer=2, n_head=2))
-
-
-def with_trained_adapters(model, **settings):
-    torch.manual_seed(0)
-    settings = {"r": 4, "init_lora_weights": False} | settings
-    return get_peft_model(model, LoraConfig(**settings))
-
-
-def logits(model):
-    with torch.no_grad():
-        return model(TOKENS).logits
 
 
 def assert_same_logits(model, expected):

@@ -42,9 +42,9 @@ from rlzoo.models.lora import (
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.conftest import VOCABULARY, make_tiny_model
-from tests.loop.test_runs import UNIFORM, run, summary_of, weights
+from tests.loop.whole_runs import UNIFORM, run, summary_of, weights
 from tests.models.families import saved
-from tests.models.test_runs_of_families import by_chance, directory
+from tests.models.family_runs import by_chance, directory
 from tests.recorded import recorded_rollouts
 from tests.zoo import build, gradient
 

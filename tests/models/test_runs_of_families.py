@@ -1,7 +1,6 @@
 """Runs with models of other families, and errors if model and data do not fit."""
 
 import json
-from pathlib import Path
 
 import pytest
 import torch
@@ -10,27 +9,10 @@ from transformers import AutoModelForCausalLM
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests import warm
-from tests.models.families import saved
+from tests.models.family_runs import ROWS, by_chance, directory
 
-ROWS = 384  # of the embedding; the tiny tokenizer has fewer tokens
 SMALL = [override for override in warm.SMALL if not override.startswith("reward.")]
 ONE_STEP = [*SMALL, "model=hf", "limits.max_responses=16", "datamodule.max_response_tokens=16"]
-
-
-def directory(folder: Path, family: str = "llama", **changes) -> Path:
-    """A random model with the tokenizer of the tiny one."""
-    sizes = {"vocab_size": ROWS, "max_position_embeddings": 256} | changes
-    path = saved(folder, family, **sizes)
-    load_tokenizer("tiny").save_pretrained(path)
-    return path
-
-
-def by_chance(folder: Path) -> list[str]:
-    """Overrides of a reward that a random model earns now and then."""
-    (folder / "conf" / "reward").mkdir(parents=True)
-    reward = folder / "conf" / "reward" / "even.yaml"
-    reward.write_text("_target_: tests.rewards.lengths.even\n")
-    return [f"hydra.searchpath=[file://{folder / 'conf'}]", "reward=even"]
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.loop.test_runs import run
+from tests.loop.whole_runs import run
 
 SMALL = (
     "num_threads=1",

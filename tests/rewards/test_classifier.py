@@ -1,15 +1,9 @@
 """Classifiers and reward models as rewards, on random weights."""
 
-import shutil
-from pathlib import Path
-
 import pytest
 import torch
 from transformers import (
-    BertConfig,
-    BertForSequenceClassification,
     LlamaConfig,
-    PreTrainedModel,
     Qwen2Config,
     Qwen2ForSequenceClassification,
 )
@@ -19,27 +13,10 @@ from rlzoo.models import loading
 from rlzoo.models.loading import TINY
 from rlzoo.rewards.classifier import Classifier
 from rlzoo.types import Prompt
+from tests.rewards.classifiers import SIZES, save, save_classifier
 
-SIZES = {"vocab_size": 400, "hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
-SIZES |= {"num_attention_heads": 2, "max_position_embeddings": 64}
-NAMES = {0: "NEGATIVE", 1: "POSITIVE"}
 PROMPTS = [Prompt(str(i), "This film is", "") for i in range(4)]
 TEXTS = [" good", " a very long story about nothing", "", " ok"]
-
-
-def save(folder: Path, model: PreTrainedModel, chat_template: bool = False) -> str:
-    model.save_pretrained(folder)
-    for file in TINY.glob("*token*"):
-        shutil.copy(file, folder)
-    if chat_template:
-        shutil.copy(TINY / "chat_template.jinja", folder)
-    return str(folder)
-
-
-def save_classifier(folder: Path) -> str:
-    torch.manual_seed(0)
-    config = BertConfig(**SIZES, num_labels=2, id2label=NAMES, initializer_range=0.5)
-    return save(folder, BertForSequenceClassification(config))
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from rlzoo.rewards.math.extraction import without_thoughts
 from rlzoo.rewards.math.grading import grade
 from rlzoo.rewards.math.verdicts import verdict
 from rlzoo.rollouts.generate import RolloutGenerator
-from tests.environments.test_chat import CALL, tool_format
+from tests.environments.tool_chats import CALL, tool_format
 
 ANSWERING = "<|end|><|start|>assistant<|channel|>final<|message|>"
 FORMATS = {  # thoughts and answer replace the braces

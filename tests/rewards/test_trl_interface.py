@@ -19,7 +19,7 @@ from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.rewards.weighted import ScoreTable
 from rlzoo.types import Prompt
 from tests.environments.calling import Counter
-from tests.rewards.test_classifier import SIZES, save, save_classifier
+from tests.rewards.classifiers import SIZES, save, save_classifier
 
 PROMPTS = [Prompt(f"p{i}", "2 + 2?", "4", row={"level": i}) for i in range(2)]
 TEXTS = ["4", "It is 5."]

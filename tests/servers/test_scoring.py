@@ -12,7 +12,7 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from tests.forked import Program, free_port
-from tests.servers.test_vllm_server import OPTIONS, QUICK_START, kill, wait_for
+from tests.servers.running_servers import OPTIONS, QUICK_START, kill, wait_for
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 

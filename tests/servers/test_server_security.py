@@ -18,7 +18,7 @@ from rlzoo.servers.guard import RequireKey
 from rlzoo.servers.http import Replicas
 from rlzoo.servers.vllm_server import VLLMServerEngine, serve_command
 from rlzoo.servers.weight_transfer import sync_client
-from tests.servers.test_weight_transfer import LENGTHS, recorder
+from tests.servers.recording_server import LENGTHS, recorder
 
 KEY = "a key that nobody guesses"
 

@@ -3,13 +3,8 @@ record requests. test_vllm_server.py uses real servers, and test_vllm_gpu.py sen
 
 import json
 import socket
-import threading
-from collections.abc import Callable
-from contextlib import contextmanager
 from dataclasses import asdict
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -24,51 +19,14 @@ from rlzoo.servers.weight_transfer import (
     trainer_info,
 )
 from tests import forked
+from tests.servers.recording_server import LENGTHS, recorder
 
 pytestmark = pytest.mark.vllm
 TINY = str(Path(__file__).parents[2] / "rlzoo" / "models" / "tiny")
-LENGTHS = {"max_prompt_tokens": 64, "max_response_tokens": 64}
 
 
 def replica(address: str, gpus: int = 1) -> Replica:
     return Replica(address, "nccl", gpus)
-
-
-def accept(path: str, body: dict | None) -> tuple[int, object]:
-    return 200, {}
-
-
-@contextmanager
-def recorder(answer: Callable[[str, dict | None], tuple[int, object]] = accept):
-    """A server that keeps path, body and key of every request, and answers what `answer` says."""
-    heard, keys = [], []
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            length = int(self.headers.get("Content-Length", 0))
-            body = json.loads(self.rfile.read(length)) if length else None
-            heard.append((self.path, body))
-            keys.append(self.headers.get("Authorization"))
-            status, content = answer(self.path, body)
-            data = json.dumps(content).encode()
-            self.send_response(status)
-            self.send_header("Content-Length", str(len(data)))
-            self.end_headers()
-            self.wfile.write(data)
-
-        do_GET = do_POST
-
-        def log_message(self, *args: object) -> None:
-            pass
-
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
-    try:
-        address = f"http://127.0.0.1:{server.server_port}"
-        yield SimpleNamespace(address=address, heard=heard, keys=keys)
-    finally:
-        server.shutdown()
-        server.server_close()
 
 
 def test_the_group_has_the_trainer_and_the_gpus_of_a_server():

@@ -9,10 +9,10 @@ from rlzoo.models.fast_paths import FastPath
 from rlzoo.models.policy import load_policy
 from tests.models.families import saved
 from tests.models.faults import KINDS, PLACES, planted, recorded_warnings, switched_off
-from tests.models.test_fast_paths import choose
+from tests.models.path_choices import choose
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.strategies.steps import Case, one_step
-from tests.strategies.test_steps import moved
+from tests.strategies.weight_changes import moved
 
 CASE = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed")
 RARE = ("kernel with a window", "kernel with long rows")  # which the update does not have

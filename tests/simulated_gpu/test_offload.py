@@ -35,7 +35,7 @@ from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, random_roll
 from tests import forked, warm
 from tests.conftest import make_tiny_model
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.simulated_gpu.test_runs import QUICK, train
+from tests.simulated_gpu.short_runs import QUICK, train
 from tests.torchrun import variables_of_rank
 
 

@@ -17,7 +17,7 @@ from rlzoo.models.logprobs import is_packed, response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo_bench._tiny_models import tiny_model
 from tests.conftest import make_tiny_model
-from tests.models.test_packed import batch
+from tests.models.packed_batches import batch
 from tests.simulated_gpu import run_on_simulated_gpu
 
 with open(Path(__file__).parents[2] / "docs/architectures.csv") as table:

@@ -16,27 +16,15 @@ from safetensors.torch import load_file
 import rlzoo.export.__main__
 from rlzoo.models.probe import LONG_ROW
 from tests import forked, warm, zoo
-from tests.evaluation.test_evaluate import ASKED
-from tests.evaluation.test_evaluate import passed as evaluate
+from tests.evaluation.evaluations import ASKED
+from tests.evaluation.evaluations import passed as evaluate
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.supervised.test_sft import SMALL as SUPERVISED
+from tests.simulated_gpu.short_runs import QUICK, train
+from tests.supervised.sft_runs import SMALL as SUPERVISED
 from tests.torchrun import variables_of_rank
 
-STEP = (  # of 8 responses, which 4 tokens end
-    "trainer=gpu",
-    "engine=transformers",
-    "datamodule.prompts_per_epoch=4",
-    "datamodule.responses_per_prompt=2",
-    "datamodule.responses_per_step=8",
-    "datamodule.max_response_tokens=4",
-    "datamodule.val_responses=1",
-    "limits.max_responses=8",
-    "algo.updates=1",
-)
 ALWAYS_TRAINS = ("algo=reinforce", "algo.rejected=zero")  # also where no response is correct
-ALONE = ("logprob_check", "validation", "export")  # callbacks that one run tries for all
 AHEAD = ("datamodule.prompts_per_epoch=8", "limits.max_responses=16")  # a step is drawn ahead
-QUICK = (*(f"callbacks.{name}=null" for name in ALONE), "callbacks.weight_sync.check=never")
 EVALUATION = (
     *ASKED,
     "eval.arithmetic.data.num_test=2",
@@ -45,10 +33,6 @@ EVALUATION = (
     "engine=transformers",
     "trainer.accelerator=gpu",
 )
-
-
-def train(run_dir: Path, *overrides: str) -> str:
-    return warm.passed(run_dir, *STEP, *overrides)
 
 
 # --- beside vLLM ----------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from tests.conftest import make_tiny_model
 from tests.devices import CUDA, TWO_GPUS
 from tests.forked import free_port
 from tests.forked_popen import ForkedPopen
-from tests.loop.test_runs import ROOT, finish, start, start_anew, summary_of
+from tests.loop.whole_runs import ROOT, finish, start, start_anew, summary_of
 from tests.strategies.loading import write_policy
 from tests.strategies.on_device import CASE, EXCHANGED, TRIED
 from tests.strategies.steps import Case, one_step, policy_folder

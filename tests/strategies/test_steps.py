@@ -10,7 +10,6 @@ import torch
 from _pytest.mark.structures import ParameterSet
 from torch import Tensor
 
-from tests.conftest import make_tiny_model
 from tests.forked import Ranks
 from tests.strategies.steps import (
     ALL_CASES,
@@ -23,6 +22,7 @@ from tests.strategies.steps import (
     one_step,
     policy_folder,
 )
+from tests.strategies.weight_changes import moved
 
 QUICK = ("ddp", "fsdp", "zero3")  # with the first case, in `make test`
 
@@ -63,12 +63,6 @@ def alone(folder: Path, tried) -> dict[str, dict[str, Tensor]]:
     """By case, the update of one process that leaves no pass out."""
     cases = {case.name: replace(case, every_response=True) for _, case in tried}
     return {name: one_step(case, "auto", 1, folder) for name, case in cases.items()}
-
-
-def moved(found: dict[str, Tensor], case: Case) -> Tensor:
-    """What the update added to the weights, all in one vector."""
-    policy = dict(make_tiny_model(spread=0.1, tied=case.tied).named_parameters())
-    return torch.cat([(found[name] - start).flatten() for name, start in policy.items()]).detach()
 
 
 @pytest.mark.deepspeed

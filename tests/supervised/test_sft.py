@@ -3,75 +3,25 @@
 import functools
 import json
 from collections.abc import Sequence
-from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
-from lightning.pytorch.plugins.precision import Precision
 
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
-from rlzoo.ranks import world
 from rlzoo.supervised import SFT
 from rlzoo.supervised.data import SFTDataModule, continue_thoughts
 from rlzoo.types import Prompt
 from tests import warm
-from tests.zoo import calm_model, flat
-
-PAIRS = [  # token ids, so that lengths are known: 1 to 8 tokens of solution
-    (tuple(range(2, 4 + i % 3)), tuple((5 + 7 * i + j) % 40 for j in range(i + 1)))
-    for i in range(8)
-]
-
-
-class Tokenizer:
-    """Of a letter a token."""
-
-    chat_template, eos_token_id, pad_token_id, name_or_path = "yes", 0, 1, "letters"
-
-    def __call__(self, texts, add_special_tokens):
-        return {"input_ids": [[2 + ord(letter) % 30 for letter in text] for text in texts]}
-
-
-def data_of(pairs, val=(), **changes) -> SFTDataModule:
-    ids = lambda prompt: tuple(2 + ord(x) % 30 for x in prompt.question)  # noqa: E731
-    encode = lambda prompts, _, __: [replace(p, token_ids=ids(p)) for p in prompts]  # noqa: E731
-    template = SimpleNamespace(encode=encode)
-    source = SimpleNamespace(template=template, load=lambda split: list(val))
-    options = {"batch_size": 4, "updates_per_step": 1, "corpus": pairs} | changes
-    return SFTDataModule(source, Tokenizer(), **options)
-
-
-def module(world_size: int = 1) -> SFT:
-    algo = SFT(calm_model, lambda p: torch.optim.SGD(p, lr=1.0))
-    algo.configure_model()
-    algo.trainer = SimpleNamespace(world_size=world_size, precision_plugin=Precision())
-    return algo
-
-
-def sft_gradient(
-    budget: int, ranks: int = 1, rank: int = 0, pairs=PAIRS, padded: bool = False
-) -> torch.Tensor:
-    """This rank's gradient of an update of all pairs in microbatches of so many tokens."""
-    algo, update = module(ranks), data_of(pairs).update(pairs, budget, padded, rank, ranks)
-    for part in update.split():
-        algo.training_step(part, 0).backward()
-    return torch.cat([p.grad.flatten() for p in algo.parameters()])
-
-
-def rank_gradient() -> torch.Tensor:
-    """Of one process of several: averaged over them, that of one alone (test_two_ranks.py)."""
-    rank, size = world()
-    return sft_gradient(20, size, rank)
-
-
-def rank_loss() -> float:
-    """Of two batches, the second of one example, so that a second rank has no row of it."""
-    (first, second), data = (PAIRS[:3], PAIRS[3:4]), data_of(PAIRS)
-    updates = [data.update(pairs, 99, False, *world()) for pairs in (first, second)]
-    return module().mean_loss(flat(updates))
+from tests.supervised.sft_runs import (
+    PAIRS,
+    SMALL,
+    data_of,
+    module,
+    sft_gradient,
+)
+from tests.zoo import calm_model
 
 
 def apart(ours: torch.Tensor, theirs: torch.Tensor) -> float:
@@ -195,12 +145,6 @@ def test_overlap_with_validation_is_found_by_prompt_tokens(caplog):
     caplog.clear()
     data_of([("ef", "abc"), ("gh", "abc")], val=val, batch_size=2).setup("fit")
     assert "also trained on" not in caplog.text
-
-
-# --- whole runs -----------------------------------------------------------------------------
-
-SMALL = ("algo=sft", "num_threads=1", "logger=csv", "data.num_train=16", "data.num_val=4")
-SMALL += ("datamodule.batch_size=4", "datamodule.updates_per_step=2", "lr=1e-3")
 
 
 @pytest.mark.quick("options0")

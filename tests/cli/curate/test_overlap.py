@@ -19,7 +19,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from tests.data.test_gold_answers import DATA, needs_data
+from tests.data.shared_data import DATA, needs_data
 
 REWORDED = [json.loads(line) for line in Path(__file__).with_name("reworded.jsonl").open()]
 FILES = {"minerva": "minerva_math", "olympiad": "olympiad_bench"}

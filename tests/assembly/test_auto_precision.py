@@ -11,8 +11,8 @@ from rlzoo.assembly.precision import resolve_precision
 from rlzoo.errors import UserError
 from rlzoo.models import cpu
 from rlzoo.models.paths import SETTINGS
-from tests.api.test_users_model import reinforce, write_rows
-from tests.config.test_configs import compose
+from tests.api.users_data import reinforce, write_rows
+from tests.config.composed import compose
 from tests.other_model import make_other_model
 
 

@@ -21,7 +21,7 @@ from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop
 from tests import warm
-from tests.config.test_configs import compose
+from tests.config.composed import compose
 
 HF = ("model=hf", "model.path=somewhere")
 

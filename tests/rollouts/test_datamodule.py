@@ -13,6 +13,7 @@ from rlzoo.samplers import GVM, Dynamic, Observation, Sampler, TwoRounds, Unifor
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import Rollouts
 from tests.recorded import judged
+from tests.rollouts.epochs import begin_epoch
 
 TOKENIZER = load_tokenizer("tiny")
 
@@ -61,10 +62,6 @@ def draw_step(data: RolloutDataModule, generator: RolloutGenerator) -> Rollouts:
     rollouts = generate_in_rounds(generator, data, data.sampler, observe)
     data.step_drawn()
     return rollouts
-
-
-def begin_epoch(data: RolloutDataModule, budgets: list[int]) -> None:
-    data.set_budgets({p.id: n for p, n in zip(data.shard(), budgets, strict=True)})
 
 
 RAGGED = [40, 0, 1, 3, 0, 2, 2, 0, 0, 1, 1, 4, 4, 3, 3, 0]  # the first fills two and a half steps

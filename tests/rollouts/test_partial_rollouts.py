@@ -27,9 +27,9 @@ from rlzoo.samplers import Dynamic, Uniform
 from rlzoo.samplers.base import Observation
 from rlzoo_bench.resume import compare
 from tests import forked, warm, zoo
-from tests.loop.test_rank_draws import BUDGETS, PROMPTS, Recording, drawer_of
 from tests.other_model import make_other_model
 from tests.recorded import judged, recorded_rollouts
+from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
 TOKENS = 5  # of a segment; responses of `drawer_of` have up to 24
 RUN = (  # five rollout steps over three epochs, of which the first trains nothing

@@ -1,0 +1,16 @@
+"""A plain Trainer, and sizes for short runs in it."""
+
+from pathlib import Path
+
+from lightning import Callback, Trainer
+
+SIZES = {
+    **{"num_train": 64, "num_val": 4, "max_response_tokens": 24},
+    **{"prompts_per_epoch": 8, "responses_per_step": 32},  # two rollout steps an epoch
+}
+
+
+def plain_trainer(folder: Path, *callbacks: Callback, **settings: object) -> Trainer:
+    defaults = {"accelerator": "cpu", "logger": False, "enable_progress_bar": False}
+    defaults |= {"enable_model_summary": False, "default_root_dir": folder}
+    return Trainer(callbacks=[*callbacks], **(defaults | settings))

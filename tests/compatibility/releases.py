@@ -1,0 +1,12 @@
+"""What the released versions document."""
+
+from pathlib import Path
+
+import yaml
+
+TESTS = Path(__file__).parents[1]
+LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+RELEASED = {  # by commit
+    commit: yaml.load((TESTS / f"fixtures/public_{commit}.yaml").read_text(), LOADER)
+    for commit in ("aa0b002", "029a03f", "d7a761c8", "6e5b424b")
+}

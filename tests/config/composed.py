@@ -1,0 +1,11 @@
+"""Composes the configuration of a run from overrides."""
+
+import hydra
+from omegaconf import DictConfig
+
+from rlzoo.config.folder import conf_dir
+
+
+def compose(*overrides: str) -> DictConfig:
+    with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
+        return hydra.compose("train", overrides=["run_dir=unused", *overrides])

@@ -1,0 +1,14 @@
+"""The pages of the documentation, and the rows of their tables."""
+
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
+PAGES = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("tests/*.md")} - {HISTORY})
+REPORTS = sorted(ROOT.glob("experiments/**/*.md"))
+
+
+def rows_of(page: str, title: str) -> list[str]:
+    """The rows of the table under a heading, its own head left out."""
+    section = (ROOT / page).read_text().split(f"\n## {title}\n")[1].split("\n## ")[0]
+    return [line for line in section.splitlines() if line.startswith("|")][2:]

@@ -1,0 +1,16 @@
+"""A tool call, and the chat format that reads it."""
+
+from __future__ import annotations
+
+from rlzoo.environments.chat import ToolFormat
+from rlzoo.environments.examples import calculator
+from rlzoo.environments.tools import make_schema
+from rlzoo.models.tokenizer import load_tokenizer
+
+CALL = '{"name": "calculator", "arguments": {"expression": "1+2"}}'
+
+
+def tool_format(template: str | None = None) -> ToolFormat:
+    tokenizer = load_tokenizer("tiny")
+    tokenizer.chat_template = template or tokenizer.chat_template
+    return ToolFormat(tokenizer, [make_schema(calculator)], {}, [tokenizer.eos_token_id])

@@ -1,0 +1,44 @@
+"""The layers of rlzoo, in the order in which they may import."""
+
+from __future__ import annotations
+
+LAYERS = (  # whole packages and the modules of the root, from the lowest up
+    "compatibility",  # names, settings and stored formats of released versions
+    "errors",  # the one exception a user reads
+    "values",  # what a setting may hold
+    "introspection",  # the arguments of a class
+    "rng",  # a seed for every response
+    "ranks",  # what ranks exchange, and the status of each
+    "types",  # prompts, rollouts, microbatches
+    "sources",  # `Source`, and the names and weights of sources, for data and rewards
+    "cluster",  # which process of a run this is
+    "logs",  # costs and their limits, metrics files, progress bars
+    "models",  # policies, critics, adapters, checkpoints; their logits and log-probs
+    "rewards",  # from a response to a reward
+    "learning",  # from rewards to updates: advantages, microbatches, losses, optimizer steps
+    "samplers",  # budgets: how many responses each prompt gets
+    "engines",  # inference engines
+    "diagnosis",  # why engine and trainer disagree
+    "data",  # prompts, templates, data sets
+    "config",  # from the command line and conf/ to settings
+    "memory",  # the memory that a run needs
+    "assembly",  # from settings and objects to the parts of a run
+    "rollouts",  # the data module, and generation of scored responses
+    "strategies",  # how ranks share the model
+    "algos",  # the algorithms
+    "export",  # a checkpoint as a model directory
+    "callbacks",  # the components of the loop that a configuration chooses
+    "loop",  # the rollout step, in order
+    "launch",  # from a configuration to a trainer
+    "run",  # the command line
+    "servers",  # engines in other processes
+    "distillation",  # teachers
+    "supervised",  # supervised fine-tuning
+    "tasks",  # generated data
+    "environments",  # tools that the policy calls
+    "evaluation",  # benchmarks
+    "report",  # the HTML page of a run
+    "cli",  # the other commands
+    "api",  # `rlzoo.train`, `rlzoo.load` and `rlzoo ask`
+    "__main__",  # all commands under one name
+)

@@ -1,0 +1,7 @@
+"""Starts an epoch of a data module."""
+
+from rlzoo.rollouts.datamodule import RolloutDataModule
+
+
+def begin_epoch(data: RolloutDataModule, budgets: list[int]) -> None:
+    data.set_budgets({p.id: n for p, n in zip(data.shard(), budgets, strict=True)})
