@@ -66,11 +66,8 @@ def check_saved_config(cfg: DictConfig) -> None:
         before = read_settings(file)
         changed = differences(before, cfg, [], overrides_given())
         known = {key: pair for key, pair in changed.items() if not is_automatic(cfg, key, pair[1])}
-        messages.append(
-            refusal(
-                describe_changes(known, target_of(cfg.datamodule)), folder, cfg.resume == "exact"
-            )
-        )
+        texts = describe_changes(known, target_of(cfg.datamodule))
+        messages.append(refusal(texts, folder, cfg.resume == "exact"))
     if messages and all(messages):
         raise UserError(messages[-1])
 
