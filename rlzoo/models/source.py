@@ -63,6 +63,11 @@ class PolicySource:
         self.is_taken = False  # whether `build` has returned `model`
         if isinstance(policy, str | os.PathLike):
             policy = partial(load_policy, os.fspath(policy), gradient_checkpointing="auto")
+        if not callable(policy):
+            raise UserError(
+                f"policy={policy!r:.80} is no model. Pass the directory or hub name of a model, a"
+                " loaded model, or a function that returns one."
+            )
         self.factory: PolicyFactory | None = None if isinstance(policy, nn.Module) else policy
         self.options = loading_options(self.factory)
         self.path: str | None = self.options.pop("path", None)
