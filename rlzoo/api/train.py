@@ -36,7 +36,6 @@ from rlzoo.config.choices import (
     tool_choice,
 )
 from rlzoo.config.composition import UnknownKeys
-from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by
 from rlzoo.config.sources import expand_sources
@@ -120,7 +119,6 @@ def train(
         for i, callback in enumerate(callbacks):
             chosen |= callback_choice(callback, i)
         with configured_by(overrides, chosen | settings) as cfg:
-            refuse_passed_by_run(cfg)
             if data is None and not any(text.startswith("data=") for text in overrides):
                 check_questions(cfg)
             add_inputs(cfg, model, tokenizer, data)
@@ -186,7 +184,7 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
 def check_questions(cfg: DictConfig) -> None:
     """Raises a UserError if a game would be played with the sums that are the default data."""
     target = OmegaConf.select(cfg, "environment.target")
-    if target and cfg.data._target_.endswith("ArithmeticPrompts"):
+    if target and isinstance(target, str) and cfg.data._target_.endswith("ArithmeticPrompts"):
         raise UserError(
             f"environment={target.rpartition('.')[2]} needs data=: the question that begins each"
             " episode, and the columns that its reset takes. If all episodes begin equally, pass"
@@ -206,6 +204,10 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
     elif isinstance(tokenizer, str | os.PathLike):
         cfg.tokenizer = os.fspath(tokenizer)
     elif tokenizer is not None:
+        if not hasattr(tokenizer, "save_pretrained"):
+            raise UserError(
+                f"tokenizer={tokenizer!r:.80} is no tokenizer. Pass a loaded one, or its directory."
+            )
         tokenizer.save_pretrained(folder / "tokenizer")
         cfg.tokenizer = str(folder / "tokenizer")
     if is_rows(data):
@@ -247,6 +249,10 @@ def fit(cfg: DictConfig) -> None:
     from rlzoo.cli.trial import try_run
     from rlzoo.launch.training import train as train_from
 
+    if cfg.plan:
+        raise UserError(
+            f"plan={cfg.plan}: rlzoo.train makes no plan. Use `rlzoo run plan=true`, or trial=True."
+        )
     with messages_shown():
         if cfg.trainer.devices * cfg.trainer.num_nodes > 1 and launchers_rank() is None:
             raise UserError(

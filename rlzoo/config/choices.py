@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +36,11 @@ def algorithm_choice(algo: str | type) -> dict[str, Any]:
 def sampler_choice(sampler: Any) -> dict[str, Any]:
     if isinstance(sampler, str):
         return {"sampler": sampler}
+    if not callable(sampler) and not hasattr(sampler, "allocate"):
+        raise UserError(
+            f"sampler={sampler!r:.80} is no sampler. Pass a Sampler, its class, or one of"
+            f" {', '.join(option_names('sampler'))}."
+        )
     return {"sampler": local.node(sampler, type(sampler).__name__)}
 
 
@@ -82,6 +87,8 @@ def reward_choice(reward: Any, prefix: str = "") -> dict[str, Any]:
 
 def tool_choice(tools: Sequence[Any], environment: Any) -> dict[str, Any]:
     """A name of conf/environment, or `tools` with import paths."""
+    if tools and (not isinstance(tools, Collection) or not all(map(callable, tools))):
+        raise UserError(f"tools={tools!r:.80} is no list of functions. Write tools=[FUNCTION].")
     if isinstance(environment, str):
         chosen: dict[str, Any] = {"environment": environment}
     elif environment is None:

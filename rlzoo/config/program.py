@@ -14,7 +14,7 @@ from omegaconf.errors import GrammarParseError
 from rlzoo.cluster.processes import run_name
 from rlzoo.config.composition import UnknownKeys, hydra_config, setting_groups, unknown_key_message
 from rlzoo.config.config_file import expand_rewards, is_choice, text
-from rlzoo.config.names import all_keys, full_name
+from rlzoo.config.names import all_keys, full_name, refuse_passed_by_run
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.plain_values import plain_setting
 from rlzoo.config.subclasses import leave_defaults_to_class
@@ -86,7 +86,8 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
     """Sets keys by their full names, or by their last parts if those are unique.
 
     Raises:
-        UserError: there are no such keys, or a configuration cannot hold a value.
+        UserError: there are no such keys, a configuration cannot hold a value, or the run
+            itself passes it.
     """
     settings = {name: plain_setting(name, value) for name, value in settings.items()}
     classes = set()  # first: other settings may be their arguments
@@ -109,6 +110,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
         set_value(cfg, key or name, value)
     if problems:
         raise UserError(explain(UnknownKeys(problems, keys)))
+    refuse_passed_by_run(cfg)
 
 
 def set_value(cfg: DictConfig, key: str, value: Any) -> None:

@@ -31,6 +31,7 @@ from rlzoo.models.lora import add_lora, lora_of
 from rlzoo.models.paths import LOADED_MODEL
 from rlzoo.models.policy import check_when_placed, load_policy, set_checkpointing, without_lora
 from rlzoo.types import PolicyFactory
+from rlzoo.values import argument_error
 
 Policy = str | os.PathLike[str] | nn.Module | PolicyFactory
 
@@ -70,6 +71,7 @@ class PolicySource:
             )
         self.factory: PolicyFactory | None = None if isinstance(policy, nn.Module) else policy
         self.options = loading_options(self.factory)
+        check_options(self.options)
         self.path: str | None = self.options.pop("path", None)
         self.name = self.path
         self.loads_by_name = self.path is not None
@@ -199,6 +201,14 @@ class PolicySource:
             "init_from": None,
             "lora": adapter_settings(model) if has_adapters(model) else self.lora,
         }
+
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Raises a UserError for an argument of `load_policy` that does not fit its annotation."""
+    parameters = inspect.signature(load_policy).parameters
+    for name, value in options.items():
+        if problem := argument_error(parameters[name].annotation, value):
+            raise UserError(f"load_policy: {name} {problem}")
 
 
 def loading_options(policy: PolicyFactory | None) -> dict[str, Any]:
