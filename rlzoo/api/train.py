@@ -256,7 +256,8 @@ def fit(cfg: DictConfig) -> None:
     with messages_shown():
         if cfg.trainer.devices * cfg.trainer.num_nodes > 1 and launchers_rank() is None:
             raise UserError(
-                f"trainer.devices={cfg.trainer.devices}: start the program with torchrun"
+                f"trainer.num_nodes={cfg.trainer.num_nodes} with"
+                f" trainer.devices={cfg.trainer.devices}: start the program with torchrun"
                 f" --nproc-per-node {cfg.trainer.devices} PROGRAM. Each process runs all of it."
             )
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
