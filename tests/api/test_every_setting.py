@@ -27,7 +27,8 @@ from rlzoo.config.texts import text
 from rlzoo.errors import UserError
 from rlzoo.introspection import VARIADIC
 from rlzoo.models import policy
-from rlzoo.models.policy import load_policy, load_tokenizer
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer, read_tokenizer
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from tests import warm
 from tests.every_setting import GROUPS, RUN, TEXT, owner, settings_of, value_in
@@ -67,7 +68,10 @@ NEEDED = {  # by a choice before it can be built
     "reward=judge": {"reward.parts.judge.address": TEXT, "reward.parts.judge.model": "judge"},
     "reward=classifier": {"reward.parts.classifier.model": "tiny"},
 }
-LOADED_ONCE = {x: functools.cache(getattr(policy, x)) for x in ("load_frozen", "read_tokenizer")}
+LOADED_ONCE = {
+    "rlzoo.models.policy.load_frozen": functools.cache(policy.load_frozen),
+    "rlzoo.models.tokenizer.read_tokenizer": functools.cache(read_tokenizer),
+}
 
 
 class Built(BaseException):
@@ -339,7 +343,7 @@ def is_own_argument(setting):
 def test_no_setting_is_ignored(group, way, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, function in LOADED_ONCE.items():
-        monkeypatch.setattr(policy, name, function)
+        monkeypatch.setattr(name, function)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     Path("rows.jsonl").write_text("\n".join(map(json.dumps, ROWS)))
     if (group, way) == ("eval", "trainer"):  # a Trainer has no benchmarks, so none of their keys
