@@ -118,8 +118,8 @@ def describe_algorithm(algo: Any) -> dict[str, Any]:
     arguments["optimizer"] = algo.optimizer_factory
     arguments["scheduler"] = algo.scheduler_factory
     node = describe_object(type(algo), arguments)
-    if "lr" in node.get("optimizer", ()):
-        node.pop("lr", None)
+    if "lr" in node and node["lr"] == node.get("optimizer", {}).get("lr"):
+        del node["lr"]  # else it is for a subclass's own `configure_optimizers`
     return node
 
 

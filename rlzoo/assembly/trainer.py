@@ -15,6 +15,7 @@ from rlzoo.assembly.given import Given
 from rlzoo.assembly.memory import fit_memory
 from rlzoo.assembly.record import make_record, plain_items
 from rlzoo.assembly.resolve import Resolved
+from rlzoo.assembly.templates import escaped
 from rlzoo.data.sizes import Sizes
 from rlzoo.errors import UserError
 from rlzoo.memory.fitting import explain
@@ -24,6 +25,7 @@ from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.values import plain_value
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 IN_PYTHON = (  # where the settings go that a message about memory names
@@ -55,6 +57,7 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
     hardware = trainer_hardware(trainer)
     defaults = model_defaults(model.path)
     datamodule = plain_items(arguments)
+    datamodule["stop"] = escaped(plain_value(arguments["stop"]))
     datamodule["on_too_long"] = datamodule["on_too_long"] or defaults.on_too_long
     sizes = {}
     for name in Sizes._fields:

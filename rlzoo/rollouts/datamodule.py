@@ -372,7 +372,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self._folder = TemporaryDirectory(prefix="rlzoo-data-")  # with the program's rows
         folder = Path(self._folder.name)
         names = attribute_parameters(self, RolloutDataModule).keys() - {*Choices._fields, "model"}
-        arguments = {name: getattr(self, name) for name in sorted(names - {"tokenizer", "stop"})}
+        arguments = {name: getattr(self, name) for name in sorted(names - {"tokenizer"})}
         context = run_settings(cast(lightning.Trainer, self.trainer), arguments, model)
         if not self._has_prompts:
             context["tokenizer"] = tokenizer_path(self._given_tokenizer, folder)
