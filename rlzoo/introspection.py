@@ -109,20 +109,20 @@ def checked(cls: Class) -> Class:
 
 
 def check_arguments(
-    cls: type, constructor: Callable[..., None], arguments: Mapping[str, Any]
+    owner: Callable[..., Any], constructor: Callable[..., Any], arguments: Mapping[str, Any]
 ) -> None:
     """Raises a UserError for a value that does not fit its annotation in a constructor of rlzoo.
 
     An argument of a user's constructor is the user's, whatever an ancestor means by its name.
 
     Args:
-        cls: of the object that is built, for the message.
+        owner: the class or function that was called, for the message.
     """
     if not is_own(constructor):
         return
     for name, annotation in annotations_of(constructor).items():
         if name in arguments and (problem := argument_error(annotation, arguments[name])):
-            raise UserError(f"{cls.__name__}: {name} {problem}")
+            raise UserError(f"{owner.__name__}: {name} {problem}")
 
 
 def is_own(constructor: Callable[..., None]) -> bool:

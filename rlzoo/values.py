@@ -110,9 +110,9 @@ def validation_error(annotation: Any, value: object) -> str | None:
 
 
 def argument_error(annotation: Any, value: object) -> str | None:
-    """`validation_error` for a value of a program. Objects, and arguments that take objects, are
-    left to the code that uses them."""
-    if annotation is Any or takes_objects(annotation):
+    """`validation_error` for a value of a program. Objects, and anything but a number for an
+    argument that takes objects, are left to the code that uses them."""
+    if annotation is Any or (takes_objects(annotation) and type(value) not in (int, float)):
         return None
     plain = described(value)
     holds_objects = DESCRIPTION.search(repr(plain)) is not None

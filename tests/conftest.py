@@ -31,6 +31,7 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
     "test_lightning.py",
     "test_vllm_families.py",
     "test_users_model.py",
+    "test_every_setting.py",
     "test_steps.py",
     "test_three_ways.py",
     "test_bench_smoke.py",

@@ -8,7 +8,11 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import subprocess
+import sys
 from pathlib import Path
+
+import pytest
 
 import rlzoo
 from rlzoo_bench.readability import OPTIONAL
@@ -89,6 +93,15 @@ def test_no_import_points_up():
 
 def test_no_modules_import_one_another_in_a_circle():
     assert circle(imports(ROOT)) == []
+
+
+@pytest.mark.slow
+def test_algorithms_samplers_and_models_load_no_hydra():
+    program = (
+        "import sys; from rlzoo import GVM, PPO; import rlzoo.models.policy;"
+        " sys.exit(not {'hydra', 'omegaconf'}.isdisjoint(sys.modules))"
+    )
+    assert subprocess.run([sys.executable, "-c", program], cwd=ROOT.parent).returncode == 0
 
 
 def is_optional(module: str) -> bool:

@@ -90,6 +90,11 @@ def tokenizer_path(tokenizer: Any, folder: Path) -> str | None:
     if isinstance(tokenizer, PreTrainedTokenizerBase):
         tokenizer.save_pretrained(folder / "tokenizer")
         tokenizer = folder / "tokenizer"
+    if not isinstance(tokenizer, str | os.PathLike | None):
+        raise UserError(
+            f"RolloutDataModule: tokenizer must be a directory, a hub name or a loaded tokenizer,"
+            f" got {tokenizer!r:.80}."
+        )
     return None if tokenizer is None else os.fspath(tokenizer)
 
 

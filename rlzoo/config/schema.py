@@ -17,7 +17,7 @@ from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.config.composition import did_you_mean, near_matches, update_old_keys
-from rlzoo.config.names import OPTIONAL_KEYS, to_container
+from rlzoo.config.names import OPTIONAL_KEYS, refuse_passed_by_run, to_container
 from rlzoo.config.signatures import HYDRA, Signature, ancestors, signature_of, target_of
 from rlzoo.config.source_nodes import REWARDS, reward_keys
 from rlzoo.config.sources import expand_sources
@@ -135,6 +135,7 @@ def check_settings(cfg: DictConfig) -> None:
             if cfg.get(key) is None:
                 cfg[key] = {}
     update_old_keys(cfg)
+    refuse_passed_by_run(cfg)
     expand_sources(cfg)
     check_sizes(cfg)
     problems: dict[str, str] = {}  # by key, so that each value is reported once

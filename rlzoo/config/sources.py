@@ -67,6 +67,11 @@ def expand_sources(
     if not is_mixture(cfg.get("data")):
         return
     data = to_container(cfg.data, resolve=False)
+    for name, kinds in {"sources": (dict, list), "shared": (dict,)}.items():
+        if data.get(name) is not None and not isinstance(data[name], kinds):
+            raise UserError(
+                f"data.{name} must be a mapping of names to values, got {data[name]!r}."
+            )
     sources = collect_sources(data["sources"], given or {})
     apply_weights(sources, data.get("weights"))
     rewards = to_container(cfg, resolve=False).get(REWARDS) or {}

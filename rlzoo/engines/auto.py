@@ -6,11 +6,12 @@ import shutil
 import sysconfig
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 
 from rlzoo.engines.base import Engine, log
+from rlzoo.introspection import check_arguments
 
 
 def auto_engine(
@@ -18,7 +19,7 @@ def auto_engine(
     transformers: Callable[..., Engine],
     eos_token_ids: Sequence[int],
     pad_token_id: int,
-    accelerator: str = "gpu",
+    accelerator: Literal["auto", "cpu", "gpu", "cuda"] = "gpu",
 ) -> Engine:
     """The fastest engine for this machine and model.
 
@@ -27,6 +28,7 @@ def auto_engine(
         eos_token_ids, pad_token_id: of the tokenizer.
         accelerator: the trainer's. A policy that trains on the CPU is sampled from there.
     """
+    check_arguments(auto_engine, auto_engine, {"accelerator": accelerator})
     reason = why_not_vllm(accelerator)
     if reason is None:
         engine = vllm(eos_token_ids=eos_token_ids, pad_token_id=pad_token_id)

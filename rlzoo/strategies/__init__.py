@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 
-from rlzoo.introspection import checked
+from rlzoo.introspection import check_arguments, checked
 from rlzoo.models.gather import local_shard
 from rlzoo.values import AtLeast1, Positive
 
@@ -22,6 +22,7 @@ def auto(devices: AtLeast1 = 1, nodes: AtLeast1 = 1) -> DDPStrategy | str:
         devices: processes of each machine.
         nodes: machines.
     """
+    check_arguments(auto, auto, {"devices": devices, "nodes": nodes})
     return "auto" if devices * nodes == 1 else ddp()
 
 
@@ -31,6 +32,7 @@ def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
     Args:
         timeout: seconds that a process waits for the others in a collective call.
     """
+    check_arguments(ddp, ddp, {"timeout": timeout})
     return DDPStrategy(timeout=timedelta(seconds=timeout), gradient_as_bucket_view=True)
 
 

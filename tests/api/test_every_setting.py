@@ -36,20 +36,6 @@ from tests.offline import offline
 
 NOT_BUILT = ("rlzoo.logs.trackers", "rlzoo.strategies.deepspeed")  # need optional packages
 OTHER_NAMES = {"environment.target": ["environment"], "datamodule.prefetch": ["pipeline"]}
-ALL = ("command_line", "train_function", "trainer")
-OPEN_FAULTS = {  # the ways on which a wrong value is not refused by its name yet
-    "algo.teacher": ALL,
-    "data.sources": ALL,
-    "data.shared": ALL,
-    "callbacks.export.tokenizer": ["trainer"],
-    "datamodule.tokenizer": ["trainer"],
-    "datamodule.source": ["trainer"],
-    "tokenizer": ["trainer"],
-    "engine.accelerator": ALL,
-    "strategy.devices": ["trainer"],
-    "strategy.nodes": ["trainer"],
-    "strategy.timeout": ["trainer"],  # of `ddp`
-}
 READ_AT_THE_END = ("debug", "report")  # after an error, and after the training
 OBJECTS = ("algo", "sampler", "strategy", "callbacks", "logger")  # that a program builds itself
 RECORDS = re.compile(  # attributes that only record what an object was given
@@ -364,6 +350,5 @@ def test_no_setting_is_ignored(group, way, tmp_path, monkeypatch):
         for (choice, *_), settings in batches.items():
             for check in (ignored, accepted):
                 found = check(WAYS[way], settings).items()
-                found = [(key, x) for key, x in found if way not in OPEN_FAULTS.get(key, ())]
                 faults += [f"{check.__name__} {choice} {key}: {x!r:.200}" for key, x in found]
     assert not faults, "\n".join(faults)
