@@ -142,7 +142,12 @@ def takes_objects(annotation: Any) -> bool:
         return takes_objects(parts[0])
     if origin in (Union, types.UnionType, Sequence, Mapping, list, tuple, dict):
         return any(map(takes_objects, parts))
-    return (origin or annotation) not in (*NAMES, Ellipsis, Path, os.PathLike)
+    return (origin or annotation) not in (
+        *NAMES.keys() - {typing.SupportsFloat},
+        Ellipsis,
+        Path,
+        os.PathLike,
+    )
 
 
 def fits(annotation: Any, value: object) -> bool:
@@ -154,6 +159,8 @@ def fits(annotation: Any, value: object) -> bool:
         return any(type(part) is type(value) and part == value for part in parts)
     if typing.get_origin(plain) in (Union, types.UnionType):
         return any(fits(part, value) for part in parts)
+    if plain is typing.SupportsFloat:
+        return isinstance(value, typing.SupportsFloat)
     try:
         if (adapter := adapter_of(annotation)) is not None:
             adapter.validate_json(json.dumps(value, default=str))
@@ -229,6 +236,7 @@ def describe_type(annotation: Any) -> str:
 NAMES = {
     int: "a whole number",
     float: "a number",
+    typing.SupportsFloat: "a number",
     bool: "true or false",
     str: "text",
     type(None): "null",
