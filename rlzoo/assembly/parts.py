@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import torch
 from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig
@@ -75,6 +76,10 @@ def build_engine(
     """The inference engine. One that holds a transformers model gets that of a given algorithm."""
     if given.engine is not None:
         return given.engine
+    accelerator = cfg.engine.get("accelerator")  # of engine=auto
+    is_elsewhere = accelerator in ("gpu", "cuda") and cfg.trainer.accelerator == "cpu"
+    if is_elsewhere and not torch.cuda.is_available():
+        raise UserError(f"engine.accelerator={accelerator}, but there is no GPU. Leave it out.")
     arguments: dict[str, Any] = {"eos_token_ids": stop_ids, "pad_token_id": pad_token_id}
     if given.algo is not None:
         policy = given.algo.policy_source.engine_factory

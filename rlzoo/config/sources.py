@@ -90,7 +90,9 @@ def expand_sources(
         rewards[key] = reward
     for name in shared:
         if not any(name in source["data"] for source in sources.values()):
-            raise UserError(f"data.{name}={shared[name]}: no source has this setting.")
+            raise UserError(
+                f"data.{name}={shared[name]}: no source has this setting, so it cannot be shared."
+            )
     others = {key: x for key, x in data.items() if key not in ("weights", "shared", "template")}
     with open_dict(cfg):
         cfg.data = others | {"sources": sources}
@@ -227,7 +229,10 @@ def choice_settings(
     """The settings of `rlzoo run` that choose the data, reward and template of a source."""
     chosen = only(choices, ["template"])
     if "data" in choices:
-        chosen |= source_data(key, choices["data"], folder / key)
+        try:
+            chosen |= source_data(key, choices["data"], folder / key)
+        except UserError as error:
+            raise UserError(f"{error} The source is data.sources.{key}.") from None
     elif settings.keys() & {"data", "path", "data.path"}:
         chosen["data"] = "file"
     else:

@@ -96,6 +96,9 @@ class SFTDataModule(lightning.LightningDataModule):
         seed: Seed = 0,
     ) -> None:
         super().__init__()
+        for name, value in {"source": source, "tokenizer": tokenizer}.items():
+            if isinstance(value, str | int | float):
+                raise UserError(f"SFTDataModule: {name} must be a loaded object, got {value!r}.")
         if corpus is not None and rollouts is not None:
             raise UserError("datamodule.corpus and datamodule.rollouts are both set. Choose one.")
         self.source = source
