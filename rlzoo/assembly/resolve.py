@@ -1,6 +1,7 @@
 """Completes the settings of a run. `rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and
 `trial=true` all call `resolve`, and nothing changes the settings afterwards."""
 
+import copy
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -23,6 +24,7 @@ class Resolved(NamedTuple):
 
     settings: DictConfig  # read-only; what `rlzoo.assembly.parts` builds from
     record: dict[str, Any]  # for config.yaml, checkpoints and the comparison at a resume
+    with_references: DictConfig  # the same values, showing which follow another one
     forecast: Forecast
     data_size: DataSize | None
 
@@ -62,8 +64,9 @@ def resolve(
         forecast = estimate_memory(cfg, given._replace(algo=algo), assumptions)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)
+    with_references = copy.deepcopy(cfg)
     freeze(cfg)
-    return Resolved(cfg, make_record(cfg, given, algo), forecast, size)
+    return Resolved(cfg, make_record(cfg, given, algo), with_references, forecast, size)
 
 
 def freeze(cfg: DictConfig) -> None:

@@ -67,4 +67,4 @@ def affects_score(key: str, monitor: str) -> bool:
     suite = monitor.removeprefix("val/").partition("/")[0]
     if key.startswith(f"eval.{suite}."):
         return not key.endswith(SUITE_SCHEDULE)
-    return key.startswith(SCORE_SETTINGS) and change_rule(key) != "free"
+    return key.startswith(SCORE_SETTINGS) and change_rule(key, None) != "free"

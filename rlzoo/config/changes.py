@@ -121,6 +121,7 @@ def refusal(texts: Mapping[str, list[str]], source: Path, exact: bool) -> str:
 
 
 def change_rule(key: str, datamodule: object) -> str:
+    """The rule for a key; without a data module, none of its arguments is free."""
     if key.startswith("datamodule."):
         argument = key.split(".")[1]
         if argument in getattr(datamodule, "fixed_on_resume", ()):

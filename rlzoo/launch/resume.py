@@ -42,7 +42,7 @@ def check_resume(resolved: Resolved, checkpoint: Path, state: dict[str, Any], ex
     Args:
         exact: whether the optimizer and its schedule are resumed too, not only the weights.
     """
-    cfg = resolved.settings
+    cfg = resolved.with_references
     saved = training_setup(state)
     if exact and state.get(WEIGHTS_ALONE):
         raise UserError(
