@@ -99,7 +99,7 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     for argument, key in ALGORITHM_KEYS.items():
         if key in keys and name not in keys and f"{name}.".startswith(f"{argument}."):
             return key + name.removeprefix(argument)
-    if name in (*keys, *OPTIONAL_KEYS) or last == "_target_" or takes(node, last):
+    if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or last == "_target_" or takes(node, last):
         return name
     if MAIN_KEYS.get(name) in keys:
         return MAIN_KEYS[name]

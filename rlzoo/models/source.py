@@ -64,7 +64,7 @@ class PolicySource:
         self.is_taken = False  # whether `build` has returned `model`
         if isinstance(policy, str | os.PathLike):
             policy = partial(load_policy, os.fspath(policy), gradient_checkpointing="auto")
-        if not callable(policy):
+        if policy is not None and not callable(policy):  # None: for the hooks alone
             raise UserError(
                 f"policy={policy!r:.80} is no model. Pass the directory or hub name of a model, a"
                 " loaded model, or a function that returns one."

@@ -18,6 +18,7 @@ from transformers import (
     Qwen2Config,
 )
 
+from rlzoo.assembly import memory
 from rlzoo.assembly.memory import describe_workload, fit_memory
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -382,10 +383,10 @@ def test_nothing_is_refused_for_an_optimizer_that_is_unknown(large):
 
 
 def test_rows_are_settled_for_the_engine_that_stands_in_for_vllm(large, monkeypatch):
-    monkeypatch.setattr(forecasts, "empty_model", lambda *_: large["1.5B"])
-    monkeypatch.setattr(forecasts, "load_config", lambda *_: None)
-    monkeypatch.setattr(forecasts, "why_not_vllm", lambda accelerator: None)
-    monkeypatch.setattr(forecasts, "device_bytes", lambda cfg: GPU)
+    monkeypatch.setattr(memory, "empty_model", lambda *_: large["1.5B"])
+    monkeypatch.setattr(memory, "load_config", lambda *_: None)
+    monkeypatch.setattr(memory, "why_not_vllm", lambda accelerator: None)
+    monkeypatch.setattr(memory, "device_bytes", lambda cfg: GPU)
     cfg = compose("model=hf", "model.path=somewhere", "trainer=gpu")
     forecast = fit_memory(cfg)
     assert cfg.engine.vllm.gpu_memory_share == forecast.share and forecast.rows is None
