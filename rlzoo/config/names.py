@@ -58,10 +58,10 @@ PASSED_BY_RUN = {  # arguments that the run itself passes to constructors, and w
     "callbacks.export.tokenizer": "Use tokenizer=DIRECTORY.",
     "reporter.run_dir": "Use run_dir=DIRECTORY.",
     "trainer.enable_progress_bar": (
-        "Use +callbacks.bar._target_=lightning.pytorch.callbacks.TQDMProgressBar."
+        "Use +callbacks.NAME._target_=lightning.pytorch.callbacks.TQDMProgressBar."
     ),
     "trainer.enable_model_summary": (
-        "Use +callbacks.summary._target_=lightning.pytorch.callbacks.ModelSummary."
+        "Use +callbacks.NAME._target_=lightning.pytorch.callbacks.ModelSummary."
     ),
 }
 
