@@ -38,7 +38,9 @@ def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
     if record := run_state(checkpoint).get("record"):
         return dict(record["config"])
     arguments = checkpoint.get("hyper_parameters", {})
-    numbers = {name: value for name, value in arguments.items() if isinstance(value, int | float)}
+    numbers: dict[str, Any] = {
+        name: value for name, value in arguments.items() if isinstance(value, int | float)
+    }
     if "lr" in numbers:
         numbers["optimizer"] = {"lr": numbers.pop("lr")}
     return {"algo": numbers}
