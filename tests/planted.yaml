@@ -286,7 +286,7 @@
 - [the entropy that is scored is another score, select_scores, "{name: found[name] for name in names}", "{name: found['old_logprobs' if name == 'entropy' else name] for name in names}", tests/algos/test_extensions.py]
 - ["a stop asked for in a boundary is lost", "LoopCallback.finish_step", "self.postpone_stop(trainer)\ntrainer.should_stop = self.run.ended_by is not None", "trainer.should_stop = self.run.ended_by is not None", "tests/loop/test_loop.py"]
 - [a score that was not declared is given all the same, PolicyAlgorithm.microbatch_loss, "as_old if 'old_logprobs' in self.logprob_passes.read_scores else batch", as_old, tests/algos/test_extensions.py]
-- [a subclass without annotations loses the bounds of its base, merge_constructors, k is not Any or name not in here, "True", tests/config/test_targets.py]
+- [a subclass without annotations loses the bounds of its base, class_signature, "annotations_of(constructor) | annotations", "annotations or annotations_of(constructor)", tests/config/test_targets.py]
 - [GPUs that torch cannot use are only counted, check_processes, "gpus and (reason := why_no_cuda()) is not None", "False and (reason := why_no_cuda()) is not None", tests/launch/test_devices.py]
 - [a driver that is too old passes for one that hides its cards, why_no_cuda, "int(driver.partition('.')[0]) < oldest", "int(driver.partition('.')[0]) < 0", tests/launch/test_devices.py]
 - ["an engine serves with the trainer's threads", torch_threads, "torch.set_num_threads(count)\ntry:\n    yield\nfinally:\n    torch.set_num_threads(before)", "try:\n    yield\nfinally:\n    torch.set_num_threads(before)", tests/engines/test_isolation.py]
