@@ -41,7 +41,7 @@ COMMON = {
     "responses_per_step": 128,
     "max_responses": 3072,
     "val_every": 0,
-    "val_responses": 2,
+    "val_responses": 4,
     "trainer.precision": "32-true",
     "engine": "transformers",
     "num_threads": 1,
@@ -99,7 +99,7 @@ def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
         settings = COMMON | BEDS[bed].settings | {"seed": seed, "run_dir": f"{folder}/run"}
         metrics = rlzoo.train(f"lr={lr}", **settings).metrics
         seconds = pd.read_csv(f"{folder}/run/ledger.csv").filter(like="time/").iloc[-1]
-    accuracy = 100 * metrics["val/avg_at_2"].dropna()
+    accuracy = 100 * metrics["val/avg_at_4"].dropna()
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
     in_steps = seconds.filter(regex="train|scoring|weight_sync|policy_change").sum()
     return {
