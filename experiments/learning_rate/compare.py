@@ -7,9 +7,7 @@ Each run adds a row to results.csv. Runs that have a row are not repeated.
 
 import argparse
 import itertools
-import random
-import re
-import tempfile
+import shutil
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,22 +16,12 @@ import pandas as pd
 import rlzoo
 
 RESULTS = Path(__file__).with_name("results.csv")
+RUNS = Path("outputs/learning_rate")
 
 
 class Bed(NamedTuple):
     rates: tuple[str, ...]  # the fixed ones
     settings: dict[str, Any]
-
-
-def sums() -> list[dict[str, str]]:
-    """Sums that a model continues after one example."""
-    operands = random.Random(0).sample([*itertools.product(range(10, 70), range(2, 30))], 1200)
-    return [{"question": f"14 + 7 = 21\n{a} + {b} =", "answer": str(a + b)} for a, b in operands]
-
-
-def starts_with_answer(completions: list[str], answer: list[str], **columns: Any) -> list[float]:
-    pairs = zip(completions, answer, strict=True)
-    return [float(bool(re.match(rf"\s*{number}(?!\d)", text))) for text, number in pairs]
 
 
 COMMON = {
@@ -52,10 +40,9 @@ COMMON = {
 }
 SUMS = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "data": sums(),
-    "template": "raw",
-    "reward": starts_with_answer,
-    "val_prompts": 128,
+    "data": "sums",
+    "data.levels": [2],
+    "callbacks.validation._target_": "experiments.sums.parts.ExpectedAccuracy",
     "prompts_per_epoch": 64,
     "responses_per_prompt": 4,
     "responses_per_step": 64,
@@ -95,10 +82,11 @@ BEDS = {
 
 def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     """The row of a run. Rate and change are medians over its second half."""
-    with tempfile.TemporaryDirectory() as folder:
-        settings = COMMON | BEDS[bed].settings | {"seed": seed, "run_dir": f"{folder}/run"}
-        metrics = rlzoo.train(f"lr={lr}", **settings).metrics
-        seconds = pd.read_csv(f"{folder}/run/ledger.csv").filter(like="time/").iloc[-1]
+    run_dir = RUNS / f"{bed}_{lr}_{seed}"
+    shutil.rmtree(run_dir, ignore_errors=True)  # of a run that has no row
+    settings = COMMON | BEDS[bed].settings
+    metrics = rlzoo.train(f"lr={lr}", seed=seed, run_dir=run_dir, **settings).metrics
+    seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
     accuracy = 100 * metrics["val/avg_at_4"].dropna()
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
     in_steps = seconds.filter(regex="train|scoring|weight_sync|policy_change").sum()
