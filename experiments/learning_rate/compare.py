@@ -8,12 +8,17 @@ Each run adds a row to results.csv. Runs that have a row are not repeated.
 import argparse
 import itertools
 import shutil
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
+from lightning import LightningModule, Trainer
 
 import rlzoo
+from experiments.sums.parts import ExpectedAccuracy
+from rlzoo.callbacks.state import Run
+from rlzoo.callbacks.validation import Validation
 
 RESULTS = Path(__file__).with_name("results.csv")
 RUNS = Path("outputs/learning_rate")
@@ -24,7 +29,26 @@ class Bed(NamedTuple):
     settings: dict[str, Any]
 
 
+class SampledAccuracy(Validation):
+    """Validates the untrained policy, which all runs of a bed share, in one of them only."""
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        super().setup(trainer, pl_module, stage)
+        self.validates_start = pl_module.auto_lr is not None and pl_module.seed == 0
+
+    def validate(
+        self, run: Run, data: rlzoo.RolloutDataModule, suites: Collection[str] = ()
+    ) -> dict[str, float]:
+        is_due = data.rollout_step > 0 or self.validates_start
+        return super().validate(run, data, suites) if is_due else {}
+
+
+class ExactAccuracy(SampledAccuracy, ExpectedAccuracy):
+    """The same for the sums."""
+
+
 COMMON = {
+    "callbacks.validation._target_": "experiments.learning_rate.compare.SampledAccuracy",
     "sampler": "uniform",
     "responses_per_step": 128,
     "max_responses": 3072,
@@ -42,7 +66,7 @@ SUMS = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "data": "sums",
     "data.levels": [2],
-    "callbacks.validation._target_": "experiments.sums.parts.ExpectedAccuracy",
+    "callbacks.validation._target_": "experiments.learning_rate.compare.ExactAccuracy",
     "prompts_per_epoch": 64,
     "responses_per_prompt": 4,
     "responses_per_step": 64,
@@ -62,6 +86,7 @@ SENTIMENT = {
     "responses_per_step": 16,
     "max_response_tokens": 24,
     "updates": 1,
+    "val_responses": 2,
     "max_responses": 320,
 }
 TINY_RATES = ("3e-5", "1e-4", "3e-4")
@@ -87,7 +112,7 @@ def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     settings = COMMON | BEDS[bed].settings
     metrics = rlzoo.train(f"lr={lr}", seed=seed, run_dir=run_dir, **settings).metrics
     seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
-    accuracy = 100 * metrics["val/avg_at_4"].dropna()
+    accuracy = 100 * metrics[f"val/avg_at_{settings['val_responses']}"]
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
     in_steps = seconds.filter(regex="train|scoring|weight_sync|policy_change").sum()
     return {
