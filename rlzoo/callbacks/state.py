@@ -185,7 +185,7 @@ class Run:
             )
         self.ledger.load_state_dict(state["ledger"])
         self.partial.load_state_dict(state["partial"])
-        self.pilots.load_state_dict(state.get("pilots"))
+        self.pilots.load_state_dict(state["pilots"])
         if self._generator is not None:
             self._generator.load_state_dict(state)
         if self._prefetcher is not None:

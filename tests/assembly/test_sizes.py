@@ -43,7 +43,7 @@ def sizes(*overrides: str) -> tuple:
 
 
 def test_each_model_brings_its_sizes():
-    assert sizes() == (64, 256, 96, "error", 10752, "auto", 1, False)
+    assert sizes() == (64, 256, 96, "error", 7168, "auto", 1, False)
     assert sizes(*HF) == (1024, 1024, 3072, "drop", None, "auto", None, "auto")
 
 
