@@ -209,7 +209,7 @@ def small_run(workspace: Workspace, report: ItemReport) -> None:
         *("callbacks.checkpoint=null", "datamodule.prompts_per_epoch=64"),
         *("datamodule.responses_per_prompt=8", "datamodule.responses_per_step=256"),
         *("datamodule.max_prompt_tokens=128", f"datamodule.max_response_tokens={tokens}"),
-        *("sampler.pilots=4", "limits.max_responses=1536"),
+        *("sampler.pilots=4", "limits.max_responses=1024"),
         *("reward=coin", f"hydra.searchpath=[file://{outside}]"),  # or there is nothing to learn
     )
     updates = column(rows, "updates")

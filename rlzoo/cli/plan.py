@@ -61,7 +61,7 @@ from rlzoo.targets import is_kind, target_of
 MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of the maximum length
 PROMPT_LENGTH = 0.25  # mean length of a prompt, as a share of the maximum length
 DEFAULT_GPU = "h100"  # for plan=true on a machine without a GPU
-QUESTIONS = {  # in the benchmarks of conf/eval, docs/data.md
+QUESTIONS = {  # in the benchmarks of conf/eval
     "gsm8k": 1319,
     "math500": 500,
     "math_lighteval": 5000,
