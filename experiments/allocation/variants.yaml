@@ -34,9 +34,9 @@ grid:
     auto_top: [sampler=auto, val_every=6, sampler.power=50]  # the best prompts alone
     auto_1: [sampler=auto, val_every=5, sampler.power=1]
     auto_any_length: [sampler=auto, val_every=5, sampler._target_=experiments.allocation.parts.AnyLength]
-    gvm: [sampler=gvm]
-    gvm_updates: [sampler=gvm, limits.max_tokens=null, limits.max_updates=96]  # as many as uniform budgets make
-    gvm_reused: [sampler=gvm, sampler.reuse=true, datamodule.refresh_every=1]
+    gvm: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16]
+    gvm_updates: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16, limits.max_tokens=null, limits.max_updates=96]  # as many as uniform budgets make
+    gvm_reused: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16, sampler.reuse=true, datamodule.refresh_every=1]
     neyman_reused: [sampler=neyman, sampler.reuse=true, datamodule.refresh_every=1]
     two_rounds: [sampler=two_rounds, sampler.first=2]
     reinforce_ada: [sampler=reinforce_ada, sampler.per_round=2]

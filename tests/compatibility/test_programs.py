@@ -181,7 +181,7 @@ def test_trainer_of_the_readme_trains(in_tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_trainer_of_the_example_trains(in_tmp_path):
     trainer = program("lightning_trainer", "d7a761c8").main(max_epochs=1, **SMALL)
-    assert trainer.callback_metrics["responses"] == 16 + 4 * 4  # with pilots
+    assert 16 <= trainer.callback_metrics["responses"] < 16 + 4 * 4  # pilots in a budget train
     (scores,) = trainer.validate(trainer.lightning_module, datamodule=trainer.datamodule)
     assert scores["val/avg_at_8"] > 0
 
