@@ -19,13 +19,13 @@ if TYPE_CHECKING:  # the report imports this module, and no torch
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
-TARGET_SCALE = 0.6  # see `target_share`
+TARGET_SCALE = 1.5  # see `target_share`
 TARGET_BOUNDS = (0.01, 0.25)
 NEAR = 2.0  # the search ends when the rate is within this factor of the right one
 SEARCH_FACTORS = (0.2, 10.0)  # bounds of one change of the rate during the search
 FOLLOW_FACTORS = (0.5, 1.3)  # and after it
 BLIND_FACTOR = 3.0  # of the search, while the KL is smaller than that of rounding
-FOLLOW_GAIN = 0.3  # share of a correction that is made after the search, on a log scale
+FOLLOW_GAIN = 0.5  # share of a correction that is made after the search, on a log scale
 
 
 class PolicyChange(NamedTuple):
@@ -39,15 +39,15 @@ class PolicyChange(NamedTuple):
 def target_share(rollout_step: int, length: float) -> float:
     """The KL of a rollout step over the entropy.
 
-    It falls during a run, as ever more of a step's change is noise, and with the length of a
-    response, whose tokens all share one reward. The constants are fitted to small models
-    (experiments/learning_rate).
+    It falls during a run, as ever more of a step's change is noise: the rate then decays with the
+    root of the step. It also falls with the length of a response, whose tokens all share one
+    reward. The constants are fitted to small models (experiments/learning_rate).
 
     Args:
         rollout_step: counted from 1.
         length: mean tokens of a response.
     """
-    return clamp(TARGET_SCALE / math.sqrt(rollout_step * max(length, 1)), *TARGET_BOUNDS)
+    return clamp(TARGET_SCALE / rollout_step / math.sqrt(max(length, 1)), *TARGET_BOUNDS)
 
 
 def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> float:
