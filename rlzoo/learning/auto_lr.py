@@ -39,15 +39,15 @@ class PolicyChange(NamedTuple):
 def target_share(rollout_step: int, length: float) -> float:
     """The KL of a rollout step over the entropy.
 
-    It falls during a run, as ever more of a step's change is noise: the rate then decays with the
-    root of the step. It also falls with the length of a response, whose tokens all share one
-    reward. The constants are fitted to small models (experiments/learning_rate).
+    It falls with the length of a response, whose tokens all share one reward, and during a run,
+    as ever more of a step's change is noise. The constants are fitted to small models
+    (experiments/learning_rate).
 
     Args:
         rollout_step: counted from 1.
         length: mean tokens of a response.
     """
-    return clamp(TARGET_SCALE / rollout_step / math.sqrt(max(length, 1)), *TARGET_BOUNDS)
+    return clamp(TARGET_SCALE / max(length, 1) / math.sqrt(rollout_step), *TARGET_BOUNDS)
 
 
 def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> float:

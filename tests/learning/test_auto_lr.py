@@ -19,7 +19,7 @@ TARGET = 0.03
 
 
 @pytest.mark.parametrize(
-    "step, length, share", [(1, 0, 0.25), (4, 4, 0.15), (16, 25, 0.03), (1, 16_000, 0.01)]
+    "step, length, share", [(1, 0, 0.25), (4, 5, 0.15), (16, 25, 0.015), (1, 16_000, 0.01)]
 )
 def test_target_falls_with_steps_and_length_within_bounds(step, length, share):
     assert target_share(step, length) == pytest.approx(share)

@@ -12,6 +12,6 @@ from rlzoo.report.runs import Run
 )
 def test_rate_far_from_the_target_gets_a_value_to_try(lr, kl, advice):
     metrics = {"lr": [3e-4, 3e-4], "step_kl": [None, kl], "step_entropy": [None, 0.1]}
-    metrics |= {"rollout_step": [15, 16], "length/mean": [25, 25]}
+    metrics |= {"rollout_step": [3, 4], "length/mean": [25, 25]}
     findings = learning_rate(Run(Path("run"), {"lr": lr}, {}, {}, metrics))
     assert [x.fix for x in findings] == [f"Try lr={value}, or lr=auto." for value in advice]
