@@ -10,7 +10,7 @@ shrink: 2.0            # weight of the mean over all prompts in each prompt's es
 max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; released code: 1
 min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; released code: 0
 rounding: largest_residual  # or low_p_first (paper): round down, the rest goes to the lowest accept rates
-weighting: uniform     # weight of a response in the loss: uniform (released code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
+weighting: per_prompt_mean  # weight of a response in the loss: uniform (released code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
 max_weight: 10.0       # largest weight of a response with the latter two; the mean is 1
 discount: 0.99         # weight of earlier responses per rollout step since, with pilots=0
 pilots: 2              # responses per prompt before budgets are set; 0: estimated from earlier epochs; paper: 8

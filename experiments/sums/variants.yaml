@@ -14,7 +14,7 @@ common:
   - datamodule.prompts_per_epoch=32
   - datamodule.responses_per_step=64
   - datamodule.max_response_tokens=5
-  - limits.max_tokens=4600     # 16 rollout steps with uniform budgets
+  - limits.max_tokens=5000     # four epochs of four rollout steps
   - limits.max_responses=null
   - val_every=4
   - callbacks.validation._target_=experiments.sums.parts.ExpectedAccuracy

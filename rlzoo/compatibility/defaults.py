@@ -81,9 +81,8 @@ def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -
 def complete_released_gvm(config: dict[str, Any]) -> None:
     """Adds the settings of GVM that the config.yaml of a released run lacks, to repeat that run."""
     sampler = config.get("sampler") or {}
-    if (
-        is_gvm(sampler) and "alpha" in sampler and "cost" not in sampler
-    ):  # from a file of conf/sampler
+    is_from_preset = is_gvm(sampler) and "alpha" in sampler
+    if is_from_preset and "cost" not in sampler:
         config["sampler"] = RELEASED_GVM | sampler
 
 

@@ -262,7 +262,7 @@ def slow_phase(run: Run) -> Iterator[Finding]:
     total = max(1, seconds.total())
     fixes = {
         "validation": "Raise val_every or lower datamodule.val_responses.",
-        "generating pilots": "Lower sampler.pilots, or set sampler.reuse=true.",
+        "generating pilots": "Lower sampler.pilots, unless they train (sampler.reuse).",
         "checkpointing": "Save less often, or set callbacks.checkpoint.asynchronous=true.",
         "teacher": "Set algo.teacher to the address of `vllm serve`, or replay its log-probs.",
         "weight sync": "Raise datamodule.responses_per_step: weights are sent once per step.",
