@@ -28,3 +28,9 @@ grid:
     uniform: [sampler=uniform]
     gvm: [sampler=gvm]
     auto: [sampler=auto, val_every=11]  # it selects shorter responses, and makes more steps
+    gvm_updates:                        # as published, with as many updates as uniform budgets make
+      - sampler=gvm_paper
+      - sampler.pilots=4
+      - sampler.n_max=16
+      - limits.max_tokens=null
+      - limits.max_updates=96

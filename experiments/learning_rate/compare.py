@@ -9,11 +9,13 @@ import argparse
 import itertools
 import shutil
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
 from lightning import LightningModule, Trainer
+from torch.optim import SGD
 
 import rlzoo
 from experiments.sums.parts import ExpectedAccuracy
@@ -89,18 +91,28 @@ SENTIMENT = {
     "val_responses": 2,
     "max_responses": 320,
 }
+THREE_DIGITS = {"data.levels": [3], "max_response_tokens": 5}
+LONG_SOLUTIONS = {
+    "data.families": ["products", "order_of_operations", "sums"],
+    "data.levels": [4, 5],
+}
 TINY_RATES = ("3e-5", "1e-4", "3e-4")
 BEDS = {
     "tiny": Bed(TINY_RATES, {}),
-    "lora": Bed(("3e-4", "1e-3", "3e-3"), {"model.lora": {"r": 8}}),
+    "lora": Bed(("1e-4", "3e-4", "1e-3"), {"model.lora": {"r": 8}}),
     "raft_pp": Bed(TINY_RATES, {"algo": "raft_pp"}),
-    "small_steps": Bed(TINY_RATES, {"responses_per_step": 32, "prompts_per_epoch": 16}),
+    "small_steps": Bed(
+        ("1e-5", "3e-5", "1e-4"), {"responses_per_step": 32, "prompts_per_epoch": 16}
+    ),
     "sums": Bed(("3e-6", "1e-5", "3e-5"), SUMS),
     "sentiment": Bed(("3e-5", "1e-4", "3e-4"), SENTIMENT),
+    # The beds from here on had no part in the choice of the rule's constants.
     "sums_lora_bf16": Bed(
         ("1e-4", "3e-4", "1e-3"),
-        SUMS | {"model.lora": {"r": 16}, "trainer.precision": "bf16-mixed"},
+        SUMS | THREE_DIGITS | {"model.lora": {"r": 8}, "trainer.precision": "bf16-mixed"},
     ),
+    "sgd": Bed(("1e-3", "3e-3", "1e-2"), {"algo.optimizer": partial(SGD, momentum=0.9)}),
+    "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
 }
 
