@@ -9,13 +9,11 @@ import argparse
 import itertools
 import shutil
 from collections.abc import Collection
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
 from lightning import LightningModule, Trainer
-from torch.optim import SGD
 
 import rlzoo
 from experiments.sums.parts import ExpectedAccuracy
@@ -29,6 +27,7 @@ RUNS = Path("outputs/learning_rate")
 class Bed(NamedTuple):
     rates: tuple[str, ...]  # the fixed ones
     settings: dict[str, Any]
+    overrides: tuple[str, ...] = ()
 
 
 class SampledAccuracy(Validation):
@@ -96,6 +95,12 @@ LONG_SOLUTIONS = {
     "data.families": ["products", "order_of_operations", "sums"],
     "data.levels": [4, 5],
 }
+SGD = (
+    "algo.optimizer._target_=torch.optim.SGD",
+    "+algo.optimizer.momentum=0.9",
+    "algo.optimizer.weight_decay=0",
+    "~algo.optimizer.betas",
+)
 TINY_RATES = ("3e-5", "1e-4", "3e-4")
 BEDS = {
     "tiny": Bed(TINY_RATES, {}),
@@ -111,7 +116,7 @@ BEDS = {
         ("1e-4", "3e-4", "1e-3"),
         SUMS | THREE_DIGITS | {"model.lora": {"r": 8}, "trainer.precision": "bf16-mixed"},
     ),
-    "sgd": Bed(("1e-3", "3e-3", "1e-2"), {"algo.optimizer": partial(SGD, momentum=0.9)}),
+    "sgd": Bed(("1e-3", "3e-3", "1e-2"), {}, SGD),
     "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
 }
@@ -122,7 +127,8 @@ def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     run_dir = RUNS / f"{bed}_{lr}_{seed}"
     shutil.rmtree(run_dir, ignore_errors=True)  # of a run that has no row
     settings = COMMON | BEDS[bed].settings
-    metrics = rlzoo.train(f"lr={lr}", seed=seed, run_dir=run_dir, **settings).metrics
+    overrides = [f"lr={lr}", *BEDS[bed].overrides]
+    metrics = rlzoo.train(*overrides, seed=seed, run_dir=run_dir, **settings).metrics
     seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
     accuracy = 100 * metrics[f"val/avg_at_{settings['val_responses']}"]
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
