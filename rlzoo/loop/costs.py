@@ -14,7 +14,7 @@ def describe_costs(
     parts = [f"A rollout step generates {step:,} responses (up to {tokens:,} tokens)"]
     if costs.pilots:
         pilots = data.sampler.pilots * data.prompts_per_plan
-        kind = "of these as pilots" if costs.reused == costs.pilots else "pilots"
+        kind = "pilots that also train" if costs.reused == costs.pilots else "pilots"
         parts.append(f"new budgets, every {data.steps_per_plan} steps, {pilots:,} {kind}")
     extra_pilots = costs.pilots - costs.reused
     length = run_length(limits, costs)
