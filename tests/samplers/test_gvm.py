@@ -162,6 +162,21 @@ def test_weights_reach_the_loss(name, weighting):
     assert share == pytest.approx(alike if weighting == "uniform" else 0.5)
 
 
+def test_weights_multiply_those_of_the_algorithm():
+    algo = build("grpo", updates=1)
+
+    def select(rollouts):
+        rollouts.weights = torch.arange(1.0, 9.0)
+        return torch.ones(8, dtype=torch.bool)
+
+    algo.select = select
+    rollouts = judged(recorded_rollouts((2, 6)), [1.0, 0.0] * 4)
+    prepared(algo, rollouts)  # has a trainer then
+    prepare_updates(rollouts, algo, sampler=GVM())
+    of_sampler = torch.tensor([2.0] * 2 + [2 / 3] * 6)
+    torch.testing.assert_close(rollouts.weights, torch.arange(1.0, 9.0) * of_sampler)
+
+
 def test_budgets_follow_the_prompt_id():
     allocator = published()
     allocator.observe(Observation(["a", "b"], [[1, 0], [1, 1]], [4.0, 1.0]))
