@@ -17,7 +17,8 @@ Z_95 = 1.96  # half the width of a 95% interval, in standard errors
 LAST = 5  # rollout steps whose mean is the recent value of a column
 LARGE_KL = 0.1  # nats per token within a rollout step
 SUSPECT_KL = 0.01  # the same, where it explains a score that has fallen
-SOUND_CORRECTIONS = (0.6, 2.5)  # the rate of `lr=auto` over one that needs no advice
+SOUND_CORRECTIONS = (0.4, 2.5)  # the rate of `lr=auto` over one that needs no advice
+SUSPECT_CORRECTION = 0.6  # the lower bound, if the score has fallen
 
 
 class Finding(NamedTuple):
@@ -190,8 +191,9 @@ def learning_rate(run: Run) -> Iterator[Finding]:
         f" of up to 135M parameters learn well near {target:.0%}; larger ones may need less."
     )
     fix = f"Try lr={median(rates) * clamp(correction, 0.1, 10):.1g}, or lr=auto."
-    if correction < SOUND_CORRECTIONS[0]:
-        level: Literal["bad", "watch"] = "bad" if has_fallen(run) else "watch"
+    is_harmed = has_fallen(run)
+    if correction < (SUSPECT_CORRECTION if is_harmed else SOUND_CORRECTIONS[0]):
+        level: Literal["bad", "watch"] = "bad" if is_harmed else "watch"
         yield Finding(level, "The learning rate may be too high", evidence, fix)
     elif correction > SOUND_CORRECTIONS[1]:
         yield Finding("watch", "The learning rate may be too low", evidence, fix)
