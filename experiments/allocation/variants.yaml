@@ -27,6 +27,7 @@ grid:
   sampler:
     uniform: [sampler=uniform]
     gvm: [sampler=gvm]
+    gvm_floor: [sampler=gvm, sampler.unsolved=floor]  # an unsolved prompt has only its pilots
     auto: [sampler=auto, val_every=11]  # it selects shorter responses, and makes more steps
     gvm_updates:                        # as published, with as many updates as uniform budgets make
       - sampler=gvm_paper

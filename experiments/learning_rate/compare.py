@@ -116,7 +116,7 @@ BEDS = {
         ("1e-4", "3e-4", "1e-3"),
         SUMS | THREE_DIGITS | {"model.lora": {"r": 8}, "trainer.precision": "bf16-mixed"},
     ),
-    "sgd": Bed(("1e-3", "3e-3", "1e-2"), {}, SGD),
+    "sgd": Bed(("3e-3", "1e-2", "3e-2"), {}, SGD),
     "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
 }
