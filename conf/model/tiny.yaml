@@ -1,6 +1,6 @@
 # @package _global_
 # The tiny policy, which comes with rlzoo: 0.9M parameters, trained by experiments/tiny_policy
-lr: ${default_lr:1.0e-4} # peak learning rate
+lr: ${default_lr:1.0e-4} # peak learning rate, or auto
                          # default_lr: auto with LoRA
 critic_lr: 1.0e-3        # of PPO's critic
 sizes:                   # defaults that depend on the model's size, read by the settings named here

@@ -147,6 +147,15 @@ def has_ended(run_dir: Path, rollout_steps: int) -> bool:
         return False
 
 
+def sampler_time(figures: dict[str, Any]) -> str:
+    """A clause on the time for pilots and budgets, if they took any."""
+    pilots = figures["pilot_seconds_share"]
+    planning = figures["planning_share"]
+    if pilots:
+        return f"; pilots took {pilots:.0%} of the time, and setting budgets {planning:.1%}"
+    return f"; setting budgets took {planning:.1%} of the time" if planning >= 0.001 else ""
+
+
 def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: bool) -> list[str]:
     """The results of a run."""
     key = column.replace("/", "_")
@@ -161,9 +170,7 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         "",
         f"Validation {name} went from {first:{style}} to {last:{style}} (best {best:{style}}) with"
         f" {figures['responses']:,} responses, {figures['tokens']:,} generated tokens and"
-        f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s; pilots took"
-        f" {figures['pilot_seconds_share']:.0%} of the time, and setting budgets"
-        f" {figures['planning_share']:.1%}.",
+        f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s{sampler_time(figures)}.",
         *restart_line(figures),
         *reward_line(figures, first, last),
         *([] if figures["updates"] else [NOTHING_LEARNT]),

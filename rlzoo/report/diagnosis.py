@@ -34,7 +34,7 @@ def diagnose(run: Run) -> list[Finding]:
     order of the rules."""
     rules = (
         *(endless_responses, learning_rate, large_updates),
-        *(few_correct, update_problems, response_problems),
+        *(few_correct, constant_rewards, update_problems, response_problems),
         *(missing_signal, validation_trend, skipped_updates, damaged_files, slow_phase),
     )
     findings = [finding for rule in rules for finding in rule(run)]
@@ -159,6 +159,21 @@ def missing_signal(run: Run) -> Iterator[Finding]:
                 " prompt, or sampler=two_rounds, which generates more where rewards vary."
             )
         yield Finding("watch", "Most groups have no training signal", f"{evidence}.", fix)
+
+
+def constant_rewards(run: Run) -> Iterator[Finding]:
+    """Reward parts that never vary. A condition that always or never holds, 1 or 0, may be fine."""
+    for name in run.metrics:
+        means = run.values(name) if name.startswith("reward/") and name.count("/") == 1 else []
+        is_constant = len(means) >= 3 and math.isclose(min(means), max(means))
+        if is_constant and abs(means[0]) not in (0, 1):
+            yield Finding(
+                "watch",
+                f"{name} does not change",
+                f"Its mean is {means[0]:.3g} in all {len(means)} rollout steps.",
+                "Check what the function reads. If the prompts are lists of messages, each of"
+                " TRL's completions is a list of messages too.",
+            )
 
 
 def has_fallen(run: Run) -> bool:

@@ -32,7 +32,7 @@ def test_settings_to_change_first_are_those_of_the_readme():
     names = [row.split("`")[1] for row in rows_of("README.md", "Settings")]
     lines = usage.overview().splitlines()[2:12]
     assert [line.split("=")[0].strip() for line in lines] == names
-    assert "  lr=0.0001                peak learning rate" in lines
+    assert "  lr=0.0001                peak learning rate, or auto" in lines
 
 
 @pytest.mark.slow

@@ -28,4 +28,5 @@ def short(completions: list[str], **columns: Any) -> list[float]:
     Args:
         columns: of the data, with a value for each response, such as `answer`.
     """
-    return [max(0.0, 1 - len(text) / 100) for text in completions]
+    texts = [x if isinstance(x, str) else x[-1]["content"] for x in completions]
+    return [max(0.0, 1 - len(text) / 100) for text in texts]
