@@ -36,10 +36,12 @@ def resolve_lr(
     is_passed_on = algo.configured_lr is not None and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
     is_for_class = not readers and algo.has_default_lr
-    if is_unset and (is_for_optimizer or is_for_class):
+    if is_unset and (readers or is_for_class):
         declared = declared_lr(cfg, defaults_of_config(model))
-        lr = released_lr(recorded_lr(resumed), declared) if resumed else None
-        add_settings(cfg, {"lr": lr or algo.default_lr(num_parameters, declared)})
+        if resumed and (lr := released_lr(recorded_lr(resumed), declared)):
+            add_settings(cfg, {"lr": lr})
+        elif is_for_optimizer or is_for_class:
+            add_settings(cfg, {"lr": algo.default_lr(num_parameters, declared)})
     elif not (readers or algo.has_default_lr or cfg.algo.get("optimizer")):
         remove_setting(cfg, "lr")  # the record gets the rate of the class
     share_lr(cfg, algo)

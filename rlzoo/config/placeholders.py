@@ -175,4 +175,5 @@ def provisional_lr(declared: LearningRate | None, *, _root_: DictConfig) -> Lear
     """The value of `${default_lr:RATE}` until the model's size and the algorithm are known."""
     if declared is None:
         declared = declared_defaults(model_path(_root_)).get("lr")
-    return default_lr(None, False, declared)
+    has_lora = OmegaConf.select(_root_, "model.lora") is not None
+    return default_lr(None, has_lora, declared)

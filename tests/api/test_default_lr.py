@@ -162,6 +162,8 @@ def test_algorithm_that_may_need_a_number_gets_one(algorithm, scheduler, expecte
         ("grpo", ["lr=1e-6"], 1e-6),
         (Passing, ["weight_decay=0.5"], "auto"),
         (Wrapping, [], 1e-6),
+        (Wrapping, ["model.lora={r: 2}"], 1e-5),
+        ("ppo", ["critic_lr=${lr}", "model.lora={r: 2}"], 1e-5),
         (OwnRate, [], 0.5),
         (Closed, ["experiment=recipe"], 1e-6),
         (OwnRate, ["experiment=recipe"], 0.5),
@@ -172,6 +174,16 @@ def test_settings_that_need_a_number_keep_it(algo, overrides, expected, small_mo
     (tmp_path / "experiment" / "recipe.yaml").write_text("# @package _global_\nlr: 1.0e-6\n")
     search = f"hydra.searchpath=[file://{tmp_path}]"
     assert rate_in_run(algo, f"model={small_model}", search, *overrides) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algo", [["algo=ppo", "critic_lr=${lr}"], [f"algo={__name__}.Wrapping"]])
+@pytest.mark.parametrize("first, expected", [(["lr=1e-6"], 1e-6), ([], 1e-5)])
+def test_resumed_lora_run_keeps_its_number(algo, first, expected, small_model, tmp_path):
+    settings = *algo, f"model={small_model}", "model.lora={r: 2}", "engine=transformers"
+    warm.passed(tmp_path, *settings, *first, "limits.max_responses=16")
+    warm.passed(tmp_path, *settings, "ckpt_path=last")
+    assert yaml.safe_load((tmp_path / "config.yaml").read_text())["lr"] == expected
 
 
 @pytest.mark.slow
