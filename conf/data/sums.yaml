@@ -1,4 +1,5 @@
 # Generated sums that a pretrained model continues in a few tokens, after one example; needs no file.
+# Set max_response_tokens=5: nothing stops the model after the sum.
 defaults:
   - template: raw
   - override /reward@_global_.reward: leading_number  # unless the command line names another
