@@ -1,5 +1,6 @@
 # @package _global_
-# SmolLM2-360M-Instruct learns word problems on two CPU cores in half an hour, with 11 GB of memory.
+# SmolLM2-360M-Instruct learns word problems on two CPU cores in half an hour: see
+# experiments/real_model.
 defaults:
   - override /model: hf
   - override /data: mawps

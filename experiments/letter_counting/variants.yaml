@@ -47,11 +47,9 @@ grid:
       - datamodule.responses_per_step=64
       - datamodule.prompts_per_epoch=16
       - callbacks.export=null
-    gvm: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16, callbacks.export=null]
+    gvm: [sampler=gvm, callbacks.export=null]
     gvm_8x:            # eight times as many updates, as in GVM's released code
-      - sampler=gvm_paper
-      - sampler.pilots=4
-      - sampler.n_max=16
+      - sampler=gvm
       - algo.updates=16
       - callbacks.export=null
     auto: [sampler=auto, callbacks.export=null]

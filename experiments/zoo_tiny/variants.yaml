@@ -1,16 +1,7 @@
-title: "Algorithms on arithmetic, from the shipped tiny policy"
+title: "Every algorithm on arithmetic, from the shipped tiny policy"
 label: algo
 reference: grpo
-drift: false
-common:
-  - sampler=uniform
-  - datamodule.responses_per_step=128
-  - limits.max_responses=3072
-  - val_every=12
-  - logger=csv
-  - report=false
-  - callbacks.export=null
-  - callbacks.checkpoint=null
+common: [sampler=uniform, limits.max_responses=6144, val_every=8]
 variants:
   raft: [algo=raft]
   raft_pp: [algo=raft_pp]

@@ -1,6 +1,6 @@
 """Settings of TRL and verl, and what does the same in rlzoo.
 
-`python -m rlzoo.config.other_libraries` prints them as tables.
+`python -m rlzoo.config.other_libraries` prints the tables of docs/coming_from.md.
 """
 
 import difflib
@@ -141,7 +141,7 @@ def python_setting(key: str) -> str | None:
 
 
 def tables() -> Iterator[str]:
-    """The lines of a table for each heading. docs/coming_from.md has the first, the site all."""
+    """The lines of the tables in docs/coming_from.md."""
     for heading, rows in settings().items():
         yield from (f"### {heading}", "", "| TRL, verl | rlzoo |", "|---|---|")
         for row in rows:

@@ -50,7 +50,7 @@ class Groups(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A group as it trained."""
+    """A group as it trained, without its pilots."""
 
     size: int
     num_correct: int

@@ -179,12 +179,9 @@ def test_trainer_of_the_readme_trains(in_tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
-    budgets = [2, 3, 4, 7]
-    monkeypatch.setattr("rlzoo.samplers.GVM.budgets", lambda *_: budgets)
+def test_trainer_of_the_example_trains(in_tmp_path):
     trainer = program("lightning_trainer", "d7a761c8").main(max_epochs=1, **SMALL)
-    metrics = trainer.callback_metrics
-    assert metrics["responses"] == 16 + sum(max(0, 4 - n) for n in budgets)  # pilots beyond these
+    assert trainer.callback_metrics["responses"] == 16 + 4 * 4  # with pilots
     (scores,) = trainer.validate(trainer.lightning_module, datamodule=trainer.datamodule)
     assert scores["val/avg_at_8"] > 0
 

@@ -26,7 +26,6 @@ SUITES = sorted(
 )
 FILES = {
     "file",
-    "sums",
     "jsonl",
     "parquet",
     "arithmetic",
