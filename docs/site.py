@@ -23,6 +23,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from rlzoo.cli.usage import choices
+from rlzoo.config.other_libraries import tables
 
 ROOT = Path(__file__).parents[1]
 GROUPS = {"algo": "Algorithms", "sampler": "Samplers"}  # whose choices have a page each
@@ -35,7 +36,7 @@ SECTIONS = {
     "Rewards": "verifier code_rewards tools",
     "Algorithms": "algo sampler formulas distillation tutorial",
     "Engines and machines": "engines long_responses launching",
-    "Background": "architecture classes trust changes",
+    "Background": "architecture classes translations trust changes",
 }
 CLASSES = {  # on the page of classes and functions, by heading
     "Python interface": "rlzoo.RolloutDataModule rlzoo.train rlzoo.load rlzoo.TrainedRun",
@@ -62,7 +63,7 @@ def main(folder: Path) -> None:
     del made["README.md"]  # an index for readers of the repository; the site has its own
     made |= {"index.md": root_page(ROOT / "README.md") + sidebar()}
     made |= {"changes.md": root_page(ROOT / "CHANGELOG.md")}
-    made |= {"classes.md": class_page()}
+    made |= {"classes.md": class_page(), "translations.md": translation_page()}
     made |= {"tutorial.md": notebook_page(ROOT / "docs/tutorial.ipynb", pages)}
     for group in GROUPS:
         made[f"{group}.md"] = group_page(group)
@@ -91,6 +92,12 @@ def group_page(group: str) -> str:
     """The page that lists the choices of a group."""
     names = [f"{group}/{name}" for name in choices(group)]
     return "\n".join([f"# {GROUPS[group]}", "", "```{toctree}", *names, "```", ""])
+
+
+def translation_page() -> str:
+    """Every setting of TRL and verl that an error message translates."""
+    lines = [line.removeprefix("#") for line in tables()]  # headings go up a level
+    return "\n".join(["# Settings of TRL and verl", "", *lines])
 
 
 def class_page() -> str:

@@ -19,7 +19,7 @@ def main(max_epochs: int = 4, **sizes: int) -> Trainer:
     trainer = Trainer(
         max_epochs=max_epochs,
         precision="bf16-mixed" if torch.cuda.is_available() else "32-true",
-        callbacks=[GVM(pilots=4), stop, best],
+        callbacks=[GVM(), stop, best],
     )
     data = RolloutDataModule("arithmetic", reward="math", **sizes)
     trainer.fit(GRPO("tiny", lr=1e-4), datamodule=data)

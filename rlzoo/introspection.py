@@ -15,6 +15,7 @@ from rlzoo.values import argument_error, described
 Class = TypeVar("Class", bound=type)
 
 RECORD = "_constructor_arguments"  # the attribute that `constructor_arguments` reads
+DEFAULTS = "_default_arguments"  # the attribute that `unset_arguments` reads
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -121,6 +122,9 @@ def checked(cls: Class) -> Class:
             pass
         else:
             check_arguments(type(self), constructor, call.arguments)
+            if is_own(constructor) and not dataclasses.is_dataclass(self):
+                unset = signature.parameters.keys() - call.arguments.keys()
+                vars(self).setdefault(DEFAULTS, sorted(unset))
             call.apply_defaults()
             record_arguments(self, named_arguments(call) | running_arguments(self))
         constructor(self, *args, **kwargs)
@@ -226,3 +230,11 @@ def constructor_arguments(instance: object) -> dict[str, Any]:
     parameters = constructor_signature(type(instance)).parameters if record else {}
     is_open = any(parameter.kind is Parameter.VAR_KEYWORD for parameter in parameters.values())
     return {name: value for name, value in record.items() if is_open or name in parameters}
+
+
+def unset_arguments(instance: object, cls: type) -> list[str]:
+    """The arguments that nobody passed to the constructor of a `checked` class of rlzoo, and whose
+    attributes still have their defaults."""
+    parameters = inspect.signature(vars(cls)["__init__"]).parameters
+    names = vars(instance).get(DEFAULTS, ()) if isinstance(instance, cls) else ()
+    return [name for name in names if getattr(instance, name, None) == parameters[name].default]

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from typing import Any, SupportsFloat
 
 from rlzoo.errors import UserError
-from rlzoo.introspection import RECORD, checked
+from rlzoo.introspection import DEFAULTS, RECORD, checked
 
 SOURCE_COLUMN = "data_source"  # as in verl
 OTHER_NAMES = ("fraction", "ratio", "probability", "share")  # of `weight`, in other libraries
@@ -64,7 +64,7 @@ class Source:
     @property
     def arguments(self) -> Arguments:
         """Those that are not None, and the settings."""
-        names = vars(self).keys() - {"settings", RECORD}
+        names = vars(self).keys() - {"settings", RECORD, DEFAULTS}
         named = {name: x for name, x in vars(self).items() if name in names and x is not None}
         return named | self.settings
 

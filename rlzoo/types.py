@@ -176,8 +176,8 @@ class Rollouts:
     rounds: int = 1  # generation rounds of the rollout step
     replayed: bool = False  # read from a file instead of generated
     lag: int = 0  # optimizer steps between generation and training
-    # N x [L] int32 with partial rollouts or stored responses: optimizer steps between the weights
-    # that sampled a token and `policy_version`
+    # N x [L] int32 with partial rollouts, stored responses or older pilots: optimizer steps between
+    # the weights that sampled a token and `policy_version`
     token_ages: list[Tensor] | None = None
     follows_empty_steps: bool = False  # whether no earlier rollout step had responses to train on
     answers: Sequence[str | None] = ()  # [N] the answer extracted from each response, if any

@@ -205,11 +205,11 @@ def small_run(workspace: Workspace, report: ItemReport) -> None:
     rows = workspace.run(
         "run",
         *("sampler=gvm", "model=hf", f"model.path={workspace.policy}", "engine=vllm", *cache),
-        *("val_every=0", "callbacks.validation=null", "callbacks.export=null"),
+        *("lr=1e-6", "val_every=0", "callbacks.validation=null", "callbacks.export=null"),
         *("callbacks.checkpoint=null", "datamodule.prompts_per_epoch=64"),
         *("datamodule.responses_per_prompt=8", "datamodule.responses_per_step=256"),
         *("datamodule.max_prompt_tokens=128", f"datamodule.max_response_tokens={tokens}"),
-        *("sampler.pilots=4", "limits.max_responses=1536"),
+        *("sampler.pilots=4", "limits.max_responses=1024"),
         *("reward=coin", f"hydra.searchpath=[file://{outside}]"),  # or there is nothing to learn
     )
     updates = column(rows, "updates")
@@ -342,7 +342,7 @@ def memory_returns(
 ) -> None:
     """All weights train, and the engine has all the memory that the forecast leaves."""
     watch = Fragmentation()
-    algo = GRPO(str(workspace.policy), updates=1)
+    algo = GRPO(str(workspace.policy), lr=1e-6, updates=1)
     trainer = quiet_trainer(workspace, max_epochs=1, callbacks=[watch])
     trainer.fit(algo, datamodule=coin_data(engine, num_tokens, offload_trainer=False))
     report.figures["fragmented_gb"] = watch.most_gb

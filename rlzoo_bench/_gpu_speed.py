@@ -109,7 +109,7 @@ def replay(workspace: Workspace, file: Any, count: int) -> tuple[str, ...]:
     return (
         *(f"replay={file}", "model=hf", f"model.path={workspace.policy}", "algo=reinforce"),
         *(*ONE_STEP, "callbacks.weight_sync=null", "engine=transformers", "algo.updates=1"),
-        *(f"datamodule.responses_per_step={count}", "limits.max_responses=null"),
+        *(f"datamodule.responses_per_step={count}", "limits.max_responses=null", "lr=1e-6"),
         *("datamodule.responses_per_prompt=8", f"datamodule.prompts_per_epoch={count // 8}"),
         *(
             "datamodule.max_prompt_tokens=256",

@@ -94,7 +94,8 @@ def skewed_budgets(accept_rates: np.ndarray, norms: np.ndarray, total: int) -> l
     weights = gvm_weights(accept_rates, norms, 1e-3, 2.0)
     heaviest = int(weights.argmax())
     others = np.arange(len(norms)) != heaviest
-    budgets = GVM(n_max=LARGEST).budgets(accept_rates[others], norms[others], total - LARGEST)
+    as_published = GVM(n_min=0, n_max=LARGEST, power=1.0)
+    budgets = as_published.budgets(accept_rates[others], norms[others], total - LARGEST)
     return [*budgets[:heaviest], LARGEST, *budgets[heaviest:]]
 
 

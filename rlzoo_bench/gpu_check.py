@@ -4,9 +4,8 @@
     rlzoo bench gpu_check [--only 2,9] [--out FOLDER]
 
 Each item has processes and a time limit of its own, so that what one breaks fails that one alone.
-On a CPU it tries what can be tried there, in small, and says what it left out. docs/scale.md
-says what each item proves. FOLDER keeps the output of every item, and the figures of all in
-gpu_check.json. The last line is JSON with
+On a CPU it tries what can be tried there, in small, and says what it left out. FOLDER keeps the
+output of every item, and the figures of all in gpu_check.json. The last line is JSON with
     ok, failed, left_out: numbers of items;
     items: of each, its figures, what is wrong and what was left out.
 """

@@ -6,8 +6,10 @@ Of each policy, frozen, a pool of responses to the same prompts is drawn and dif
 each sampler draws a rollout step again and again, pilots included. Its noise is the trace of the
 gradient's covariance over the squared norm of its mean, times the tokens that a step took; bias is
 what its mean is beside the true gradient. Both for J = sum ln p (rejection sampling, GVM's own) and
-J = sum p (rewards less the mean of the others). `_unpaid` samplers get their pilots for nothing;
-`_reused` and two_rounds train on theirs.
+J = sum p (rewards less the mean of the others). Responses are weighted as in training: all tokens
+equally, unless the sampler gives weights. `gvm` has the paper's settings and `gvm_default` those of
+`sampler=gvm`. `_unpaid` samplers get their pilots for nothing; `_reused`, `_per_prompt`, `_default`
+and two_rounds train on theirs.
 
 The last line is JSON with `SAMPLER_over_uniform` for J = sum ln p: noise over that of uniform
 budgets, the median over the policies, with the 95% interval of a bootstrap over prompts (`_low`,

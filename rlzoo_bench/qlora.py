@@ -147,7 +147,7 @@ def measure(model: str, steps: int, engines: Sequence[str], folder: Path) -> dic
         **layer_bytes(algo),
     }
     for engine in engines[1:]:
-        gaps[engine] = fit(GRPO(algo.policy, updates=1), engine, 1, folder)[0][GAP]
+        gaps[engine] = fit(GRPO(algo.policy, lr=1e-6, updates=1), engine, 1, folder)[0][GAP]
     return figures
 
 

@@ -58,7 +58,7 @@ OPTIONS = (
     "datamodule.responses_per_step=32",
     "sampler=gvm",
     "sampler.pilots=2",
-    f"limits.max_responses={STEPS * 48}",  # 32 pilots and 64 responses an epoch
+    f"limits.max_responses={STEPS * 32}",  # pilots included
     "algo.updates=2",
     "report=false",
 )

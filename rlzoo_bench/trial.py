@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 DEFAULT = ("sampler=uniform", "limits.max_responses=5120")
-HOURS = {"hours": 1.0, "minutes": 1 / 60}
+HOURS = {"hours": 1.0, "minutes": 1 / 60, "seconds": 1 / 3600}
 
 
 def run(*arguments: str) -> str:
@@ -31,7 +31,7 @@ def main(argv: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         run_dir = f"run_dir={folder}"
         match = re.search(
-            r"takes ([\d.,]+) (hours|minutes)", run(*overrides, run_dir, "trial=true")
+            r"takes ([\d.,]+) (hours|minutes|seconds)", run(*overrides, run_dir, "trial=true")
         )
         assert match, "the trial names no duration"
         forecast = float(match[1].replace(",", "")) * HOURS[match[2]]

@@ -4,7 +4,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
-PAGES = sorted({*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("tests/*.md")} - {HISTORY})
+PATTERNS = ("*.md", "docs/*.md", "examples/*.md", "tests/*.md")
+PAGES = sorted({page for pattern in PATTERNS for page in ROOT.glob(pattern)} - {HISTORY})
 REPORTS = sorted(ROOT.glob("experiments/**/*.md"))
 
 

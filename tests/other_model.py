@@ -1,5 +1,8 @@
 """Small random models that share nothing with the tiny policy: family, tokenizer, chat template."""
 
+import json
+from pathlib import Path
+
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import (
@@ -64,6 +67,14 @@ def make_other_model(folder):
         eos_token_id=tokenizer.eos_token_id,
     )
     return save_random_model(config, tokenizer, folder)
+
+
+def declare(folder, defaults):
+    file = Path(folder) / "config.json"
+    config = json.loads(file.read_text())
+    config.pop("rlzoo_defaults", None)
+    file.write_text(json.dumps(config | ({"rlzoo_defaults": defaults} if defaults else {})))
+    return folder
 
 
 def make_random_smollm(folder):

@@ -155,8 +155,8 @@
 - [a resume forgets how long responses were, RolloutGenerator.load_state_dict, "dict(state['lengths'])", "{}", tests/data/test_lengths.py]
 - [rounds share group ids, concatenate, "group_ids.append(indices[prompt.id])", group_ids.append(i), tests/rollouts/test_datamodule.py tests/samplers/test_samplers.py]
 - ["a prompt's rounds are groups apart", concatenate, "indices.setdefault(prompt.id, len(prompts))", "indices.setdefault((id(part), i), len(prompts))", tests/samplers/test_samplers.py]
-- [pilots that train are paid for twice, generate_in_rounds, "drawer.ledger.move_responses('pilot', 'train', reused.lengths.tolist())", "drawer.ledger.record_responses('train', reused.lengths.tolist())", tests/samplers/test_samplers.py]
-- [pilots that train come on top of the budgets, generate_in_rounds, "n - there.get(p.id, 0)", n, tests/samplers/test_samplers.py]
+- [pilots that train are paid for twice, PilotBuffer.add_to, "generator.ledger.move_responses('pilot', 'train', due.lengths.tolist())", "generator.ledger.record_responses('train', due.lengths.tolist())", tests/samplers/test_samplers.py]
+- [pilots that train come on top of the budgets, missing_responses, "n - there.get(p.id, 0)", n, tests/samplers/test_samplers.py]
 - [what a sampler leaves out trains, PolicyAlgorithm.excluded, "barred if rollouts.sampler_mask is None else barred | ~rollouts.sampler_mask", barred, tests/samplers/test_samplers.py]
 - [what is kept is compared with all that was drawn, filter_rollouts, "allocator.baseline == 'drawn' and algo.uses_advantages", "True", tests/samplers/test_samplers.py]
 - [a resumed run chooses its prompts anew, RolloutDataModule.load_state_dict, "state['shard']", "state['shard'] | {'plan': -1}", tests/samplers/test_samplers.py]
@@ -273,7 +273,7 @@
 - [a docstring cites a section that is not there, mixed_groups, '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; released code keeps it (docs/formulas.md 7.2).\n    ''', '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; released code keeps it (docs/formulas.md 7.9).\n    ''', tests/test_docs.py]
 # From the configuration to the run
 - [a class made from ours is read as a stranger, is_kind, "isinstance(target, type) and issubclass(target, kind)", "isinstance(target, type) and target is kind", tests/config/test_targets.py]
-- [a given learning rate is not used, PolicyModule._choose_optimizer, default if lr is None else lr, default, tests/algos/test_arguments.py]
+- [a given learning rate is not used, PolicyModule._choose_optimizer, "with_lr(self.default_optimizer(), lr)", "with_lr(self.default_optimizer(), 1e-6)", tests/algos/test_arguments.py]
 
 # The loop
 - [a stop that a callback asks for cuts a rollout step, LoopCallback.postpone_stop, "trainer.should_stop = False", pass, tests/loop/test_loop.py]
@@ -341,7 +341,7 @@
 - [a fit of p runs away, Difficulty.observe, "step /= 2", break, tests/samplers/test_auto.py]
 - [a long template hides the questions, Auto.choose, "self.difficulty.learn_template(prompts)\na, b, lengths = self.predict(prompts)", "a, b, lengths = self.predict(prompts)", tests/samplers/test_auto.py]
 - [auto forgets the results of a prompt, Auto.observe, "self.memory.observe(observation)\nself.difficulty.observe(observation)", self.difficulty.observe(observation), tests/samplers/test_auto.py]
-- [what pilots gave is drawn again, generate_in_rounds, "parts.append(reused)\nleft -= len(reused)", parts.append(reused), tests/rollouts/test_datamodule.py]
+- [what pilots gave is drawn again, generate_in_rounds, "sum(budgets) - sum(missing)", "0", tests/rollouts/test_datamodule.py]
 - ["a remainder is a pool", PromptOrder.cut, "sampler.pool > 1", "False", tests/rollouts/test_datamodule.py]
 - [one replica draws all of a small step, Replicas.post_all.post, "[a for _ in range(concurrency) for a in self.alive]", "[a for a in self.alive for _ in range(concurrency)]", tests/servers/test_server_security.py]
 - [servers are asked only once, Replicas.request, await asyncio.sleep(pause), raise, tests/servers/test_server_faults.py]

@@ -9,7 +9,11 @@ from pathlib import Path
 from tests.doc_pages import HISTORY, PAGES, REPORTS, ROOT, rows_of
 from tests.layers import LAYERS
 
-SOURCES = [("rlzoo", "*.py"), ("conf", "*.yaml"), ("tests", "*.py")]
+SOURCES = [
+    *((folder, "*.py") for folder in ("rlzoo", "rlzoo_bench", "tests", "examples", "experiments")),
+    *((folder, "*.yaml") for folder in ("rlzoo", "conf", "experiments")),
+    ("docs", "*.ipynb"),
+]
 CODE = [path for folder, files in SOURCES for path in (ROOT / folder).rglob(files)]
 
 WRITTEN = {"table.md"}  # pages that a study writes
@@ -22,6 +26,8 @@ FOLDERS = "rlzoo|conf|tests|docs|experiments|requirements"
 PLACE = re.compile(rf"(?<![\w/.-])((?:{FOLDERS})/(?:[\w*-]+/)*[\w*-]+\.(?:py|yaml|md|csv|png|txt))")
 TEST_FILE = re.compile(r"(?<![\w/.-])(test_\w+\.py)\b")
 DOTTED = re.compile(r"`(rlzoo(?:\.\w+)+)`")
+ANCHOR = re.compile(r"(?<![\w/.-])([\w/-]+\.md)#([\w-]+)")
+STUDY = re.compile(r"(?<![\w/.-])experiments/[a-z]\w*(?!\w|\.\w)")
 
 
 @functools.cache
@@ -82,6 +88,10 @@ def faults(citing: Path) -> Iterator[str]:
     for name, title in TITLE.findall(text):
         if title not in headings(page(name) or citing):
             yield f'{name}, "{title}"'
+    for name, place in ANCHOR.findall(text):
+        if place not in map(anchor, headings(page(name) or citing)):
+            yield f"{name}#{place}"
+    yield from (folder for folder in STUDY.findall(text) if not (ROOT / folder).is_dir())
     for file, name in FUNCTION.findall(text):
         if not (ROOT / file).is_file() or name not in defined(ROOT / file):
             yield f"{file}::{name}"

@@ -1,6 +1,5 @@
 # @package _global_
-# SmolLM2-360M-Instruct learns word problems on two CPU cores in half an hour: see
-# experiments/real_model.
+# SmolLM2-360M-Instruct learns word problems on two CPU cores in half an hour, with 11 GB of memory.
 defaults:
   - override /model: hf
   - override /data: mawps

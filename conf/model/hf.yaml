@@ -1,6 +1,6 @@
 # @package _global_
 # Any causal language model in Hugging Face format: model=hf model.path=PATH
-lr: 1.0e-6               # peak learning rate; the papers' value for 1.5B to 7B
+lr: ${default_lr:null}   # peak learning rate, or auto; default: by the model's size, LoRA and the rate that the model declares
 critic_lr: 1.0e-5        # of PPO's critic; released code
 sizes:                   # defaults that depend on the model's size, read by the settings named here
                          # at_most: less if the data has fewer prompts, or the model a shorter context

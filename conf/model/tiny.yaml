@@ -1,6 +1,7 @@
 # @package _global_
 # The tiny policy, which comes with rlzoo: 0.9M parameters, trained by experiments/tiny_policy
-lr: 1.0e-4               # peak learning rate
+lr: ${default_lr:1.0e-4} # peak learning rate, or auto
+                         # default_lr: auto with LoRA
 critic_lr: 1.0e-3        # of PPO's critic
 sizes:                   # defaults that depend on the model's size, read by the settings named here
                          # at_most: less if the data has fewer prompts
@@ -10,7 +11,7 @@ sizes:                   # defaults that depend on the model's size, read by the
   max_response_tokens: 96  # datamodule.max_response_tokens
   max_solution_tokens: 512 # datamodule.max_response_tokens of algo=sft
   on_too_long: error       # datamodule.on_too_long
-  max_responses: 10752     # limits.max_responses
+  max_responses: 7168      # limits.max_responses
   val_every: auto          # val_every; auto: in a run of this length, at the start and the end
   checkpoint_every: 1      # callbacks.checkpoint.every
 model:

@@ -2,19 +2,20 @@
 _target_: rlzoo.samplers.GVM
 alpha: 1.0e-3          # limits the budgets of prompts with a very low accept rate; paper
 beta: 2.0              # exponent of the same term, at least 2; paper
-n_min: 0               # smallest budget of a prompt; paper: 0
+n_min: auto            # smallest budget of a prompt; auto: its pilots, or half the mean budget if they reach the mean budget; paper: 0
 n_max: 16              # largest budget of a prompt; paper: no limit (null)
-unsolved: floor        # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated accept rate)
-power: 1.0             # exponent of the budgets; below 1 they differ less
-shrink: 0.0            # weight of the mean over all prompts in each prompt's estimates, in pilots
+unsolved: posterior    # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated accept rate)
+power: 0.5             # exponent of the budgets; below 1 they differ less; paper: 1
+shrink: 2.0            # weight of the mean over all prompts in each prompt's estimates, in pilots; paper: 0
 max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; released code: 1
 min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; released code: 0
 rounding: largest_residual  # or low_p_first (paper): round down, the rest goes to the lowest accept rates
-weighting: uniform     # weight of a response in the loss: uniform (released code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
+weighting: per_prompt_mean  # weight of a response in the loss: uniform (released code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
 max_weight: 10.0       # largest weight of a response with the latter two; the mean is 1
 discount: 0.99         # weight of earlier responses per rollout step since, with pilots=0
-pilots: 4              # responses per prompt before budgets are set; 0: estimated from earlier epochs; paper: 8
-reuse: false           # true: the next rollout step also trains on the pilots; paper: false
+pilots: 2              # responses per prompt before budgets are set; 0: estimated from earlier epochs; paper: 8
+reuse: auto            # true: a prompt's pilots train, as a part of its budget; auto: unless weighting is unbiased or rollouts are partial; first_step: only while on-policy; paper: false
 logprob: sum           # gradient of a response's log-prob: sum over tokens (paper) or mean
 average: mean          # over the norms of a prompt: mean (paper, released code) or rms (definition of G)
 norm_of: head          # parameters of the gradient: head (the output head in closed form, without a backward pass), embed_tokens (the input embedding; released code), lm_head (the output head by a backward pass), last_layer (of the decoder), full (all that train)
+cost: tokens           # for which the variance is minimized: tokens (smaller budgets for long responses) or responses (paper)

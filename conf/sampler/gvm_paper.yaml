@@ -2,3 +2,10 @@
 defaults: [gvm, _self_]
 n_max: null            # no limit
 pilots: 8              # responses per prompt before budgets are set
+reuse: false           # the pilots do not train
+n_min: 0               # no limit
+unsolved: floor        # a prompt without a correct pilot gets n_min
+power: 1.0             # budgets in proportion to the weights of Proposition 1
+shrink: 0.0            # estimates from a prompt's own pilots
+weighting: uniform     # all responses have the same weight; released code
+cost: responses        # whatever their length

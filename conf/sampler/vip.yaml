@@ -4,4 +4,4 @@ n_min: 2               # smallest budget of a prompt; a group of one has no grad
 n_max: 16              # largest budget of a prompt; null: no limit
 discount: 0.99         # weight of earlier responses in the accept rate, per rollout step since
 pilots: 4              # responses per prompt before budgets are set, to estimate accept rates; 0: estimated from earlier epochs
-reuse: false           # true: the next rollout step also trains on the pilots
+reuse: false           # true: a prompt's pilots train, as a part of its budget

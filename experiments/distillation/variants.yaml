@@ -1,3 +1,5 @@
+# First train the teacher:
+#   rlzoo run algo=grpo sampler=auto seed=100 limits.max_responses=7000 run_dir=outputs/teacher
 title: "A teacher, or more responses?"
 drift: false
 against: tokens

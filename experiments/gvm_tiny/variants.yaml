@@ -4,7 +4,7 @@ reference: uniform
 against: updates
 final_validations: 3
 common:
-  # Sizes as tuned for uniform budgets in experiments/allocation. Pilots are not limited.
+  # The sizes of experiments/allocation. Pilots are not limited.
   - datamodule.responses_per_step=128
   - datamodule.prompts_per_epoch=128
   - datamodule.responses_per_prompt=4
@@ -27,7 +27,11 @@ grid:
     grpo: [algo=grpo]
   sampler:
     uniform: [sampler=uniform]
-    gvm: [sampler=gvm]
+    gvm: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16]
     # Does noise limit learning? Half of the responses in each update.
     half: [sampler=uniform, datamodule.responses_per_step=64, datamodule.prompts_per_epoch=64]
-    without_norms: [sampler=gvm, sampler._target_=experiments.gvm_tiny.parts.WithoutNorms]
+    without_norms:
+      - sampler=gvm_paper
+      - sampler.pilots=4
+      - sampler.n_max=16
+      - sampler._target_=experiments.gvm_tiny.parts.WithoutNorms

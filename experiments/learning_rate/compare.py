@@ -7,41 +7,54 @@ Each run adds a row to results.csv. Runs that have a row are not repeated.
 
 import argparse
 import itertools
-import random
-import re
-import tempfile
+import shutil
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pandas as pd
+from lightning import LightningModule, Trainer
 
 import rlzoo
+from experiments.sums.parts import ExpectedAccuracy
+from rlzoo.callbacks.state import Run
+from rlzoo.callbacks.validation import Validation
 
 RESULTS = Path(__file__).with_name("results.csv")
+RUNS = Path("outputs/learning_rate")
 
 
 class Bed(NamedTuple):
     rates: tuple[str, ...]  # the fixed ones
     settings: dict[str, Any]
+    overrides: tuple[str, ...] = ()
 
 
-def sums() -> list[dict[str, str]]:
-    """Sums that a model continues after one example."""
-    operands = random.Random(0).sample([*itertools.product(range(10, 70), range(2, 30))], 1200)
-    return [{"question": f"14 + 7 = 21\n{a} + {b} =", "answer": str(a + b)} for a, b in operands]
+class SampledAccuracy(Validation):
+    """Validates the untrained policy, which all runs of a bed share, in one of them only."""
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        super().setup(trainer, pl_module, stage)
+        self.validates_start = pl_module.auto_lr is not None and pl_module.seed == 0
+
+    def validate(
+        self, run: Run, data: rlzoo.RolloutDataModule, suites: Collection[str] = ()
+    ) -> dict[str, float]:
+        is_due = data.rollout_step > 0 or self.validates_start
+        return super().validate(run, data, suites) if is_due else {}
 
 
-def starts_with_answer(completions: list[str], answer: list[str], **columns: Any) -> list[float]:
-    pairs = zip(completions, answer, strict=True)
-    return [float(bool(re.match(rf"\s*{number}(?!\d)", text))) for text, number in pairs]
+class ExactAccuracy(SampledAccuracy, ExpectedAccuracy):
+    """The same for the sums."""
 
 
 COMMON = {
+    "callbacks.validation._target_": "experiments.learning_rate.compare.SampledAccuracy",
     "sampler": "uniform",
     "responses_per_step": 128,
     "max_responses": 3072,
     "val_every": 0,
-    "val_responses": 2,
+    "val_responses": 4,
     "trainer.precision": "32-true",
     "engine": "transformers",
     "num_threads": 1,
@@ -52,10 +65,9 @@ COMMON = {
 }
 SUMS = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "data": sums(),
-    "template": "raw",
-    "reward": starts_with_answer,
-    "val_prompts": 128,
+    "data": "sums",
+    "data.levels": [2],
+    "callbacks.validation._target_": "experiments.learning_rate.compare.ExactAccuracy",
     "prompts_per_epoch": 64,
     "responses_per_prompt": 4,
     "responses_per_step": 64,
@@ -75,31 +87,50 @@ SENTIMENT = {
     "responses_per_step": 16,
     "max_response_tokens": 24,
     "updates": 1,
+    "val_responses": 2,
     "max_responses": 320,
 }
+THREE_DIGITS = {"data.levels": [3], "max_response_tokens": 5}
+LONG_SOLUTIONS = {
+    "data.families": ["products", "order_of_operations", "sums"],
+    "data.levels": [4, 5],
+}
+SGD = (
+    "algo.optimizer._target_=torch.optim.SGD",
+    "+algo.optimizer.momentum=0.9",
+    "algo.optimizer.weight_decay=0",
+    "~algo.optimizer.betas",
+)
 TINY_RATES = ("3e-5", "1e-4", "3e-4")
 BEDS = {
     "tiny": Bed(TINY_RATES, {}),
-    "lora": Bed(("3e-4", "1e-3", "3e-3"), {"model.lora": {"r": 8}}),
+    "lora": Bed(("1e-4", "3e-4", "1e-3"), {"model.lora": {"r": 8}}),
     "raft_pp": Bed(TINY_RATES, {"algo": "raft_pp"}),
-    "small_steps": Bed(TINY_RATES, {"responses_per_step": 32, "prompts_per_epoch": 16}),
+    "small_steps": Bed(
+        ("1e-5", "3e-5", "1e-4"), {"responses_per_step": 32, "prompts_per_epoch": 16}
+    ),
     "sums": Bed(("3e-6", "1e-5", "3e-5"), SUMS),
     "sentiment": Bed(("3e-5", "1e-4", "3e-4"), SENTIMENT),
+    # The beds from here on had no part in the choice of the rule's constants.
     "sums_lora_bf16": Bed(
         ("1e-4", "3e-4", "1e-3"),
-        SUMS | {"model.lora": {"r": 16}, "trainer.precision": "bf16-mixed"},
+        SUMS | THREE_DIGITS | {"model.lora": {"r": 8}, "trainer.precision": "bf16-mixed"},
     ),
+    "sgd": Bed(("3e-3", "1e-2", "3e-2"), {}, SGD),
+    "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
 }
 
 
 def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     """The row of a run. Rate and change are medians over its second half."""
-    with tempfile.TemporaryDirectory() as folder:
-        settings = COMMON | BEDS[bed].settings | {"seed": seed, "run_dir": f"{folder}/run"}
-        metrics = rlzoo.train(f"lr={lr}", **settings).metrics
-        seconds = pd.read_csv(f"{folder}/run/ledger.csv").filter(like="time/").iloc[-1]
-    accuracy = 100 * metrics["val/avg_at_2"].dropna()
+    run_dir = RUNS / f"{bed}_{lr}_{seed}"
+    shutil.rmtree(run_dir, ignore_errors=True)  # of a run that has no row
+    settings = COMMON | BEDS[bed].settings
+    overrides = [f"lr={lr}", *BEDS[bed].overrides]
+    metrics = rlzoo.train(*overrides, seed=seed, run_dir=run_dir, **settings).metrics
+    seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
+    accuracy = 100 * metrics[f"val/avg_at_{settings['val_responses']}"]
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
     in_steps = seconds.filter(regex="train|scoring|weight_sync|policy_change").sum()
     return {

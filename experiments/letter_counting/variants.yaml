@@ -47,9 +47,11 @@ grid:
       - datamodule.responses_per_step=64
       - datamodule.prompts_per_epoch=16
       - callbacks.export=null
-    gvm: [sampler=gvm, callbacks.export=null]
+    gvm: [sampler=gvm_paper, sampler.pilots=4, sampler.n_max=16, callbacks.export=null]
     gvm_8x:            # eight times as many updates, as in GVM's released code
-      - sampler=gvm
+      - sampler=gvm_paper
+      - sampler.pilots=4
+      - sampler.n_max=16
       - algo.updates=16
       - callbacks.export=null
     auto: [sampler=auto, callbacks.export=null]

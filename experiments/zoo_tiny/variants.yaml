@@ -1,7 +1,16 @@
-title: "Every algorithm on arithmetic, from the shipped tiny policy"
+title: "Algorithms on arithmetic, from the shipped tiny policy"
 label: algo
 reference: grpo
-common: [sampler=uniform, limits.max_responses=6144, val_every=8]
+drift: false
+common:
+  - sampler=uniform
+  - datamodule.responses_per_step=128
+  - limits.max_responses=3072
+  - val_every=12
+  - logger=csv
+  - report=false
+  - callbacks.export=null
+  - callbacks.checkpoint=null
 variants:
   raft: [algo=raft]
   raft_pp: [algo=raft_pp]

@@ -36,7 +36,7 @@ class LogprobPasses:
 
     Attributes:
         engine_is_exact: whether the engine's log-probs equal the trainer's in this rollout step.
-        has_old_tokens: whether partial rollouts or stored responses bring tokens of older weights.
+        has_old_tokens: see `Rollouts.has_old_tokens`.
         is_first: see `Rollouts.is_first`.
     """
 

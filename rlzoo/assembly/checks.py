@@ -152,10 +152,10 @@ def check_partial_rollouts(
             f"{name} adds responses to a group by the rewards of the same rollout step, which come"
             " steps later. Use sampler=auto, uniform, gvm or dynamic"
         )
-    elif sampler.reuse:
+    elif sampler.reuse not in (False, "auto"):
         problem = (
-            f"{name} trains on its pilots in the next rollout step, but their groups end in later"
-            " ones. Set sampler.reuse=false"
+            f"{name} trains on its pilots in the rollout step of their prompt, but its group may"
+            " end in a later one. Set sampler.reuse=false"
         )
     if problem:
         raise UserError(

@@ -13,7 +13,7 @@ from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
 from rlzoo.introspection import RECORD, constructor_arguments, constructor_signature
 from rlzoo.targets import build
-from rlzoo.values import described, is_described
+from rlzoo.values import LearningRate, described, is_described, value_at
 
 FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself passes to its parent
 # Arguments of an algorithm that are the model, or that it takes from tokenizer and reward
@@ -61,15 +61,22 @@ def make_record(cfg: Settings, given: Given, algo: Algorithm) -> Record:
 
 def headline(record: Mapping[str, Any]) -> str:
     """One line that names algorithm, sampler, model and learning rate."""
-    algo = {**record.get(FIXED_ARGUMENTS, {}), **record["algo"]}
-    lr = algo.get("lr", (algo.get("optimizer") or {}).get("lr"))
-    names = {"algorithm": class_name(algo)}
+    lr = recorded_lr(record)
+    names = {"algorithm": class_name(record["algo"])}
     if "responses_per_step" in record["datamodule"]:
         names["sampler"] = class_name(record["sampler"])
     names["model"] = record["model"]["path"]
     is_number = isinstance(lr, int | float)
     names["learning rate"] = f"{lr:g}" if is_number else lr or "that of the optimizer"
     return f"Training with {', '.join(f'{name} {value}' for name, value in names.items())}."
+
+
+def recorded_lr(record: Mapping[str, Any]) -> LearningRate | None:
+    """The rate of a run's algorithm; None if the record does not have it."""
+    algo = {**record.get(FIXED_ARGUMENTS, {}), **record["algo"]}
+    optimizer = algo.get("optimizer")
+    lr: LearningRate | None = algo.get("lr", value_at(optimizer, "lr"))
+    return lr
 
 
 def class_name(node: Mapping[str, Any]) -> str:
@@ -92,6 +99,8 @@ def add_unlisted_arguments(record: dict[str, Any], node: Settings, algo: Algorit
     if "lr" in unlisted:
         record.setdefault("lr", unlisted["lr"])
     accepted = accepted_arguments(node, type(algo), unlisted)
+    if algo.has_default_lr and algo.configured_lr == "auto":
+        accepted.pop("lr", None)  # a subclass's argument may be for numbers only
     record["algo"] |= accepted
     fixed = {name: value for name, value in unlisted.items() if name not in accepted}
     if fixed and not is_own_class(type(algo)):

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.assembly.learning_rate import resolve_lr
 from rlzoo.assembly.memory import estimate_memory, fit_memory, without_warnings
 from rlzoo.assembly.precision import resolve_precision
 from rlzoo.assembly.record import Record, make_record
@@ -61,6 +62,8 @@ def resolve(
         forecast = fit_memory(cfg, given, size, algo)
     else:
         forecast = estimate_memory(cfg, given._replace(algo=algo), assumptions)
+    if given.algo is None:
+        resolve_lr(cfg, algo, model, forecast.inputs.shape.parameters, resumed)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)
     with_references = copy.deepcopy(cfg)

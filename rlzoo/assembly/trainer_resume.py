@@ -7,8 +7,9 @@ from typing import Any, cast
 from lightning import Trainer
 
 from rlzoo.assembly.protocols import Algorithm
-from rlzoo.assembly.record import describe_algorithm
+from rlzoo.assembly.record import describe_algorithm, recorded_lr
 from rlzoo.compatibility.checkpoints import settings_from_hyperparameters
+from rlzoo.compatibility.defaults import released_lr
 from rlzoo.config.changes import ABSENT, describe_changes
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import run_state
@@ -22,9 +23,12 @@ GROUPS = ("algo", "sampler", "datamodule", "reward")  # of the record; others ar
 
 def trainer_record(trainer: Trainer) -> dict[str, Any]:
     """The settings of a Trainer's run that a resume compares."""
-    resolved = getattr(vars(trainer)["datamodule"], "resolved", None)
+    data = vars(trainer)["datamodule"]
+    resolved = getattr(data, "resolved", None)
     settings = {} if resolved is None else resolved.record.to_dict()
     record = {name: settings[name] for name in GROUPS if name in settings}
+    if "sampler" in record:
+        record["sampler"] |= getattr(data, "released_defaults", None) or {}
     record["algo"] = describe_algorithm(cast(Algorithm, trainer.lightning_module))
     record["trainer"] = {
         "precision": str(trainer.precision),
@@ -40,6 +44,15 @@ def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
     if record := run_state(checkpoint).get("record"):
         return dict(record["config"])
     return settings_from_hyperparameters(checkpoint)
+
+
+def keep_released_lr(algo: Algorithm, checkpoint: dict[str, Any]) -> None:
+    """Lets a run that was started with a released default keep it. The checkpoint's states of
+    optimizer and schedule have the rate too, for strategies that have built them already."""
+    if not algo.has_default_lr or "auto_lr" in checkpoint:
+        return
+    if lr := released_lr(recorded_lr(saved_settings(checkpoint)), algo.declared_lr):
+        algo.fix_default_lr(lr)
 
 
 def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:

@@ -13,6 +13,8 @@ from rlzoo.memory.offload import NoOffload
 from rlzoo.ranks import all_gather
 from rlzoo.rewards.threads import in_background
 from rlzoo.rollouts.partial import PartialRollouts
+from rlzoo.rollouts.pilot_buffer import PilotBuffer
+from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
 from rlzoo.types import Prompt, Rollouts
 
 if TYPE_CHECKING:
@@ -54,6 +56,7 @@ class Run:
     Attributes:
         rollouts: of the rollout step in training.
         partial: the groups of partial rollouts that have not ended.
+        pilots: that later rollout steps train on.
         offload: moves the trainer off its GPU while the engine is awake (`offload_trainer`).
         row: columns of the current step for metrics.csv; every component may add some.
         last_row: the row written last; on rank 0.
@@ -81,6 +84,7 @@ class Run:
         self.exact = exact
         self.rollouts: Rollouts | None = None
         self.partial = PartialRollouts()
+        self.pilots = PilotBuffer()
         self.offload = NoOffload()
         self.row: dict[str, float] = {}
         self.last_row: dict[str, float] = {}
@@ -161,6 +165,7 @@ class Run:
         return {
             "ahead": prefetched,
             "partial": self.partial.state_dict(),
+            "pilots": self.pilots.state_dict(),
             "ledger": self.ledger.state_dict(),
             "record": self.record,
             "drawn_by": self.engine_name,
@@ -180,6 +185,7 @@ class Run:
             )
         self.ledger.load_state_dict(state["ledger"])
         self.partial.load_state_dict(state["partial"])
+        self.pilots.load_state_dict(state["pilots"])
         if self._generator is not None:
             self._generator.load_state_dict(state)
         if self._prefetcher is not None:
@@ -244,22 +250,7 @@ class Prefetcher:
         self.complete()
         if self._rollouts is None:
             return self._saved
-        state = {
-            field.name: getattr(self._rollouts, field.name)
-            for field in dataclasses.fields(Rollouts)
-        }
-        state["sources_without_verdicts"] = sorted(state["sources_without_verdicts"], key=str)
-        return state | {"prompts": [prompt.id for prompt in self._rollouts.prompts]}
+        return rollouts_state(self._rollouts)
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         self._saved = state
-
-
-def restore_rollouts(state: dict[str, Any], prompts: Sequence[Prompt]) -> Rollouts:
-    ids = set(state["prompts"])
-    by_id = {prompt.id: prompt for prompt in prompts if prompt.id in ids}
-    restored = {
-        "prompts": [by_id[i] for i in state["prompts"]],
-        "sources_without_verdicts": frozenset(state["sources_without_verdicts"]),
-    }
-    return Rollouts(**state | restored)

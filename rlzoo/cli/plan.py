@@ -61,7 +61,7 @@ from rlzoo.targets import is_kind, target_of
 MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of the maximum length
 PROMPT_LENGTH = 0.25  # mean length of a prompt, as a share of the maximum length
 DEFAULT_GPU = "h100"  # for plan=true on a machine without a GPU
-QUESTIONS = {  # in the benchmarks of conf/eval, docs/data.md
+QUESTIONS = {  # in the benchmarks of conf/eval
     "gsm8k": 1319,
     "math500": 500,
     "math_lighteval": 5000,
@@ -82,13 +82,14 @@ class Work(NamedTuple):
     responses: int  # for training
     plans: int  # of budgets
     pilots: int  # responses
+    reused: int  # of the pilots, which are among `responses` too
     validations: int
     validated: int  # responses
     ended_by: str | None  # the first limit; None if there is none and this is one epoch
 
     @property
     def tokens(self) -> float:
-        return self.mean * (self.responses + self.pilots + self.validated)
+        return self.mean * (self.responses + self.pilots - self.reused + self.validated)
 
 
 class Plan(NamedTuple):
@@ -176,8 +177,7 @@ def count_work(cfg: DictConfig, mean: float, num_validated: int | None = None) -
     costs, length = expected_length(cfg, mean)
     steps, ended_by = length or (costs.steps_per_epoch, None)
     plans = math.ceil(steps / costs.steps_per_epoch)
-    per_step = costs.responses + costs.pilots / costs.steps_per_epoch
-    times, validated = validations(cfg, steps, per_step, num_validated)
+    times, validated = validations(cfg, steps, costs.mean_responses, num_validated)
     return Work(
         mean=mean,
         steps=steps,
@@ -185,6 +185,7 @@ def count_work(cfg: DictConfig, mean: float, num_validated: int | None = None) -
         responses=steps * costs.responses,
         plans=plans,
         pilots=plans * costs.pilots,
+        reused=steps * costs.reused // costs.steps_per_epoch,
         validations=times,
         validated=validated,
         ended_by=ended_by,
@@ -257,7 +258,7 @@ def phase_hours(
     cache = forecast.sampling.get("engine", 0) - engine.weights - ENGINE_WORK
     if engine.key == "engine.vllm" or is_kind(target_of(cfg.engine), VLLMEngine):
         for name, times, responses, longest in (
-            ("generation", work.steps, work.responses, segment_tokens or limit),
+            ("generation", work.steps, work.responses - work.reused, segment_tokens or limit),
             ("pilots", work.plans, work.pilots, limit),
             ("validation", work.validations, work.validated, limit),
         ):

@@ -36,7 +36,6 @@ from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
 from rlzoo.loop.rollout import RolloutLoop
 from rlzoo.memory.workload import on_gpu
-from rlzoo.models.defaults import ModelDefaults
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Rollouts
 
@@ -54,7 +53,6 @@ TEMPLATES = ("number", "plain", "qwen_boxed")  # of conf/data/template
 SHORT = 50  # mean tokens of a response; longer ones take long on a CPU
 CLEARLY = 1.5  # times as good, before another template is advised
 TRIED = 4  # responses to each prompt with another template
-SMALL = 1e9  # parameters of a model for which the papers' learning rate is not meant
 
 
 class Signal(NamedTuple):
@@ -202,7 +200,7 @@ def try_run(cfg: DictConfig) -> None:
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # so that the next trial may replace this one
-        print("\n".join(["", *report(whole, trial, parameters)]))
+        print("\n".join(["", *report(whole, trial)]))
 
 
 def is_reduced(cfg: DictConfig, parameters: int) -> bool:
@@ -253,7 +251,7 @@ def example(rollouts: Rollouts, tokenizer: Any) -> str:
     )
 
 
-def report(cfg: DictConfig, trial: Trial, parameters: int) -> Iterator[str]:
+def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     """The result of a trial as text, line by line."""
     signal = trial.signals[YOURS]
     hours = run_hours(cfg, trial)
@@ -266,10 +264,11 @@ def report(cfg: DictConfig, trial: Trial, parameters: int) -> Iterator[str]:
         f" of {signal.prompts} here."
     )
     steps = count_work(cfg, signal.tokens).steps
-    yield f"The run has {steps:,} rollout steps and takes {duration(hours)} on this machine."
+    length = "1 rollout step" if steps == 1 else f"{steps:,} rollout steps"
+    yield f"The run has {length} and takes {duration(hours)} on this machine."
     if trial.gain:
         yield trial_note(trial.gain)
-    found = list(advice(cfg, trial, parameters, hours))
+    found = list(advice(cfg, trial, hours))
     yield from (f"- {reason}" for _, reason in found)
     if settings := " ".join(filter(None, (setting for setting, _ in found))):
         yield f"Add: {settings}"
@@ -297,17 +296,17 @@ def run_hours(cfg: DictConfig, trial: Trial) -> float:
     generation = sum(s for name, s in seconds.items() if name.endswith("/train"))
     per_response = sum(seconds.values()) / signal.responses
     total = start + work.steps * per_step + work.responses * per_response
-    total += (work.pilots + work.validated) * generation / signal.responses
+    total += (work.pilots - work.reused + work.validated) * generation / signal.responses
     return total / 3600
 
 
 def duration(hours: float) -> str:
+    if hours < 1 / 60:
+        return f"{3600 * hours:.1f} seconds"
     return f"{hours:,.1f} hours" if hours >= 1 else f"{60 * hours:.1f} minutes"
 
 
-def advice(
-    cfg: DictConfig, trial: Trial, parameters: int, hours: float
-) -> Iterator[tuple[str, str]]:
+def advice(cfg: DictConfig, trial: Trial, hours: float) -> Iterator[tuple[str, str]]:
     """What would help, as a setting to add, or "", and its reason."""
     yours = trial.signals[YOURS]
 
@@ -340,11 +339,6 @@ def advice(
                     " on worked solutions first (algo=sft)."
                 ),
             )
-    if parameters < SMALL and cfg.get("lr") == ModelDefaults().lr:
-        yield (
-            "lr=auto",
-            f"A model of {parameters / 1e6:.0f}M parameters bears a higher lr.",
-        )
     if trial.gain and (partial_advice := trial_advice(cfg, trial.gain)):
         yield partial_advice
     if hours > 1 and not on_gpu(cfg):

@@ -10,11 +10,13 @@ from pathlib import Path
 import yaml
 from hydra.core.global_hydra import GlobalHydra
 from hydra.types import RunMode
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config.composition import PARTS, complete_keys, hydra_config
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, to_container
+from rlzoo.config.placeholders import declared_lr, is_supervised, model_path, placeholder_arguments
+from rlzoo.models.defaults import AUTO_LR_BELOW, declared_defaults, default_lr
 from rlzoo.values import leaves
 
 GROUPS = (
@@ -117,12 +119,27 @@ def describe_settings(
         while reference := re.fullmatch(r"\$\{([\w.]+)\}", str(written.get(sources[-1]))):
             sources.append(reference[1])
         value = OmegaConf.select(cfg, key)
-        if value is None:
+        if sources[-1] in placeholder_arguments(cfg, "default_lr"):
+            value = describe_default_lr(cfg)
+        elif value is None:
             value = written.get(sources[-1])  # such as ${passes:3}, which is resolved later
         nodes = OmegaConf.to_container(OmegaConf.create([value]))
         text = yaml.safe_dump(nodes, default_flow_style=True, sort_keys=False, width=math.inf)
         comments = {file: table[x] for x in sources for file, table in tables if x in table}
         yield key, text.strip()[1:-1], comments
+
+
+def describe_default_lr(cfg: DictConfig) -> float | str:
+    """The default rate, or both if it depends on the model's size, which takes long to find."""
+    declared = declared_lr(cfg, declared_defaults(model_path(cfg)))
+    has_lora = cfg.model.get("lora") is not None
+    if is_supervised(cfg):
+        return default_lr(None, has_lora, declared)
+    small = default_lr(AUTO_LR_BELOW - 1, has_lora, declared)
+    large = default_lr(AUTO_LR_BELOW, has_lora, declared)
+    if small == large:
+        return small
+    return f"{small} below {AUTO_LR_BELOW / 1e9:g}B parameters and {large} from there on"
 
 
 def comments_in(file: Path, package: str) -> dict[str, str]:

@@ -52,6 +52,8 @@ def upgrade_algorithm_state(state: dict[str, Any]) -> None:
 def upgrade_data_state(state: dict[str, Any]) -> None:
     """Gives the state of a data module today's keys, in place. A second call changes nothing."""
     state.setdefault("fingerprint", None)
+    if "allocator" in state:
+        state.setdefault("has_released_sampler", True)
     shard = state.get("shard")
     if "total_budget" in state and shard and isinstance(shard, list | tuple):
         data_pass, position = shard
@@ -90,6 +92,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("record", None)
     run.setdefault("ahead", None)
     run.setdefault("partial", None)
+    run.setdefault("pilots", None)
     run.setdefault("lengths", {})
     run.setdefault("has_verdicts", None)
     run.setdefault("source_verdicts", {})

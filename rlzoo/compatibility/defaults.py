@@ -1,11 +1,14 @@
 """Lets a run that was started with a released default keep it when it is resumed."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
-CHANGED_SIZES = {  # defaults in `sizes`: the released value, and today's
-    "max_responses": (9216, 10752),
-    "val_every": (8, "auto"),
+from rlzoo.compatibility.old_names import RELEASED_GVM
+from rlzoo.compatibility.settings import is_gvm
+
+CHANGED_SIZES = {  # defaults in `sizes`: the released values, and today's
+    "max_responses": ((9216, 10752), 7168),
+    "val_every": ((8,), "auto"),
 }
 ADDED_SETTINGS = {  # the value with which they act as before they existed, and today's default
     "min_val_prompts": (0, 8),
@@ -13,6 +16,7 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "template_arguments_column": (None, "auto"),
     "end_of_turn": ("eos_token", "template"),
 }
+RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
 
 
 def keep_released_defaults(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> None:
@@ -48,8 +52,51 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
     """
     before = resumed.get("sizes") or {**resumed, **resumed.get("limits", {})}  # none in format 1
     for name, (released, today) in CHANGED_SIZES.items():
-        if before.get(name) == released and cfg.get("sizes", {}).get(name) == today:
-            cfg["sizes"][name] = released
+        if before.get(name) in released and cfg.get("sizes", {}).get(name) == today:
+            cfg["sizes"][name] = before[name]
+
+
+def released_lr(recorded: float | str | None, declared: float | str | None) -> float | None:
+    """The rate of a resumed run that was started with a released default; None for other runs.
+
+    Args:
+        recorded: in its checkpoint. Released versions left out the default of a constructor.
+        declared: by its model. `model=hf` and a function that builds the policy ignored it.
+    """
+    default = declared if isinstance(declared, float) else RELEASED_LR
+    if recorded in (None, default):
+        return default
+    return RELEASED_LR if recorded == RELEASED_LR else None
+
+
+def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -> dict[str, Any]:
+    """The released defaults of the settings that nobody sets, unless a run has recorded others."""
+    return {
+        name: released
+        for name, released in RELEASED_GVM.items()
+        if name in unset and recorded.get(name, released) == released
+    }
+
+
+def complete_released_gvm(config: dict[str, Any]) -> None:
+    """Adds the settings of GVM that the config.yaml of a released run lacks, to repeat that run."""
+    sampler = config.get("sampler") or {}
+    is_from_preset = is_gvm(sampler) and "alpha" in sampler
+    if is_from_preset and "cost" not in sampler:
+        config["sampler"] = RELEASED_GVM | sampler
+
+
+def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:
+    """Makes a sampler act as in released versions, and returns the defaults that it got.
+
+    Args:
+        unset: the arguments of GVM that nobody has given.
+    """
+    if sampler.reuse and "reuse" not in unset:
+        sampler.reuse = "first_step"
+    settings = released_gvm_settings(unset, {})
+    vars(sampler).update(settings)
+    return settings
 
 
 def trained_on_bare_questions(template: Mapping[str, Any] | None) -> bool:

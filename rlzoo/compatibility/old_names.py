@@ -214,6 +214,18 @@ UNUSED: dict[str, str] = {
 }
 OLD_KEYS = (*UNUSED, *SETTINGS, *SWITCHES)
 
+RELEASED_GVM = {  # the defaults of released versions, whatever today's are
+    "n_min": 0,
+    "n_max": 16,
+    "unsolved": "floor",
+    "power": 1.0,
+    "shrink": 0.0,
+    "weighting": "uniform",
+    "pilots": 4,
+    "reuse": False,
+    "logprob": "sum",
+    "cost": "responses",  # they had no such setting
+}
 # Settings of the callbacks that generated pilots for a sampler; and their defaults of `pilots`.
 PILOT_SETTINGS = ("pilots", "reuse", "logprob", "average", "norm_of")
 DEFAULT_PILOTS = {"Pilots": 4, "GVM": 8}

@@ -10,6 +10,7 @@ from rlzoo.compatibility.old_names import (
     OLD_KEYS,
     PILOT_SETTINGS,
     RATE_SAMPLERS,
+    RELEASED_GVM,
     SETTINGS,
     SWITCHES,
     UNUSED,
@@ -110,6 +111,11 @@ def wrap_math_reward(config: MutableMapping[str, Any]) -> None:
     }
 
 
+def is_gvm(node: Mapping[str, Any]) -> bool:
+    """Whether a node names rlzoo's GVM, by any of the paths that it has had."""
+    return bool(re.fullmatch(r"rlzoo\..*\bGVM(Budgets)?", str(node.get("_target_"))))
+
+
 def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     """Makes one node of a sampler's two, `allocator` and `callback`.
 
@@ -129,6 +135,8 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     merged |= allocator
     if merged.get("_target_", "").rpartition(".")[2] in RATE_SAMPLERS:
         merged = {"n_max": None, "pilots": 0} | merged  # their defaults then
+    if is_gvm(allocator):
+        merged = RELEASED_GVM | merged
     if kind in DEFAULT_PILOTS:
         merged["pilots"] = DEFAULT_PILOTS[kind]
     merged |= {name: callback[name] for name in PILOT_SETTINGS if name in callback}

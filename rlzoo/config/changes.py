@@ -6,15 +6,19 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
+import yaml
 from omegaconf import DictConfig
 
 from rlzoo.compatibility import present_name
+from rlzoo.compatibility.defaults import released_gvm_settings
 from rlzoo.config.composition import overrides_given
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import parse_placeholder
+from rlzoo.config.program import names_given
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import read_settings
-from rlzoo.targets import target_of
+from rlzoo.targets import ancestors, target_of
 from rlzoo.values import leaves, value_at
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts. A data
@@ -65,11 +69,27 @@ def check_saved_config(cfg: DictConfig) -> None:
     for file in sorted(folder.glob("config*.yaml")):  # of the start and of each resume
         before = read_settings(file)
         changed = differences(before, cfg, [], overrides_given())
+        for name in released_sampler_settings(cfg, before):
+            changed.pop(f"sampler.{name}", None)
         known = {key: pair for key, pair in changed.items() if not is_automatic(cfg, key, pair[1])}
         texts = describe_changes(known, target_of(cfg.datamodule))
         messages.append(refusal(texts, folder, cfg.resume == "exact"))
     if messages and all(messages):
         raise UserError(messages[-1])
+
+
+def released_sampler_settings(cfg: DictConfig, before: Mapping[str, Any]) -> dict[str, Any]:
+    """The values that a run of a released version keeps for the keys of GVM that nobody sets.
+
+    Args:
+        before: the configuration of that run.
+    """
+    if not cfg.get("sampler") or "GVM" not in ancestors(cfg.sampler._target_):
+        return {}
+    defaults = yaml.safe_load((conf_dir() / "sampler" / "gvm.yaml").read_text("utf-8"))
+    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
+    unchanged = {name for name, x in defaults.items() if cfg.sampler.get(name, ABSENT) == x}
+    return released_gvm_settings(unchanged - given, before.get("sampler") or {})
 
 
 def is_automatic(cfg: DictConfig, key: str, value: Any) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 from omegaconf import OmegaConf
 
+from rlzoo.compatibility.defaults import complete_released_gvm
 from rlzoo.config.composition import compose_in_program, compose_node, setting_groups
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import (
@@ -283,6 +284,7 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     """The settings of a saved configuration that a new run takes over."""
     settings = follow_run_dir(saved, str(saved.get("run_dir")))
     settings["trainer"]["strategy"] = "${strategy}"
+    complete_released_gvm(settings)
     if "sources" in (settings.get("data") or ()):
         settings["data"].pop("template", None)  # a copy of the first source's
     for key in passed_by_run(settings):  # the saved run did not read it

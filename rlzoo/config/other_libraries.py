@@ -1,6 +1,6 @@
 """Settings of TRL and verl, and what does the same in rlzoo.
 
-`python -m rlzoo.config.other_libraries` prints the tables of docs/coming_from.md.
+`python -m rlzoo.config.other_libraries` prints them as tables.
 """
 
 import difflib
@@ -141,7 +141,7 @@ def python_setting(key: str) -> str | None:
 
 
 def tables() -> Iterator[str]:
-    """The lines of the tables in docs/coming_from.md."""
+    """The lines of a table for each heading. docs/coming_from.md has the first, the site all."""
     for heading, rows in settings().items():
         yield from (f"### {heading}", "", "| TRL, verl | rlzoo |", "|---|---|")
         for row in rows:

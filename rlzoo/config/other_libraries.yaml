@@ -1,5 +1,5 @@
 # Settings of TRL 1.20 (GRPOConfig, its command line) and verl 0.9.1 (without `actor_rollout_ref.`),
-# and what does the same here. The tables of docs/coming_from.md are made from this file.
+# and what does the same here. Error messages and the manual's tables are made from this file.
 #   to      overrides, with VALUE for the user's value; without "=" if values differ in meaning
 #   values  the user's values that are written differently here, or select other overrides
 #   note    what differs

@@ -2,9 +2,11 @@
 
 `${num_validated:256}` in conf/data is at most 256, and so few that a validation generates no more
 responses than the whole run trains on. `rlzoo.assembly.sizes` replaces `${at_most:1024}` and
-`${passes:3}` when it knows the data and the model.
+`${passes:3}` when it knows the data and the model, and `rlzoo.assembly.learning_rate` replaces
+`${default_lr:RATE}`, whose argument stands for the rate that the model declares, unless it is null.
 """
 
+from collections.abc import Mapping
 from os.path import expanduser, expandvars
 from typing import Any, NamedTuple
 
@@ -13,10 +15,19 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cluster.processes import job_name, run_name
 from rlzoo.errors import UserError
-from rlzoo.logs.limits import Limits, StepCosts, run_length
-from rlzoo.models.defaults import model_defaults
+from rlzoo.logs.limits import Limits, StepCosts, run_length, step_costs
+from rlzoo.models.defaults import declared_defaults, default_lr, model_defaults
+from rlzoo.values import LearningRate
 
-PLACEHOLDERS = ("at_most", "auto_precision", "num_validated", "passes", "unless_trained")
+PLACEHOLDERS = (
+    "at_most",
+    "auto_precision",
+    "default_lr",
+    "num_validated",
+    "passes",
+    "unless_class_sets",
+    "unless_trained",
+)
 
 
 class Placeholder(NamedTuple):
@@ -85,14 +96,9 @@ def expected_length(cfg: DictConfig, tokens: float) -> tuple[StepCosts, tuple[in
         tokens: of a mean response.
     """
     data = cfg.datamodule
-    step = cfg.datamodule.responses_per_step
-    costs = StepCosts(
-        responses=step,
-        updates=updates_per_step(cfg.algo),
-        pilots=data.prompts_per_epoch * (OmegaConf.select(cfg, "sampler.pilots") or 0),
-        steps_per_epoch=data.prompts_per_epoch * data.responses_per_prompt // step or 1,
-        tokens=tokens,
-    )
+    updates = updates_per_step(cfg.algo)
+    costs = step_costs(cfg.get("sampler"), data, updates, data.prompts_per_epoch)
+    costs = costs._replace(tokens=tokens)
     return costs, run_length(Limits(**cfg.limits), costs, cfg.trainer.get("max_epochs"))
 
 
@@ -108,6 +114,8 @@ def register() -> None:
     if not OmegaConf.has_resolver("num_validated"):
         OmegaConf.register_new_resolver("num_validated", num_validated)
         OmegaConf.register_new_resolver("declared", declared_value)
+        OmegaConf.register_new_resolver("default_lr", provisional_lr)
+        OmegaConf.register_new_resolver("unless_class_sets", lambda value: value)
         OmegaConf.register_new_resolver("at_most", int)
         OmegaConf.register_new_resolver("auto_precision", str)
         OmegaConf.register_new_resolver("passes", lambda number: None)
@@ -147,6 +155,25 @@ def default_sizes(node: DictConfig) -> list[str]:
 
 def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
     """The value of `${declared:NAME}`: a default of the model at `model.path`."""
-    path = OmegaConf.select(_root_, "model.path")
-    value = getattr(model_defaults(path if isinstance(path, str) else None), name)
+    value = getattr(model_defaults(model_path(_root_)), name)
     return fallback if value is None else value
+
+
+def model_path(cfg: DictConfig) -> str | None:
+    """`model.path`; None if it is missing or invalid, which the check of all settings reports."""
+    path = OmegaConf.select(cfg, "model.path")
+    return path if isinstance(path, str) else None
+
+
+def declared_lr(cfg: DictConfig, declared: Mapping[str, Any]) -> LearningRate | None:
+    """The argument of `lr: ${default_lr:RATE}`, or else the rate among a model's defaults."""
+    argument = placeholder_arguments(cfg, "default_lr").get("lr", "null")
+    return declared.get("lr") if argument == "null" else float(argument)
+
+
+def provisional_lr(declared: LearningRate | None, *, _root_: DictConfig) -> LearningRate:
+    """The value of `${default_lr:RATE}` until the model's size and the algorithm are known."""
+    if declared is None:
+        declared = declared_defaults(model_path(_root_)).get("lr")
+    has_lora = OmegaConf.select(_root_, "model.lora") is not None
+    return default_lr(None, has_lora, declared)

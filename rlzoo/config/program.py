@@ -12,7 +12,13 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import GrammarParseError
 
 from rlzoo.cluster.processes import run_name
-from rlzoo.config.composition import UnknownKeys, hydra_config, setting_groups, unknown_key_message
+from rlzoo.config.composition import (
+    UnknownKeys,
+    hydra_config,
+    overrides_given,
+    setting_groups,
+    unknown_key_message,
+)
 from rlzoo.config.config_file import expand_rewards, is_choice, text
 from rlzoo.config.names import all_keys, full_name, refuse_passed_by_run
 from rlzoo.config.other_libraries import explain
@@ -23,6 +29,7 @@ from rlzoo.errors import UserError
 from rlzoo.values import leaves
 
 _used_names: list[str] = []  # by the runs of this program
+_keywords: list[list[str]] = []  # the names of the settings of each open `configured_by`
 
 
 @contextmanager
@@ -48,6 +55,7 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
             hydra = HydraConfig.instance()
             previous = HydraConfig.instance().cfg
             hydra.set_config(cfg)
+            _keywords.append([*values])
             try:
                 with open_dict(cfg):
                     del cfg["hydra"]
@@ -56,10 +64,17 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
                 yield cfg
             finally:
                 hydra.cfg = previous
+                _keywords.pop()
     finally:
         GlobalHydra.instance().hydra = program
         if name is None:
             os.environ.pop("RLZOO_RUN_NAME", None)
+
+
+def names_given() -> list[str]:
+    """The names, which may be short, that the command line or `rlzoo.train` sets."""
+    names = [override.lstrip("+~").partition("=")[0] for override in overrides_given()]
+    return [*names, *(_keywords[-1] if _keywords else ())]
 
 
 def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:

@@ -16,6 +16,11 @@ def add_settings(node: Settings, values: Mapping[str, Any]) -> None:
         node.update(values)
 
 
+def remove_setting(node: Settings, name: str) -> None:
+    with open_dict(node):
+        node.pop(name, None)
+
+
 def freeze(cfg: Settings) -> None:
     """Makes a configuration read-only, with values in place of references: Hydra would write into
     the nodes that another one refers to."""

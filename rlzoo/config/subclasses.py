@@ -9,10 +9,11 @@ import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf import DictConfig, open_dict
 
 from rlzoo.config.composition import algorithm_file, compose_node
 from rlzoo.config.names import full_name, to_container
+from rlzoo.config.placeholders import model_path, placeholder_arguments
 from rlzoo.config.signatures import is_known
 from rlzoo.errors import UserError
 from rlzoo.introspection import constructor_signature
@@ -70,8 +71,8 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
     if cfg.algo.get("optimizer") is None:
         if has_lr:
             cfg.algo.lr = "${lr}"
-        else:
-            cfg.pop("lr", None)
+        elif "lr" in cfg and "lr" not in placeholder_arguments(cfg, "default_lr"):
+            cfg.lr = f"${{unless_class_sets:{cfg.lr}}}"  # of a recipe
     elif parameter is not None and isinstance(parameter.default, float):
         if not has_lr:
             cfg.lr = parameter.default
@@ -104,9 +105,11 @@ def keys_of_parent(node: DictConfig, algorithm: type) -> set[str]:
 
 
 def is_set(cfg: DictConfig, rate: str, names: set[str]) -> bool:
-    """Whether an override or a file has set the learning rate of this name."""
-    path = OmegaConf.select(cfg, "model.path")
-    default = getattr(model_defaults(path if isinstance(path, str) else None), rate)
+    """Whether an override has set the learning rate of this name, or a file has given it another
+    value than the model's."""
+    if rate in placeholder_arguments(cfg, "default_lr"):
+        return rate in names
+    default = getattr(model_defaults(model_path(cfg)), rate)
     return rate in names or cfg.get(rate, default) != default
 
 

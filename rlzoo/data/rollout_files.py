@@ -38,7 +38,8 @@ REQUIRED = (  # columns that a replay needs
 GAP = "logprob_gap"  # of each token: trainer log-prob minus engine log-prob, if it was scored
 TEACHER = "teacher_logprobs"  # of each token, from a run with a teacher
 GENERATED = "generated"  # of each token, if the policy has tools; see `Rollouts.generated`
-AGES = "token_ages"  # with partial rollouts; see `Rollouts.token_ages`
+AGES = "token_ages"  # see `Rollouts.token_ages`
+REUSED = "reused"  # of pilots: whether the file of a rollout step gets the response too
 READ = "answer_read"  # files of earlier versions lack this column and the next
 ROW = "row"  # of the data source, as JSON
 SOURCE = "source"  # its name, if the data has several
@@ -101,6 +102,8 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
     }
     if any(prompt.source for prompt in prompts):
         columns[SOURCE] = repeat([prompt.source for prompt in prompts], pyarrow.string())
+    if rollouts.selected is not None and rollouts.advantages is None:
+        columns[REUSED] = pyarrow.array(rollouts.selected.tolist(), pyarrow.bool_())
     if rollouts.generated is not None:
         columns[GENERATED] = to_lists(rollouts.generated, torch.bool)
     if rollouts.token_ages is not None:

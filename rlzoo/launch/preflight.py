@@ -9,6 +9,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.assembly.memory import without_warnings
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
@@ -18,6 +19,7 @@ from rlzoo.config.signatures import HYDRA, is_known
 from rlzoo.errors import UserError, first_line
 from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
+from rlzoo.targets import build
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +29,9 @@ def warn_unused(cfg: DictConfig) -> None:
     references = str(to_container(cfg, resolve=False))
     rollout_settings = ("engine", "sampler", "reward", "eval", "val_every", "replay", "pipeline")
     supervised = is_supervised(cfg)
+    if cfg.algo.get("optimizer") is None:
+        with without_warnings():
+            references += "${lr}" if build(cfg.algo).has_default_lr else ""  # see `share_lr`
     unused = []
     for override in overrides_given():
         key = override.lstrip("+").partition("=")[0]

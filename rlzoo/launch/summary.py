@@ -28,8 +28,9 @@ def summarize(
     """Writes `summary.json` and, with `report=true`, pictures.
 
     Shares are fractions of 1. `responses` and `tokens` include filtered responses and pilots, but
-    no validation; `pilot_share` is a share of these responses. `planning_share` (gradient norms and
-    budgets) and `pilot_seconds_share` (generating and verifying pilots) are shares of all seconds.
+    no validation; `pilot_share` is the share of these responses that are pilots and did not train.
+    `planning_share` (gradient norms and budgets) and `pilot_seconds_share` (generating and
+    verifying pilots) are shares of all seconds.
     `val_avg_at_K` and `val_reward` have the first, last and best of `ScoreHistory`; if a resume has
     changed what the score means, only from rollout step `val_since` on. `token_fate` divides all
     generated tokens, see `rlzoo.logs.ledger.Ledger.token_usage`.
@@ -146,6 +147,15 @@ def has_ended(run_dir: Path, rollout_steps: int) -> bool:
         return False
 
 
+def sampler_time(figures: dict[str, Any]) -> str:
+    """A clause on the time for pilots and budgets, if they took any."""
+    pilots = figures["pilot_seconds_share"]
+    planning = figures["planning_share"]
+    if pilots:
+        return f"; pilots took {pilots:.0%} of the time, and setting budgets {planning:.1%}"
+    return f"; setting budgets took {planning:.1%} of the time" if planning >= 0.001 else ""
+
+
 def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: bool) -> list[str]:
     """The results of a run."""
     key = column.replace("/", "_")
@@ -160,9 +170,7 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         "",
         f"Validation {name} went from {first:{style}} to {last:{style}} (best {best:{style}}) with"
         f" {figures['responses']:,} responses, {figures['tokens']:,} generated tokens and"
-        f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s; pilots were"
-        f" {figures['pilot_share']:.0%} of the responses and {figures['pilot_seconds_share']:.0%}"
-        f" of the time, setting budgets {figures['planning_share']:.1%} of it.",
+        f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s{sampler_time(figures)}.",
         *restart_line(figures),
         *reward_line(figures, first, last),
         *([] if figures["updates"] else [NOTHING_LEARNT]),
@@ -199,7 +207,7 @@ def token_usage(shares: dict[str, float]) -> str:
         "no_credit": "had an advantage of 0",
         "filtered": "were not trained on",
         "unfinished": "were in groups that had not ended",
-        "pilot": "were pilots",
+        "pilot": "were pilots that did not train",
         "val": "were for validation",
     }
     uses = [f"{share:.0%} {names[name]}" for name, share in shares.items() if share >= 0.005]

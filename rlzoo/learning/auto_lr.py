@@ -1,4 +1,4 @@
-"""`lr="auto"`: the learning rate at which a rollout step changes the policy by a fixed amount.
+"""`lr="auto"`: the learning rate at which a rollout step changes the policy by a set amount.
 
 The change is KL(policy before || policy after) per token, and its target a share of the entropy.
 The KL grows with the square of the rate. So the rate starts low, jumps by the square root of
@@ -19,12 +19,13 @@ if TYPE_CHECKING:  # the report imports this module, and no torch
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
-TARGET = 0.03  # KL of a rollout step over the entropy
+TARGET_SCALE = 1.5  # see `target_share`
+TARGET_BOUNDS = (0.01, 0.25)
 NEAR = 2.0  # the search ends when the rate is within this factor of the right one
 SEARCH_FACTORS = (0.2, 10.0)  # bounds of one change of the rate during the search
 FOLLOW_FACTORS = (0.5, 1.3)  # and after it
 BLIND_FACTOR = 3.0  # of the search, while the KL is smaller than that of rounding
-FOLLOW_GAIN = 0.3  # share of a correction that is made after the search, on a log scale
+FOLLOW_GAIN = 0.5  # share of a correction that is made after the search, on a log scale
 
 
 class PolicyChange(NamedTuple):
@@ -35,13 +36,28 @@ class PolicyChange(NamedTuple):
     rounding: float = 0.0  # the KL that rounding alone shows
 
 
-def lr_correction(change: PolicyChange, schedule: float = 1.0) -> float:
+def target_share(rollout_step: int, length: float) -> float:
+    """The KL of a rollout step over the entropy.
+
+    It falls with the length of a response, whose tokens all share one reward, and during a run,
+    as ever more of a step's change is noise. The constants are fitted to small models
+    (experiments/learning_rate).
+
+    Args:
+        rollout_step: counted from 1.
+        length: mean tokens of a response.
+    """
+    return clamp(TARGET_SCALE / max(length, 1) / math.sqrt(rollout_step), *TARGET_BOUNDS)
+
+
+def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> float:
     """The factor on the peak rate with which a step at that rate would meet the target.
 
     Args:
+        share: see `target_share`.
         schedule: the mean rate of the step's updates over the peak rate.
     """
-    target = max(TARGET * change.entropy, change.rounding)  # less cannot be measured
+    target = max(share * change.entropy, change.rounding)  # less cannot be measured
     return schedule * math.sqrt(target / change.kl) if change.kl > 0 else math.inf
 
 
@@ -52,11 +68,11 @@ class AutoLR:
     lr: float = START_LR
     is_searching: bool = True
 
-    def update(self, change: PolicyChange, schedule: float) -> None:
+    def update(self, change: PolicyChange, share: float, schedule: float) -> None:
         """Corrects the rate after a rollout step; see `lr_correction`."""
         if schedule == 0 or not math.isfinite(change.kl + change.entropy):
             return
-        correction = lr_correction(change, schedule)
+        correction = lr_correction(change, share, schedule)
         if change.kl < change.rounding:
             # Such a change says little about the peak rate if a schedule has made it small.
             self.lr *= BLIND_FACTOR if self.is_searching else FOLLOW_FACTORS[1] ** schedule

@@ -18,13 +18,26 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, full_tensor, lost_update_fraction
 from rlzoo.ranks import all_gather
-from rlzoo.types import OptimizerFactory
+from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.values import LearningRate
 
 log = logging.getLogger(__name__)
 
+# Arguments of the schedules of torch and transformers that are learning rates, or may hold some
+ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_specific_kwargs")
+
 LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")  # arguments of schedules
 EMPTY_WARNING = 10  # updates in a row without a gradient before the first warning
+
+
+def is_relative(scheduler: SchedulerFactory | None) -> bool:
+    """Whether a schedule is known to multiply the optimizer's rate, and to name none itself."""
+    if scheduler is None:
+        return True
+    factory = scheduler if isinstance(scheduler, partial) else partial(scheduler)
+    package = str(getattr(factory.func, "__module__", "")).partition(".")[0]
+    names_rate = any(factory.keywords.get(name) for name in ABSOLUTE_RATES)
+    return package in ("torch", "transformers") and not names_rate
 
 
 def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:

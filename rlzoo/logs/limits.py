@@ -4,7 +4,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
@@ -32,6 +32,12 @@ class StepCosts(NamedTuple):
     pilots: int = 0  # responses at the start of each epoch
     steps_per_epoch: int = 1
     tokens: float = 0  # of a mean response; 0 if unknown
+    reused: int = 0  # of the pilots, which are among the responses of the epoch's steps
+
+    @property
+    def mean_responses(self) -> float:
+        """Generated responses of a rollout step, with its share of the pilots."""
+        return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
 
 class Spent(NamedTuple):
@@ -45,6 +51,33 @@ class Spent(NamedTuple):
     seconds: float = 0.0
 
 
+def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
+    """What `sampler.reuse` means in a run. Both may be objects, or their settings."""
+    reuse = getattr(sampler, "reuse", False)
+    if reuse == "auto":
+        is_unbiased = getattr(sampler, "weighting", None) == "unbiased"
+        return not is_unbiased and getattr(data, "partial_rollout_tokens", None) is None
+    return "first_step" if reuse == "first_step" else bool(reuse)
+
+
+def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCosts:
+    """The costs by the settings, with an epoch of so many prompts. A budget that is smaller than
+    the number of pilots adds to them.
+
+    Args:
+        sampler, data: objects, or their settings.
+    """
+    pilots = getattr(sampler, "pilots", None) or 0
+    reused = min(pilots, data.responses_per_prompt) if pilot_reuse(sampler, data) is True else 0
+    return StepCosts(
+        responses=data.responses_per_step,
+        updates=updates,
+        pilots=prompts * pilots,
+        steps_per_epoch=prompts * data.responses_per_prompt // data.responses_per_step or 1,
+        reused=prompts * reused,
+    )
+
+
 def run_length(
     limits: Limits, costs: StepCosts, max_epochs: int | None = None, done: Spent | None = None
 ) -> tuple[int, str] | None:
@@ -55,7 +88,9 @@ def run_length(
 
     def responses(steps: int) -> int:
         epochs = math.ceil(steps / costs.steps_per_epoch) - epochs_begun
-        return done.responses + (steps - done.steps) * costs.responses + epochs * costs.pilots
+        in_steps = (steps - done.steps) * costs.responses
+        reused = (steps - done.steps) * costs.reused // costs.steps_per_epoch
+        return done.responses + in_steps + epochs * costs.pilots - reused
 
     def tokens(steps: int) -> float:
         return done.tokens + costs.tokens * (responses(steps) - done.responses)

@@ -11,7 +11,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.learning.auto_lr import PolicyChange, peak_lr, set_peak_lr
+from rlzoo.learning.auto_lr import AutoLR, PolicyChange, peak_lr, set_peak_lr, target_share
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.logprobs import response_hidden, shares_prompts
@@ -22,22 +22,44 @@ from rlzoo.types import RolloutBatch, Rollouts, collate
 
 MAX_RESPONSES = 16
 MAX_POSITIONS = 512  # of all of them: 0.3 GB of host memory with 152,000 tokens in the vocabulary
-RESPONSES_PER_MEASURED = 64  # that a run with a fixed rate generates, which bounds the cost
+TOKENS_PER_MEASURED = 32  # that a run reads or generates for each one that it measures at
+MAX_INTERVAL = 16  # rollout steps between two measurements
+MEASUREMENTS_PER_DOUBLING = 4  # of the steps so far, at least, with an automatic rate
 HEAD_ROWS = 8192  # that are converted to float32 at once
 
 
-def num_measured(num_responses: int) -> int:
-    return min(MAX_RESPONSES, math.ceil(num_responses / 4))
+def measured_indices(rollouts: Rollouts) -> list[int]:
+    """At most a quarter of the responses, evenly spread over the prompts."""
+    candidates = rollouts.lengths.nonzero()[:, 0].tolist()
+    count = min(MAX_RESPONSES, math.ceil(len(candidates) / 4))
+    return [candidates[i * len(candidates) // count] for i in range(count)]
 
 
-def is_measured(algo: PolicyAlgorithm, rollouts: Rollouts, responses_per_step: int) -> bool:
-    """Whether the change of a rollout step is measured: every step that `lr="auto"` needs, and
-    otherwise so few that they cost little."""
+def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
+    """Whether the change of a rollout step is measured: so seldom that it costs little, except
+    early in a run with `lr="auto"`.
+
+    Intervals are powers of two, so that steps of different sizes agree on which are measured.
+    """
     if not rollouts.lengths.any():
         return False
-    share = num_measured(responses_per_step) / responses_per_step
-    interval = math.ceil(RESPONSES_PER_MEASURED * share)
-    return algo.auto_lr is not None or (rollouts.rollout_step + 1) % interval == 0
+    if auto_lr is not None and auto_lr.is_searching:
+        return True
+    step = rollouts.rollout_step + 1
+    tokens = int(rollouts.lengths.sum()) + sum(len(p.token_ids) for p in rollouts.prompts)
+    share = sum(map(rollouts.num_tokens, measured_indices(rollouts))) / tokens
+    interval = min(TOKENS_PER_MEASURED * share, MAX_INTERVAL)
+    if auto_lr is not None:
+        interval = min(interval, step / MEASUREMENTS_PER_DOUBLING)
+    power_of_two: int = 2 ** round(math.log2(max(interval, 1)))
+    return step % power_of_two == 0
+
+
+def apply_auto_lr(algo: PolicyAlgorithm) -> None:
+    """Gives the optimizer the automatic rate, if there is one, before a rollout step."""
+    if algo.auto_lr is not None:
+        schedules = [config.scheduler for config in algo.trainer.lr_scheduler_configs]
+        set_peak_lr(algo.trainer.optimizers[0], schedules, algo.auto_lr.lr)
 
 
 class ChangeMeter:
@@ -45,9 +67,9 @@ class ChangeMeter:
 
     def __init__(self, algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
         self.algo = algo
-        candidates = rollouts.lengths.nonzero()[:, 0].tolist()
-        count = num_measured(len(candidates))
-        indices = [candidates[i * len(candidates) // count] for i in range(count)]
+        length = float(rollouts.lengths.double().mean())
+        self.share = target_share(rollouts.rollout_step + 1, length)
+        indices = measured_indices(rollouts)
         by_rank = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, algo.pads)
         self.batches = [collate(rollouts.rows(x), algo.pad_token_id) for x in by_rank[world()[0]]]
         self.stride = math.ceil(int(rollouts.lengths[indices].sum()) / MAX_POSITIONS)
@@ -58,9 +80,6 @@ class ChangeMeter:
         self.factor = 0.0  # of the schedule, in the update that began last
         self.before = self.distributions()
         self.rounding = self.measure_rounding()
-        if algo.auto_lr is not None:
-            schedules = [config.scheduler for config in algo.trainer.lr_scheduler_configs]
-            set_peak_lr(algo.trainer.optimizers[0], schedules, algo.auto_lr.lr)
 
     def before_update(self) -> None:
         self.count_last_update()
@@ -80,7 +99,8 @@ class ChangeMeter:
         kl = max(self.divergence() - self.rounding, 0.0)
         entropy = mean_over_ranks(torch.special.entr(self.before.exp()).sum(-1))
         if self.algo.auto_lr is not None:
-            self.algo.auto_lr.update(PolicyChange(kl, entropy, self.rounding), self.schedule)
+            change = PolicyChange(kl, entropy, self.rounding)
+            self.algo.auto_lr.update(change, self.share, self.schedule)
         return {"step_kl": kl, "step_entropy": entropy}
 
     def measure_rounding(self) -> float:

@@ -37,7 +37,7 @@ def prepare_updates(
     groups = planning.training_groups(algo, batch)
     weights = sampler.weigh(batch) if len(batch) else None
     if weights is not None:
-        batch.weights = weights
+        batch.weights = weights if batch.weights is None else batch.weights * weights
     credit = score_and_credit(batch, groups, algo, on_progress)
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
     batch.needs_forward[sorted(algo.logprob_passes.with_gradient(groups, credit))] = True

@@ -11,15 +11,19 @@ from typing import Any, Literal, NamedTuple
 
 from rlzoo.errors import UserError
 from rlzoo.models.paths import local_folder, training_settings
+from rlzoo.values import LearningRate
 
 DECLARED = "rlzoo_defaults"  # key of config.json
+FULL_LR = 1e-6  # the papers' rate for 1.5B to 7B
+LORA_LR = 1e-5  # adapters need about ten times as much
+AUTO_LR_BELOW = 1_000_000_000  # parameters
 
 
 class ModelDefaults(NamedTuple):
     """What a training uses where nobody sets a value. These are the values of the papers for 1.5B
     to 7B; conf/model/hf.yaml explains them and names their sources."""
 
-    lr: float = 1e-6
+    lr: float = FULL_LR  # see `default_lr`
     critic_lr: float = 1e-5
     prompts_per_epoch: int = 1024
     responses_per_step: int = 1024
@@ -30,6 +34,23 @@ class ModelDefaults(NamedTuple):
     max_responses: int | None = None
     val_every: int | Literal["auto"] = "auto"
     checkpoint_every: int | None = None
+
+
+def default_lr(
+    num_parameters: int | None, has_lora: bool, declared: LearningRate | None
+) -> LearningRate:
+    """The learning rate of a training for which nobody sets one.
+
+    Args:
+        num_parameters: of the model without adapters; None if the training needs a number.
+        declared: the model's own rate, if it has one.
+    """
+    published = LORA_LR if has_lora else FULL_LR
+    if num_parameters is None:
+        return published if declared is None or declared == "auto" else declared
+    if num_parameters < AUTO_LR_BELOW and (has_lora or declared is None):
+        return "auto"
+    return published if declared is None else declared
 
 
 def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:

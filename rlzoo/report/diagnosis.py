@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 import pyarrow.parquet as pq
 
-from rlzoo.learning.auto_lr import TARGET, PolicyChange, clamp, lr_correction
+from rlzoo.learning.auto_lr import PolicyChange, clamp, lr_correction, target_share
 from rlzoo.logs.panels import phase_columns
 from rlzoo.report.runs import Run, damage, numbered_files
 
@@ -17,7 +17,8 @@ Z_95 = 1.96  # half the width of a 95% interval, in standard errors
 LAST = 5  # rollout steps whose mean is the recent value of a column
 LARGE_KL = 0.1  # nats per token within a rollout step
 SUSPECT_KL = 0.01  # the same, where it explains a score that has fallen
-FAR_FROM_TARGET = 2.5  # factor between a learning rate and that of `lr=auto`
+SOUND_CORRECTIONS = (0.4, 2.5)  # the rate of `lr=auto` over one that needs no advice
+SUSPECT_CORRECTION = 0.6  # the lower bound, if the score has fallen
 
 
 class Finding(NamedTuple):
@@ -33,7 +34,7 @@ def diagnose(run: Run) -> list[Finding]:
     order of the rules."""
     rules = (
         *(endless_responses, learning_rate, large_updates),
-        *(few_correct, update_problems, response_problems),
+        *(few_correct, constant_rewards, update_problems, response_problems),
         *(missing_signal, validation_trend, skipped_updates, damaged_files, slow_phase),
     )
     findings = [finding for rule in rules for finding in rule(run)]
@@ -160,6 +161,21 @@ def missing_signal(run: Run) -> Iterator[Finding]:
         yield Finding("watch", "Most groups have no training signal", f"{evidence}.", fix)
 
 
+def constant_rewards(run: Run) -> Iterator[Finding]:
+    """Reward parts that never vary. A condition that always or never holds, 1 or 0, may be fine."""
+    for name in run.metrics:
+        means = run.values(name) if name.startswith("reward/") and name.count("/") == 1 else []
+        is_constant = len(means) >= 3 and math.isclose(min(means), max(means))
+        if is_constant and abs(means[0]) not in (0, 1):
+            yield Finding(
+                "watch",
+                f"{name} does not change",
+                f"Its mean is {means[0]:.3g} in all {len(means)} rollout steps.",
+                "Check what the function reads. If the prompts are lists of messages, each of"
+                " TRL's completions is a list of messages too.",
+            )
+
+
 def has_fallen(run: Run) -> bool:
     """Whether the final validation is below the first or the best one by more than noise."""
     history = run.history()
@@ -172,22 +188,29 @@ def has_fallen(run: Run) -> bool:
 
 def learning_rate(run: Run) -> Iterator[Finding]:
     """A rate with which rollout steps change the policy far more or less than `lr=auto` would."""
-    changes = zip(run.values("step_kl"), run.values("step_entropy"), strict=False)
-    shares = [kl / entropy for kl, entropy in changes if entropy > 0]
+    names = "step_kl", "step_entropy", "rollout_step", "length/mean"
+    shares = []
+    targets = []
+    for kl, entropy, step, length in zip(*(run.metrics.get(x, []) for x in names), strict=False):
+        if kl is not None and entropy and step and length:
+            shares.append(kl / entropy)
+            targets.append(target_share(int(step), length))
     rates = run.values("lr")
     if not shares or not rates or run.config.get("lr") == "auto":
         return
     share = median(shares)
-    correction = lr_correction(PolicyChange(kl=share, entropy=1.0))
+    target = median(targets)
+    correction = lr_correction(PolicyChange(kl=share, entropy=1.0), target)
     evidence = (
-        f"The KL divergence of a rollout step is {share:.2%} of the entropy. Models of up to 135M"
-        f" parameters learn well near {TARGET:.0%}; larger ones may need less."
+        f"The KL divergence of a rollout step is {share:.2%} of the entropy. In such a run, models"
+        f" of up to 135M parameters learn well near {target:.0%}; larger ones may need less."
     )
     fix = f"Try lr={median(rates) * clamp(correction, 0.1, 10):.1g}, or lr=auto."
-    if correction < 1 / FAR_FROM_TARGET:
-        level: Literal["bad", "watch"] = "bad" if has_fallen(run) else "watch"
+    is_harmed = has_fallen(run)
+    if correction < (SUSPECT_CORRECTION if is_harmed else SOUND_CORRECTIONS[0]):
+        level: Literal["bad", "watch"] = "bad" if is_harmed else "watch"
         yield Finding(level, "The learning rate may be too high", evidence, fix)
-    elif correction > FAR_FROM_TARGET:
+    elif correction > SOUND_CORRECTIONS[1]:
         yield Finding("watch", "The learning rate may be too low", evidence, fix)
 
 
@@ -256,7 +279,7 @@ def slow_phase(run: Run) -> Iterator[Finding]:
     total = max(1, seconds.total())
     fixes = {
         "validation": "Raise val_every or lower datamodule.val_responses.",
-        "generating pilots": "Lower sampler.pilots, or set sampler.reuse=true.",
+        "generating pilots": "Lower sampler.pilots, unless they train (sampler.reuse).",
         "checkpointing": "Save less often, or set callbacks.checkpoint.asynchronous=true.",
         "teacher": "Set algo.teacher to the address of `vllm serve`, or replay its log-probs.",
         "weight sync": "Raise datamodule.responses_per_step: weights are sent once per step.",

@@ -50,7 +50,7 @@ class Groups(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """A group as it trained, without its pilots."""
+    """A group as it trained."""
 
     size: int
     num_correct: int

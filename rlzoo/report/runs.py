@@ -81,10 +81,12 @@ class Group(NamedTuple):
 
 
 def read_groups(path: Path) -> list[Group]:
-    """The groups of one file of rollouts."""
-    names = ("prompt_id", "verdict", "advantage")
+    """The groups of one file of rollouts, without pilots that are in a step's file too."""
+    names = ("prompt_id", "verdict", "advantage", "reused")
     columns = [name for name in names if name in pq.read_schema(path).names]
     table = pq.read_table(path, columns=columns)
+    if "reused" in columns:
+        table = table.filter(~table["reused"].to_numpy())
     ids = table["prompt_id"].combine_chunks().dictionary_encode()
     group = ids.indices.to_numpy()
     correct = np.array(table["verdict"].to_pylist()) == "right"

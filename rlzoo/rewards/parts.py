@@ -210,3 +210,12 @@ def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores
     references = [[x.replace(",", "") for x in prompt.accepted_answers] for prompt in prompts]
     correct = torch.tensor([a in b for a, b in zip(answers, references, strict=True)])
     return Scores(correct.float(), correct.char(), answers)
+
+
+@by_response
+def leading_number(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
+    """1 if the digits that a response begins with are the reference answer, else 0."""
+    matches = [re.match(r"\s*([0-9]+)", text) for text in texts]
+    answers = [match[1] if match else None for match in matches]
+    correct = torch.tensor([a in p.accepted_answers for a, p in zip(answers, prompts, strict=True)])
+    return Scores(correct.float(), correct.char(), answers)

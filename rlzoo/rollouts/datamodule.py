@@ -40,6 +40,8 @@ from rlzoo.compatibility import (
     renamed_attribute,
     upgrade_data_state,
 )
+from rlzoo.compatibility.defaults import restore_released_sampler
+from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.data.lazy import (
@@ -62,7 +64,7 @@ from rlzoo.data.templates import PromptSource, encode_split
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
-from rlzoo.introspection import ClassSignature
+from rlzoo.introspection import ClassSignature, unset_arguments
 from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import Limits, check_epoch
 from rlzoo.memory.workload import trainer_hardware
@@ -72,6 +74,7 @@ from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rng import default_seed, shuffled
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
 from rlzoo.samplers.base import Sampler, Uniform
+from rlzoo.samplers.gvm import GVM
 from rlzoo.types import Prompt, Rollouts, Update
 from rlzoo.values import AtLeast0, AtLeast1, PathText, Positive, Seed, ShareAbove0, Text
 
@@ -160,6 +163,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     )
     tokens_per_microbatch = AUTO_TOKENS  # that fit into memory beside the engine
     needs_offload = False  # whether the memory forecast has the trainer offloaded
+    released_defaults: dict[str, Any] | None = None  # of the sampler, in a released version's run
     source: PromptSource
     tokenizer: PreTrainedTokenizerBase
 
@@ -552,6 +556,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             "total_budget": self.total_budget,
             "steps_per_plan": self.steps_per_plan,
             "allocator": self.sampler.state_dict(),
+            "has_released_sampler": self.released_defaults is not None,
         }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
@@ -584,6 +589,15 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.drawn = state["drawn"]
         self.order.load_state_dict(state["shard"])
         self.sampler.load_state_dict(state["allocator"])
+        if state["has_released_sampler"]:
+            restored = restore_released_sampler(self.sampler, self.unset_gvm_settings())
+            self.released_defaults = (self.released_defaults or {}) | restored
+
+    def unset_gvm_settings(self) -> list[str]:
+        """The arguments of GVM that the program leaves to their defaults."""
+        if self._choices.sampler == "gvm" and self.callback_sampler() is None:
+            return [name for name in RELEASED_GVM if f"sampler.{name}" not in self._settings]
+        return unset_arguments(self.sampler, GVM)
 
     def fingerprint(self) -> dict[str, Any]:
         """Digests of the data, by which a resumed run recognizes them."""

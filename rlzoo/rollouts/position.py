@@ -88,21 +88,29 @@ class BudgetPosition:
         """Whether the next rollout step has budgets."""
         return self.budgets is not None
 
-    def next_prompts(self) -> tuple[list[Prompt], list[int]]:
-        """The prompts of the next rollout step and their budgets.
+    def upcoming_budgets(self) -> dict[str, int]:
+        """The budgets of the next rollout step, by prompt id.
 
         Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
         """
         assert self.budgets is not None, "set_budgets was not called"
         step_of_plan = self.rollout_step % self.steps_per_plan
-        quota = (step_of_plan + 1) * self.responses_per_step
-        shard = self.shard()
-        prompts: list[Prompt] = []
-        while self.drawn < quota and self.next_prompt < len(shard):
-            prompts.append(shard[self.next_prompt])
-            self.drawn += self.budgets[shard[self.next_prompt].id]
-            self.next_prompt += 1
-        return prompts, [self.budgets[prompt.id] for prompt in prompts]
+        remaining = (step_of_plan + 1) * self.responses_per_step - self.drawn
+        budgets = {}
+        for prompt in self.shard()[self.next_prompt :]:
+            if remaining <= 0:
+                break
+            budgets[prompt.id] = self.budgets[prompt.id]
+            remaining -= budgets[prompt.id]
+        return budgets
+
+    def next_prompts(self) -> tuple[list[Prompt], list[int]]:
+        """Hands out the prompts of the next rollout step and their budgets."""
+        budgets = [*self.upcoming_budgets().values()]
+        start = self.next_prompt
+        self.next_prompt += len(budgets)
+        self.drawn += sum(budgets)
+        return self.shard()[start : self.next_prompt], budgets
 
     def step_drawn(self) -> None:
         """Moves to the next rollout step; called before this one is trained on."""

@@ -35,7 +35,7 @@ class Auto(Uniform):
     Args:
         pool: number of candidates per chosen prompt.
         power: larger values prefer the best candidates more strongly. A very large one takes only
-            these, and the policy forgets the others (experiments/allocation).
+            these, and the policy forgets the others.
     """
 
     per_step = True

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from rlzoo.samplers.base import BoundedSampler, Observation, best_first, round_to_total
+from rlzoo.samplers.base import BoundedSampler, Observation, Reuse, best_first, round_to_total
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast0, AtLeast1, AtLeast2, ShareAbove0
 
@@ -128,8 +128,7 @@ class RateSampler(BoundedSampler):
         discount: see `AcceptRateEstimates`.
         pilots: responses to each prompt that are generated before budgets are set. With 0,
             estimates come from the rollouts of earlier epochs.
-        reuse: also trains on the pilots: in the next rollout step, when they are
-            on-policy, they replace as many responses of their prompts.
+        reuse: whether the pilots train, see `Sampler`.
     """
 
     def __init__(
@@ -138,7 +137,7 @@ class RateSampler(BoundedSampler):
         n_max: AtLeast1 | None = None,
         discount: ShareAbove0 = 0.99,
         pilots: AtLeast0 = 0,
-        reuse: bool = False,
+        reuse: Reuse = False,
     ) -> None:
         super().__init__(n_min, n_max)
         self.rates = AcceptRateEstimates(discount)
@@ -171,7 +170,7 @@ class Neyman(RateSampler):
         n_max: AtLeast1 | None = 16,
         discount: ShareAbove0 = 0.99,
         pilots: AtLeast0 = 4,
-        reuse: bool = False,
+        reuse: Reuse = False,
     ) -> None:
         super().__init__(n_min, n_max, discount, pilots, reuse)
 
@@ -199,7 +198,7 @@ class Knapsack(RateSampler):
         *,
         discount: ShareAbove0 = 0.99,
         pilots: AtLeast0 = 4,
-        reuse: bool = False,
+        reuse: Reuse = False,
     ) -> None:
         super().__init__(n_min, n_max, discount, pilots, reuse)
 
@@ -234,7 +233,7 @@ class VIP(RateSampler):
         *,
         discount: ShareAbove0 = 0.99,
         pilots: AtLeast0 = 4,
-        reuse: bool = False,
+        reuse: Reuse = False,
     ) -> None:
         super().__init__(n_min, n_max, discount, pilots, reuse)
 

@@ -16,14 +16,13 @@ from typing import Literal
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
+from rlzoo.tasks.splits import MAX_REPEATS, split_of
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, Seed, Share
 
 Family = Literal["sums", "products", "order_of_operations", "remainders", "equations", "long_sums"]
 Level = Literal[1, 2, 3, 4, 5]
 LEVELS: tuple[Level, ...] = (1, 2, 3, 4, 5)
-SPLITS = {"train": range(0, 80), "val": range(80, 90), "test": range(90, 100)}  # hash buckets
-MAX_REPEATS = 500  # repeated problems in a row, after which a family and level has no new ones
 
 
 @dataclass
@@ -202,12 +201,6 @@ USUAL: tuple[Family, ...] = tuple(name for name in FAMILIES if name != "long_sum
 
 def write(lines: list[str], answer: int) -> str:
     return " ".join([*lines, f"\\boxed{{{answer}}}"])
-
-
-def split_of(question: str) -> str:
-    """The split a question belongs to, by its hash: the same text can never be in two."""
-    bucket = int.from_bytes(hashlib.blake2b(question.encode(), digest_size=4).digest(), "big") % 100
-    return next(name for name, buckets in SPLITS.items() if bucket in buckets)
 
 
 def problems(

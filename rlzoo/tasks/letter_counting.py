@@ -16,11 +16,12 @@ import hashlib
 import random
 import string
 from dataclasses import dataclass
+from itertools import islice
 
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
-from rlzoo.tasks.arithmetic import MAX_REPEATS, split_of
+from rlzoo.tasks.splits import distinct_prompts
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, Seed
 
@@ -121,18 +122,16 @@ class LetterCountingPrompts:
         if split not in self.counts:
             raise UserError(f"data has no split {split!r}; there are {list(self.counts)}.")
         rng = random.Random(f"{self.seed}/letter_counting/{split}")
-        problems: dict[Problem, None] = {}  # a set that keeps its order
-        repeats = 0
-        while len(problems) < self.counts[split]:
+
+        def generate() -> Prompt:
             problem = Problem.draw(rng, rng.randint(self.min_letters, self.max_letters))
-            if split_of(problem.question) != split:
-                continue
-            repeats = repeats + 1 if problem in problems else 0
-            if repeats > MAX_REPEATS:
-                raise UserError(
-                    f"data.num_{split}={self.counts[split]}, but only {len(problems)} distinct"
-                    f" words of {self.min_letters} to {self.max_letters} letters were found for"
-                    " that split. Ask for fewer, or raise data.max_letters."
-                )
-            problems[problem] = None
-        return [problem.to_prompt(self.chain_of_thought) for problem in problems]
+            return problem.to_prompt(self.chain_of_thought)
+
+        prompts = [*islice(distinct_prompts(generate, split), self.counts[split])]
+        if len(prompts) < self.counts[split]:
+            raise UserError(
+                f"data.num_{split}={self.counts[split]}, but only {len(prompts)} distinct"
+                f" words of {self.min_letters} to {self.max_letters} letters were found for"
+                " that split. Ask for fewer, or raise data.max_letters."
+            )
+        return prompts

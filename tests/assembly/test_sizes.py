@@ -20,6 +20,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop
+from rlzoo.loop.costs import describe_costs
 from tests import warm
 from tests.config.composed import compose
 
@@ -43,7 +44,7 @@ def sizes(*overrides: str) -> tuple:
 
 
 def test_each_model_brings_its_sizes():
-    assert sizes() == (64, 256, 96, "error", 10752, "auto", 1, False)
+    assert sizes() == (64, 256, 96, "error", 7168, "auto", 1, False)
     assert sizes(*HF) == (1024, 1024, 3072, "drop", None, "auto", None, "auto")
 
 
@@ -126,28 +127,34 @@ def test_validation_is_due_at_its_interval_and_at_the_end():
     assert not Validation(0).due(data, ended=False)
 
 
+def costs_line(loop):
+    return describe_costs(loop.data, loop.step_costs, loop.run.limits, loop.validation)
+
+
 def test_costs_of_step_plan_and_validation_are_logged():
     loop = RolloutLoop.__new__(RolloutLoop)
     loop.data, loop.validation = data_of(512), Validation("auto")
     loop.data.sampler = SimpleNamespace(pilots=4)
+    loop.data.responses_per_prompt = 8
+    loop.data.prompts_per_plan = 1024
     loop.run, loop.algo = SimpleNamespace(limits=Limits()), SimpleNamespace(updates_per_step=4)
     costs = (
         "A rollout step generates 1,024 responses (up to 3,145,728 tokens), new budgets, every 8"
         " steps, 4,096 pilots, a validation, every 24 steps, 4,096 responses."
     )
-    assert loop.describe_costs() == costs
+    assert costs_line(loop) == costs
     loop.run.limits = Limits(max_responses=1000)
-    assert loop.describe_costs().endswith(
+    assert costs_line(loop).endswith(
         "The run ends after one whole step, although limits.max_responses=1,000 is less. Smaller"
         " steps: datamodule.responses_per_step."
     )
     loop.run.limits = Limits(max_responses=100_000)
-    assert loop.describe_costs() == costs
+    assert costs_line(loop) == costs
     # 3 steps of 1,024 responses, the pilots of the first, 2 validations of 4,096
     for limits in (Limits(max_responses=7000), Limits(max_responses=100_000, max_updates=12)):
         loop.run.limits = limits
         short = costs.replace("every 24 steps", "at the start and the end")
-        assert loop.describe_costs() == f"{short} Validation is 64% of all responses."
+        assert costs_line(loop) == f"{short} Validation is 64% of all responses."
 
 
 def val_prompts(*overrides: str) -> int | None:

@@ -3,17 +3,21 @@
 import pytest
 import torch
 
+from rlzoo.loop import prepare_updates
+from rlzoo.samplers import GVM, Uniform
 from rlzoo_bench._gradient_noise import (
     RESPONSES,
     Plan,
     log_rate,
+    loss_weights,
     noise,
     rate,
     redrawn,
-    uniform,
 )
 from rlzoo_bench._gradient_pool import Pool
 from rlzoo_bench.gradient_variance import lost, partial_spearman
+from tests.recorded import judged, recorded_rollouts
+from tests.zoo import build, flat, prepared
 
 
 def made_up(prompts: int = 6, size: int = 400) -> Pool:
@@ -28,10 +32,28 @@ def made_up(prompts: int = 6, size: int = 400) -> Pool:
     )
 
 
+class EqualPrompts(Uniform):
+    weigh = GVM(weighting="per_prompt_mean").weigh
+
+
+@pytest.mark.parametrize("weighting", ["uniform", "per_prompt_mean"])
+@pytest.mark.parametrize("objective, name", [("ln_p", "raft_pp"), ("p", "rloo")])
+def test_responses_have_the_weights_of_training(objective, name, weighting):
+    algo = build(name, updates=1, aggregation="token_mean", reward_scale="zero_one")
+    rollouts = judged(recorded_rollouts((2, 6)), [1.0, 0.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0])
+    sampler = GVM(weighting=weighting)
+    prepared(algo, rollouts)  # has a trainer then
+    (batch,) = flat(prepare_updates(rollouts, algo, sampler=sampler))
+    trained = (batch.weights * batch.advantages)[:, 0]
+    pool = Pool(rollouts.correct.expand(2, 8), rollouts.lengths.expand(2, 8), torch.zeros(0), {})
+    weights = loss_weights(pool, sampler, objective, rollouts.group_ids, torch.arange(8))
+    torch.testing.assert_close(*((x / x.max())[x != 0].sort().values for x in (trained, weights)))
+
+
 @pytest.mark.slow
 def test_variance_of_uniform_budgets_is_the_analytic_one():
     pool = made_up()
-    steps = redrawn(pool, Plan(uniform), "head", repeats=3000, seed=0)
+    steps = redrawn(pool, Plan(EqualPrompts), "head", repeats=3000, seed=0)
     assert steps.tokens == 6 * RESPONSES * 3
     truth = torch.stack([log_rate(s, r) for s, r in zip(pool.sketches, pool.correct, strict=True)])
     found = noise(steps, "ln_p", truth, torch.ones(6))

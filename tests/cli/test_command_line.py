@@ -32,7 +32,7 @@ def test_settings_to_change_first_are_those_of_the_readme():
     names = [row.split("`")[1] for row in rows_of("README.md", "Settings")]
     lines = usage.overview().splitlines()[2:12]
     assert [line.split("=")[0].strip() for line in lines] == names
-    assert "  lr=0.0001                peak learning rate" in lines
+    assert "  lr=0.0001                peak learning rate, or auto" in lines
 
 
 @pytest.mark.slow
@@ -61,7 +61,9 @@ def test_every_choice_says_what_it_is():
             "algo=gspo dual_clip=?",
             ["algo.dual_clip=null", "algo/clipped.yaml)\n", "algo/gspo.yaml)"],
         ),
-        ("model=hf lr=?", ["lr=1.0e-06\n", "peak learning rate", "model/hf.yaml)"]),
+        ("model=hf lr=?", ["lr=auto below 1B parameters and 1e-06 ", "model/hf.yaml)"]),
+        ("lr=?", ["lr=0.0001\n", "peak learning rate"]),
+        ("model=hf algo=sft model.lora.r=4 lr=?", ["lr=1.0e-05\n"]),
         ("model=hf max_responses=?", ["limits.max_responses='${passes:3}'\n", "model/hf.yaml)"]),
         ("model.lora=?", ["model.lora=null\n", "LoRA: {r: 16"]),
         ("tis_cap=2.0 tis_cap=?", ["algo.tis_cap=2.0\n"]),

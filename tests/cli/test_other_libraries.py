@@ -60,8 +60,9 @@ def test_setting_of_trl_or_verl_is_translated(override, words):
     assert words in message_of(raised.value)
 
 
-def test_page_has_the_tables():
-    assert "\n".join(tables()) in (conf_dir().parent / "docs" / "coming_from.md").read_text()
+def test_page_has_the_table_of_steps():
+    first_table = "\n".join(tables()).partition("\n### ")[0]
+    assert first_table in (conf_dir().parent / "docs" / "coming_from.md").read_text()
 
 
 def test_settings_of_the_tables_exist():

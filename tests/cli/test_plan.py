@@ -94,11 +94,18 @@ def test_an_epoch_shorter_than_a_step_can_be_planned():
 
 
 def test_a_plan_is_printed_and_leaves_nothing_behind(tmp_path):
-    """As docs/scale.md shows it."""
     command = "experiment=minimalist/raft_pp_qwen25_math_7b plan=true"
     output = warm.passed(tmp_path / "run", *command.split(), small=False)
-    page = (ROOT / "docs" / "scale.md").read_text()
-    assert f"rlzoo run {command}\n```\n\n```\n{output}```" in page, output
+    lines = {" ".join(line.split()) for line in output.splitlines()}
+    assert lines >= {
+        "Qwen/Qwen2.5-Math-7B on 8 x H100 of 85.0 GB, estimated: nothing is loaded.",
+        "rollout steps 300 300 300",
+        "tokens generated 1,060,000,000 2,110,000,000 4,220,000,000",
+        "total hours 12.6 21.7 46.6",
+        "total 65.9 78.5 80.7",
+        "It fits.",
+        "The run ends at limits.max_responses=1,228,800.",
+    }, output
     assert not (tmp_path / "run").exists()
 
 

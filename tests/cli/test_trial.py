@@ -6,7 +6,7 @@ import pytest
 from omegaconf import OmegaConf
 
 import rlzoo
-from rlzoo.cli.trial import Signal, Trial, advice
+from rlzoo.cli.trial import Signal, Trial, advice, duration
 from rlzoo.launch.run_dir import claim
 from tests import warm
 
@@ -22,14 +22,14 @@ def one_step_alone(monkeypatch):
 def settings(**changes):
     """What `advice` reads of a configuration."""
     data = {"max_response_tokens": 200, "responses_per_step": 128}
-    keys = {"lr": 1e-5, "model": {"lora": None}, "trainer": {"accelerator": "cpu"}}
+    keys = {"model": {"lora": None}, "trainer": {"accelerator": "cpu"}}
     return OmegaConf.create(keys | changes | {"datamodule": data | changes.get("datamodule", {})})
 
 
-def advised(signals, hours=0.1, parameters=4e8, **changes):
+def advised(signals, hours=0.1, **changes):
     trial = Trial()
     trial.signals = signals
-    return [setting for setting, _ in advice(settings(**changes), trial, parameters, hours)]
+    return [setting for setting, _ in advice(settings(**changes), trial, hours)]
 
 
 def test_a_trial_reports_on_one_step_and_leaves_the_directory_to_the_run(tmp_path):
@@ -58,8 +58,6 @@ def test_advice_fits_what_was_found():
     assert advised({"yours": POOR, "number": WELL}) == ["data/template=number"]
     cut_off = WELL._replace(ended=0.2)
     assert advised({"yours": cut_off}) == ["max_response_tokens=800"]
-    assert advised({"yours": WELL}, lr=1e-6) == ["lr=auto"]
-    assert advised({"yours": WELL}, lr=1e-6, parameters=7e9) == []
     short = "responses_per_step=64 max_seconds=1800"
     assert advised({"yours": WELL}, hours=30) == [f"{short} max_response_tokens=62"]
     assert advised({"yours": WELL._replace(longest_correct=150)}, hours=30) == [short]
@@ -74,6 +72,11 @@ def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
 
 
 def test_trial_in_a_program(tmp_path, capsys):
-    run = rlzoo.train(*warm.SMALL, trial=True, run_dir=tmp_path)
-    assert "prompts that teach" in capsys.readouterr().out
+    run = rlzoo.train(*warm.SMALL, trial=True, max_responses=16, run_dir=tmp_path)
+    output = capsys.readouterr().out
+    assert "prompts that teach" in output and "has 1 rollout step and" in output
     assert run.metrics["reward"].notna().sum() == 1
+
+
+def test_short_run_does_not_take_zero_minutes():
+    assert [*map(duration, (1e-4, 0.5, 2))] == ["0.4 seconds", "30.0 minutes", "2.0 hours"]

@@ -14,7 +14,7 @@ RELEASED = [
 @pytest.mark.parametrize("resumed", RELEASED, ids=["with sizes", "format 1"])
 @pytest.mark.parametrize(
     ("overrides", "expected"),
-    [([], (9216, 8)), (["limits.max_responses=10752", "val_every=auto"], (10752, "auto"))],
+    [([], (9216, 8)), (["limits.max_responses=7168", "val_every=auto"], (7168, "auto"))],
 )
 def test_released_defaults_stay_unless_overridden(resumed, overrides, expected):
     with hydra_config(overrides) as cfg:
@@ -31,3 +31,9 @@ def test_run_without_a_setting_resumes_as_it_began(name):
     assert cfg[group][name] == today
     keep_released_behavior(cfg, {group: {}})
     assert cfg[group][name] == released
+
+
+def test_each_released_length_of_a_run_stays():
+    cfg = compose_in_program([], "train")
+    keep_released_sizes(cfg, {"sizes": {"max_responses": 10752}})
+    assert cfg.limits.max_responses == 10752

@@ -179,9 +179,12 @@ def test_trainer_of_the_readme_trains(in_tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_trainer_of_the_example_trains(in_tmp_path):
+def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
+    budgets = [2, 3, 4, 7]
+    monkeypatch.setattr("rlzoo.samplers.GVM.budgets", lambda *_: budgets)
     trainer = program("lightning_trainer", "d7a761c8").main(max_epochs=1, **SMALL)
-    assert trainer.callback_metrics["responses"] == 16 + 4 * 4  # with pilots
+    metrics = trainer.callback_metrics
+    assert metrics["responses"] == 16 + sum(max(0, 4 - n) for n in budgets)  # pilots beyond these
     (scores,) = trainer.validate(trainer.lightning_module, datamodule=trainer.datamodule)
     assert scores["val/avg_at_8"] > 0
 

@@ -251,12 +251,12 @@ OLD_SETTINGS = (  # given together: each with today's keys and their values
     },
     {
         "algo.overlong_filter=false": {"reward.truncated": "score"},
-        "sampler.callback.max_tokens=4096": {"sampler.pilots": 4},
-        "callbacks.sampler=null": {"sampler.pilots": 4},
+        "sampler.callback.max_tokens=4096": {"sampler.pilots": GVM().pilots},
+        "callbacks.sampler=null": {"sampler.pilots": GVM().pilots},
     },
     {
         "reward.truncated_is_wrong=true": {"reward.truncated": "wrong"},
-        "sampler.allocator.alpha=0.5": {"sampler.pilots": 4, "sampler.alpha": 0.5},
+        "sampler.allocator.alpha=0.5": {"sampler.pilots": GVM().pilots, "sampler.alpha": 0.5},
     },
     {"~callbacks.training_phase": {}},
 )
@@ -326,6 +326,7 @@ def test_a_sampler_file_with_an_allocator_and_a_callback_is_read(
         sampler = instantiate(cfg.sampler)
     assert type(sampler) is get_class(target)
     assert (sampler.n_max, sampler.pilots, sampler.needs) == (7, pilots, needs)
+    assert not sampler.reuse and getattr(sampler, "cost", "responses") == "responses"
 
 
 class OwnSampler(Sampler):

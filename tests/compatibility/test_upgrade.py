@@ -91,7 +91,7 @@ def test_prefetched_rollouts_with_old_fields_are_restored():
     }
     state = run_state({"callbacks": {"Loop": {"ahead": ahead}}})
     rollouts = restore_rollouts(state["ahead"], [Prompt("a", "1 + 1?", "2")])
-    assert rollouts.engine_logprobs is logprobs
+    assert rollouts.engine_logprobs == logprobs
     assert rollouts.num_unparsed_references == 2
 
 

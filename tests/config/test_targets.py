@@ -128,7 +128,7 @@ def test_what_is_not_there_is_said():
 class Passing(GRPO):
     """Passes an argument on that it gives a default of its own, without an annotation."""
 
-    def __init__(self, policy, optimizer, *, group_size=4, **shared):
+    def __init__(self, policy, optimizer, *, group_size=4, strength: float = 1.0, **shared):
         super().__init__(policy, optimizer, group_size=group_size, **shared)
 
 

@@ -307,3 +307,8 @@ def test_a_file_of_joined_data_sets_is_named_as_such(tmp_path: Path) -> None:
         UserError, match="line 251: .*If the file joins data sets, list their files"
     ):
         load(tmp_path, rows)
+
+
+def test_bare_question_is_preferred_to_a_column_that_wraps_it(tmp_path: Path) -> None:
+    (prompt,) = load(tmp_path, [{"problem": "Solve 1+1 now.", "question": "1+1", "answer": 2}])
+    assert prompt.question == "1+1"

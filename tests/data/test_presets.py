@@ -26,6 +26,7 @@ SUITES = sorted(
 )
 FILES = {
     "file",
+    "sums",
     "jsonl",
     "parquet",
     "arithmetic",

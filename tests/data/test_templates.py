@@ -11,6 +11,7 @@ from transformers import PreTrainedTokenizerFast
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate, template_variables
 from rlzoo.errors import UserError
+from rlzoo.introspection import constructor_arguments
 from rlzoo.types import Prompt
 from tests.overrides import compose
 
@@ -315,5 +316,5 @@ def test_file_sources_carry_the_papers_template(name: str) -> None:
 
 def test_arithmetic_carries_the_bare_template() -> None:
     source = instantiate(compose().data)
-    assert vars(source.template) == vars(PromptTemplate())
+    assert constructor_arguments(source.template) == constructor_arguments(PromptTemplate()) != {}
     assert source.counts == {"train": 4096, "val": 256, "test": 512}

@@ -11,9 +11,18 @@ from torch.optim import lr_scheduler
 from rlzoo import GRPO
 from rlzoo.assembly.record import describe_algorithm
 from rlzoo.errors import UserError
-from rlzoo.learning.auto_lr import START_LR, TARGET, AutoLR, PolicyChange, set_peak_lr
+from rlzoo.learning.auto_lr import START_LR, AutoLR, PolicyChange, set_peak_lr, target_share
 from rlzoo.learning.optimization import learning_rates
 from rlzoo.supervised import SFT
+
+TARGET = 0.03
+
+
+@pytest.mark.parametrize(
+    "step, length, share", [(1, 0, 0.25), (4, 5, 0.15), (16, 25, 0.015), (1, 16_000, 0.01)]
+)
+def test_target_falls_with_steps_and_length_within_bounds(step, length, share):
+    assert target_share(step, length) == pytest.approx(share)
 
 
 @pytest.mark.parametrize("schedule", [1.0, 0.3])
@@ -24,7 +33,7 @@ def test_rate_is_found_through_noise_without_a_large_step(best, schedule):
     rates = []
     for _ in range(40):
         kl = TARGET * 0.2 * (schedule * auto.lr / best) ** 2 * rng.lognormvariate(0, 0.5)
-        auto.update(PolicyChange(kl, 0.2), schedule)
+        auto.update(PolicyChange(kl, 0.2), TARGET, schedule)
         rates.append(auto.lr / best)
     assert max(rates) < 2 and min(rates[8:]) > 0.5
 
@@ -32,7 +41,7 @@ def test_rate_is_found_through_noise_without_a_large_step(best, schedule):
 @pytest.mark.parametrize("kl, schedule", [(0.0, 0.0), (math.nan, 1.0), (math.inf, 1.0)])
 def test_step_without_update_or_number_is_ignored(kl, schedule):
     auto = AutoLR()
-    auto.update(PolicyChange(kl, 0.2), schedule)
+    auto.update(PolicyChange(kl, 0.2), TARGET, schedule)
     assert auto == AutoLR()
 
 
@@ -45,13 +54,13 @@ def test_change_that_rounding_hides_leads_to_no_large_step(best, warm_up):
         schedule = min(1, step / warm_up)
         assert schedule * auto.lr < 3 * best
         kl = TARGET * (schedule * auto.lr / best) ** 2
-        auto.update(PolicyChange(kl if kl > rounding else 0.0, 1.0, rounding), schedule)
+        auto.update(PolicyChange(kl if kl > rounding else 0.0, 1.0, rounding), TARGET, schedule)
     assert auto.lr == pytest.approx(best, rel=0.1)
 
 
 def test_target_is_never_below_the_rounding():
     auto = AutoLR()
-    auto.update(PolicyChange(kl=1e-3, entropy=1e-4, rounding=1e-3), 1.0)
+    auto.update(PolicyChange(kl=1e-3, entropy=1e-4, rounding=1e-3), TARGET, 1.0)
     assert auto.lr == START_LR
 
 

@@ -256,7 +256,7 @@ def test_run_without_a_signal_ends_with_the_initial_policy(options, tmp_path):
 def test_steps_without_responses_are_logged_and_resumed(tmp_path):
     """One prompt has more than a step's responses, so the steps after it draw none."""
     options = ("algo=ppo", "algo.kl_coef=0.1", "algo.kl_in=reward")
-    options += ("sampler=gvm", "sampler.n_max=null", "sampler.pilots=1")
+    options += ("sampler=gvm_paper", "sampler.pilots=1")
     options += ("datamodule.responses_per_step=4", "datamodule.responses_per_prompt=2")
     options += (
         "reward.parts.accuracy._target_=tests.constant_reward.OneRight",

@@ -175,8 +175,8 @@ def test_refusal_names_the_cure_before_the_first_response(entry, tmp_path, monke
 
 def test_manual_names_what_is_refused_and_nothing_that_always_works():
     section = DOCUMENT.read_text().partition("## What is refused")[2]
-    first_cells = " ".join(line.split("|")[1] for line in section.splitlines() if line[:1] == "|")
-    documented = set(re.findall(r'`"?(?:\w+\.)?([\w-]+)', first_cells))
+    items = " ".join(line for line in section.splitlines() if line.startswith("- "))
+    documented = set(re.findall(r'`"?(?:\w+\.)?([\w-]+)', items))
     names = {entry.partition(":")[0].partition(".")[2] for entry in REFUSED}
     assert names <= documented
     others = {entry.partition(".")[2] for entry in entries_of_lightning()} - names

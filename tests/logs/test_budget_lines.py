@@ -18,7 +18,9 @@ LINE = re.compile(r"^budgets (\d+) to (\d+)(?:; (\d+) of (\d+) prompts got none)
 def gvm_run(tmp_path_factory):
     """The directory, the output and the budgets of a run with one plan."""
     run_dir = tmp_path_factory.mktemp("gvm")
-    output = warm.passed(run_dir, "sampler=gvm", "sampler.pilots=1", "limits.max_responses=40")
+    output = warm.passed(
+        run_dir, "sampler=gvm_paper", "sampler.pilots=1", "limits.max_responses=40"
+    )
     budgets = pd.read_parquet(run_dir / "budgets" / "plan_0000.parquet").budget
     assert budgets.min() == 0
     return run_dir, output, budgets

@@ -22,7 +22,7 @@ from tests import warm
 from tests.released import FIXTURES
 
 GVM = (  # one rollout step of 16 responses after 16 pilots, validated twice with 3 responses
-    "sampler=gvm",
+    "sampler=gvm_paper",
     "sampler.pilots=2",
     "datamodule.responses_per_prompt=2",
     "datamodule.val_responses=3",

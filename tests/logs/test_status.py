@@ -121,7 +121,8 @@ WATCHED = f"+callbacks.mine._target_={__name__}.PrintsStatus"
 @pytest.mark.parametrize(
     "overrides, total",
     [
-        (("sampler=gvm", "sampler.pilots=2", "limits.max_responses=96"), 4),
+        (("sampler=gvm", "limits.max_responses=64"), 4),
+        (("sampler=gvm_paper", "sampler.pilots=2", "limits.max_responses=96"), 4),
         (("limits.max_responses=null", "trainer.max_epochs=1"), 2),
     ],
 )

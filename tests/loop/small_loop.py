@@ -20,6 +20,8 @@ class Data:
     rollout_step = epochs_done = 0
     updates_per_step = 2
     prompts_per_epoch, sampler = 4, Uniform()
+    responses_per_prompt = 2
+    responses_per_step = 8
 
     def exhausted(self) -> None:
         return None
@@ -55,6 +57,7 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
     )
     loop = RolloutLoop(record={})
     set_up(loop, run, LightningModule())
+    loop.algo.updates_per_step = Data.updates_per_step
     loop.weight_sync = SimpleNamespace(sync=says("sync"))
     loop.validation = SimpleNamespace(due=lambda *where: ["held out"], validate=validate)
     loop.rollout_log = SimpleNamespace(write=says("log"))

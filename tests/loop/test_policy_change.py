@@ -1,6 +1,7 @@
 """`step_kl`, and runs with `lr="auto"`."""
 
 import copy
+from dataclasses import replace
 
 import pandas as pd
 import pytest
@@ -8,9 +9,11 @@ import torch
 
 from rlzoo import GRPO, PPO
 from rlzoo.learning.auto_lr import START_LR, AutoLR
+from rlzoo.loop.policy_change import is_measured, measured_indices
 from tests import warm
 from tests.lightning_table.programs import fit, make_algo, make_data, weights
 from tests.loop.whole_runs import run
+from tests.recorded import recorded_rollouts
 
 pytestmark = pytest.mark.slow
 
@@ -43,10 +46,32 @@ def test_change_of_one_update_is_that_of_the_plain_forward(tmp_path):
 
 def test_measuring_leaves_a_fixed_rate_run_as_it_is(tmp_path, monkeypatch):
     plain = fit(tmp_path)
-    monkeypatch.setattr("rlzoo.loop.policy_change.RESPONSES_PER_MEASURED", 1)
+    monkeypatch.setattr("rlzoo.loop.policy_change.TOKENS_PER_MEASURED", 1)
     measured = fit(tmp_path)
     assert "step_kl" in measured.callback_metrics.keys() - plain.callback_metrics.keys()
     assert torch.equal(weights(plain.lightning_module), weights(measured.lightning_module))
+
+
+@pytest.mark.parametrize("auto_lr", [None, AutoLR(is_searching=False)])
+@pytest.mark.parametrize("groups", [2, 16, 128])
+def test_later_steps_measure_few_of_their_tokens(groups, auto_lr):
+    rollouts = recorded_rollouts((8,) * groups)
+    steps = [replace(rollouts, rollout_step=step) for step in range(64, 128)]
+    measured = sum(len(measured_indices(x)) for x in steps if is_measured(x, auto_lr))
+    assert 0 < measured <= sum(map(len, steps)) / 32
+
+
+def test_every_step_has_the_rate_of_the_last_measurement(tmp_path):
+    class Checks(GRPO):
+        def on_train_batch_start(self, *args):
+            assert self.trainer.optimizers[0].param_groups[0]["lr"] == pytest.approx(
+                self.auto_lr.lr
+            )
+            measured.append(self.loop.change_meter is not None)
+
+    measured = []
+    fit(tmp_path, algo=make_algo(Checks, lr="auto", scheduler=None), max_epochs=5)
+    assert all(measured[:8]) and not all(measured)
 
 
 def test_steps_that_leave_the_policy_unchanged_keep_the_rate(tmp_path):

@@ -37,8 +37,8 @@ def test_a_run_directory_explains_itself(reference):
     for name in ("config.yaml", "environment.json", "metrics.csv", "ledger.csv"):
         assert (reference / name).stat().st_size > 0
     summary = summary_of(reference)
-    assert summary["responses"] == 192
-    assert summary["pilot_share"] == pytest.approx(64 / 192)
+    assert summary["responses"] == 128
+    assert summary["pilot_share"] == 0  # all pilots have trained
     steps = len(read_rows(reference / "metrics.csv")) - 1  # the first row is a validation
     assert summary["updates"] == 2 * steps
     assert 0 < summary["planning_share"] < 1

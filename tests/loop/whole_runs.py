@@ -27,7 +27,7 @@ SMALL = (
     "datamodule.max_response_tokens=32",  # most of the tiny policy's answers have fewer
     "sampler=gvm",
     "sampler.pilots=2",
-    "limits.max_responses=192",  # two epochs of 32 pilots and 64 responses
+    "limits.max_responses=128",  # two epochs of 64 responses, half of them pilots
     "algo.updates=2",
     "report=false",
 )

@@ -503,7 +503,7 @@ def overrides_of(command: str) -> list[str]:
     return [word for word in words if word not in ("...", "data=...") and "=" in word]
 
 
-ON_GPUS = [line for page in ("docs/scale.md", "README.md") for line in commands(page)]
+ON_GPUS = [line for line in commands("docs/launching.md") if "model.path=" in line]
 
 
 @pytest.mark.parametrize("line", ON_GPUS, ids=range(len(ON_GPUS)))

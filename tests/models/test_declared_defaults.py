@@ -1,8 +1,6 @@
 """Learning rates and sizes are data in a model's files, whichever model it is."""
 
-import json
 import shutil
-from pathlib import Path
 
 import pytest
 from transformers import AutoModelForCausalLM
@@ -18,18 +16,10 @@ from rlzoo.export import export
 from rlzoo.models.defaults import ModelDefaults, model_defaults
 from rlzoo.models.paths import TINY
 from tests import warm
-from tests.other_model import make_other_model
+from tests.other_model import declare, make_other_model
 from tests.released import FIXTURES
 
 OWN = {"lr": 3e-5, "max_response_tokens": 40}
-
-
-def declare(folder, defaults):
-    file = Path(folder) / "config.json"
-    config = json.loads(file.read_text())
-    config.pop("rlzoo_defaults", None)
-    file.write_text(json.dumps(config | ({"rlzoo_defaults": defaults} if defaults else {})))
-    return folder
 
 
 def undeclared_copy_of_tiny(folder):
@@ -56,7 +46,7 @@ def test_any_model_may_declare_defaults(tmp_path):
     folder = declare(make_other_model(tmp_path), OWN)
     assert configured(f"model={folder}") == model_defaults(folder) == ModelDefaults(**OWN)
     assert configured(f"model={folder}", "lr=1e-6").lr == 1e-6
-    assert configured("model=hf", f"model.path={folder}") == ModelDefaults()
+    assert configured("model=hf", f"model.path={folder}") == ModelDefaults(lr=OWN["lr"])
     assert model_choice(AutoModelForCausalLM.from_pretrained(folder)) == {"model": "declared"}
     cfg = compose_config([f"model={folder}"], "train")
     assert len(automatic_sizes(cfg)) == 4

@@ -11,6 +11,7 @@ from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.saving import save_policy
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.models.transformers4 import add_old_names
 
 SIZES = {
     **{"vocab_size": 352, "hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2},
@@ -71,6 +72,15 @@ def test_model_that_transformers_5_wrote_gets_old_names(tmp_path):
     config, _ = exported(tmp_path, "gemma3_text", {"head_dim": 16, "rope_parameters": layers}, {})
     expected = FAMILIES["gemma3_text"]
     assert {key: config.get(key) for key in expected} == expected
+
+
+def test_old_key_that_would_replace_a_new_value_is_left_out(tmp_path):
+    kind = CONFIG_MAPPING["llama"]
+    (tmp_path / "config.json").write_text(json.dumps(SIZES | {"rope_scaling": LINEAR}))
+    config = kind(**SIZES, name_or_path=str(tmp_path))  # a program has removed the scaling
+    config.save_pretrained(tmp_path / "out")
+    add_old_names(tmp_path / "out", config)
+    assert kind.from_pretrained(tmp_path / "out").rope_parameters == config.rope_parameters
 
 
 def test_tokenizer_has_a_class_and_tokens_of_transformers_4(tmp_path):

@@ -1,5 +1,4 @@
 import re
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -104,11 +103,10 @@ def test_data_set_is_shuffled_once_an_epoch(monkeypatch):
 
 def test_pilots_that_are_trained_on_leave_less_to_later_rounds():
     data, generator = make(TwoRounds(first=2)), Draws()
-    generator.ledger = SimpleNamespace(move_responses=lambda *_: None)
     begin_epoch(data, [2] * 4)
-    pilots = generator.generate(data.shard(), [1] * 4, "pilot", 0)
+    pilots = {prompt.id: 1 for prompt in data.shard()}
     rollouts = generate_in_rounds(generator, data, data.sampler, lambda part: None, pilots)
-    assert len(rollouts) == 16 and [sum(n) for _, _, n in generator.draws] == [4, 4, 8]
+    assert len(rollouts) == 12 and [sum(n) for _, _, n in generator.draws] == [4, 8]
 
 
 @pytest.mark.parametrize("count, pools", [(256, [128, 128]), (290, [145, 145]), (150, [150] * 2)])

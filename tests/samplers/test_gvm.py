@@ -1,3 +1,5 @@
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -11,6 +13,7 @@ from rlzoo.samplers.gvm import GVM, gvm_weights, rates_and_norms, response_weigh
 from tests.recorded import judged, recorded_rollouts
 from tests.zoo import build, flat, prepared
 
+published = partial(GVM, n_min=0, unsolved="floor", power=1.0, shrink=0.0, cost="responses")
 EIGHTHS = [i / 8 for i in range(1, 9)]
 VECTORS = [
     ([1, 2, 0, 4], [0.5, 0.25, 0, 1], 32, [1.41139, 3.96838, 0, 3.99800], [5, 13, 0, 14]),
@@ -35,33 +38,33 @@ VECTORS = [
 def test_proposition_1_equals_reference_values(norms, rates, total, weights, budgets):
     rates, norms = np.array(rates, float), np.array(norms, float)
     assert gvm_weights(rates, norms, 1e-3, 2.0) == pytest.approx(weights, abs=1e-5)
-    assert GVM().budgets(rates, norms, total) == budgets
+    assert published().budgets(rates, norms, total) == budgets
 
 
 def test_budgets_are_uniform_without_a_correct_pilot():
-    assert GVM().budgets(np.zeros(4), np.zeros(4), 10) == [3, 3, 2, 2]
+    assert published().budgets(np.zeros(4), np.zeros(4), 10) == [3, 3, 2, 2]
 
 
 def test_equal_prompts_get_equal_budgets():
-    assert GVM().budgets(np.full(5, 0.5), np.full(5, 2.0), 20) == [4] * 5
+    assert published().budgets(np.full(5, 0.5), np.full(5, 2.0), 20) == [4] * 5
 
 
 def test_responses_above_n_max_go_to_other_prompts():
     rates, norms = np.array([0.5, 0.25, 0.0, 1.0]), np.array([1.0, 2.0, 0.0, 4.0])
-    budgets = GVM(n_max=12).budgets(rates, norms, 32)
+    budgets = published(n_max=12).budgets(rates, norms, 32)
     assert sum(budgets) == 32 and max(budgets) == 12
     assert budgets[2] == 0, "an unsolved prompt got responses although others had room"
 
 
 def test_an_unsolved_prompt_gets_n_min():
     rates, norms = np.array([0.5, 0.25, 0.0, 1.0]), np.array([1.0, 2.0, 0.0, 4.0])
-    assert GVM(n_min=2).budgets(rates, norms, 32)[2] == 2
+    assert published(n_min=2).budgets(rates, norms, 32)[2] == 2
 
 
 def test_what_rounding_leaves_goes_to_the_lowest_rates():
     rates, norms = np.array(EIGHTHS), np.full(8, 10.0)
     # wanted: 14.33, 10.37, 8.50, 7.37, 6.60, 6.03, 5.58, 5.22, so that three are left
-    budgets = GVM(rounding="low_p_first").budgets(rates, norms, 64)
+    budgets = published(rounding="low_p_first").budgets(rates, norms, 64)
     assert budgets == [15, 11, 9, 7, 6, 6, 5, 5]
 
 
@@ -69,7 +72,7 @@ def test_unsolved_prompts_get_what_is_said():
     pilots = [[1, 1, 0, 0], [0, 0, 0, 0], [1, 0, 0, 0]]
 
     def budgets(**options):
-        allocator = GVM(n_min=2, n_max=None, **options)
+        allocator = published(n_min=2, n_max=None, **options)
         allocator.observe(Observation(["a", "b", "c"], pilots, [3.0, 0.0, 6.0]))
         return allocator.allocate(["a", "b", "c"], 40)
 
@@ -90,16 +93,16 @@ def test_estimates_shrink_towards_their_means():
 
 def test_prompts_outside_of_accept_limits_get_no_budget():
     rates, norms = np.array([1.0, 0.5, 0.125]), np.array([4.0, 4.0, 0.5])
-    assert GVM(max_accept_rate=0.9).budgets(rates, norms, 30)[0] == 0
+    assert published(max_accept_rate=0.9).budgets(rates, norms, 30)[0] == 0
     # of 30 responses the third would get 3.7, half of one right
-    assert GVM(min_accepted=1.0).budgets(rates, norms, 30)[2] == 0
-    assert GVM().budgets(rates, norms, 30)[2] > 0
+    assert published(min_accepted=1.0).budgets(rates, norms, 30)[2] == 0
+    assert published().budgets(rates, norms, 30)[2] > 0
 
 
 def test_a_power_below_one_reduces_differences_of_budgets():
     rates, norms = np.ones(2), np.array([1.0, 4.0])
-    assert GVM(n_max=None).budgets(rates, norms, 30) == [6, 24]
-    assert GVM(power=0.5, n_max=None).budgets(rates, norms, 30) == [10, 20]
+    assert published(n_max=None).budgets(rates, norms, 30) == [6, 24]
+    assert published(power=0.5, n_max=None).budgets(rates, norms, 30) == [10, 20]
 
 
 @given(
@@ -113,7 +116,7 @@ def test_a_power_below_one_reduces_differences_of_budgets():
 def test_budgets_are_exact_in_sum_and_within_bounds(prompts, low, high, share):
     rates, norms = (np.array(column) for column in zip(*prompts, strict=True))
     total = round(len(prompts) * (low + share * (high - low)))
-    budgets = GVM(n_min=low, n_max=high).budgets(rates, norms, total)
+    budgets = published(n_min=low, n_max=high).budgets(rates, norms, total)
     assert sum(budgets) == total
     assert min(budgets) >= low and max(budgets) <= high
 
@@ -148,7 +151,7 @@ def test_a_rollout_step_without_responses_has_no_weights():
 def test_weights_reach_the_loss(name, weighting):
     algo = build(name, aggregation="seq_mean_token_mean", updates=1, rejected="drop")
     rollouts = judged(recorded_rollouts((2, 6)), [1.0, 0.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0])
-    allocator = GVM(weighting=weighting)
+    allocator = published(weighting=weighting)
     allocator.observe(Observation(["p0", "p1"], [[1, 0], [1, 1, 1, 0, 0, 1]], [1.0, 1.0]))
     prepared(algo, rollouts)  # has a trainer then
     (batch,) = flat(prepare_updates(rollouts, algo, sampler=allocator))
@@ -159,8 +162,23 @@ def test_weights_reach_the_loss(name, weighting):
     assert share == pytest.approx(alike if weighting == "uniform" else 0.5)
 
 
+def test_weights_multiply_those_of_the_algorithm():
+    algo = build("grpo", updates=1)
+
+    def select(rollouts):
+        rollouts.weights = torch.arange(1.0, 9.0)
+        return torch.ones(8, dtype=torch.bool)
+
+    algo.select = select
+    rollouts = judged(recorded_rollouts((2, 6)), [1.0, 0.0] * 4)
+    prepared(algo, rollouts)  # has a trainer then
+    prepare_updates(rollouts, algo, sampler=GVM())
+    of_sampler = torch.tensor([2.0] * 2 + [2 / 3] * 6)
+    torch.testing.assert_close(rollouts.weights, torch.arange(1.0, 9.0) * of_sampler)
+
+
 def test_budgets_follow_the_prompt_id():
-    allocator = GVM()
+    allocator = published()
     allocator.observe(Observation(["a", "b"], [[1, 0], [1, 1]], [4.0, 1.0]))
     forward = dict(zip("ab", allocator.allocate(["a", "b"], 10), strict=True))
     backward = dict(zip("ba", allocator.allocate(["b", "a"], 10), strict=True))
@@ -168,14 +186,14 @@ def test_budgets_follow_the_prompt_id():
 
 
 def test_a_saved_state_gives_the_same_budgets():
-    allocator, copy = GVM(), GVM()
+    allocator, copy = published(), published()
     allocator.observe(Observation(["a", "b"], [[1, 0], [1, 1]], [4.0, 1.0]))
     copy.load_state_dict(allocator.state_dict())
     assert copy.allocate(["a", "b"], 9) == allocator.allocate(["a", "b"], 9)
 
 
 def test_a_cap_that_cannot_hold_the_total_is_named():
-    allocator = GVM(n_max=4)
+    allocator = published(n_max=4)
     allocator.observe(Observation(["a", "b"], [[1], [1]], [1.0, 1.0]))
     with pytest.raises(UserError, match="n_max=4 is too small: 2 prompts have to share 9"):
         allocator.allocate(["a", "b"], 9)
@@ -192,7 +210,7 @@ def test_no_prompts_share_no_responses():
 
 
 def test_without_pilots_estimates_come_from_rollouts():
-    allocator = GVM(discount=0.5)
+    allocator = published(discount=0.5)
     allocator.observe(Observation(["a"], [[1, 0]], rollout_step=1))
     assert not allocator.accept_rates, "what came without norms"
     allocator.observe(Observation(["a", "b"], [[1, 0], [1, 1]], [4.0, 1.0], rollout_step=2))
@@ -201,3 +219,26 @@ def test_without_pilots_estimates_come_from_rollouts():
     # a: half of one right and of two drawn, and two more
     assert estimates["accept_rate"] == pytest.approx([0.5 / 3, 1.0, (0.5 / 3 + 1) / 2])
     assert estimates["grad_norm"] == pytest.approx([4.0, 1.0, 2.5])
+
+
+@pytest.mark.parametrize("cost, budgets", [("tokens", [16, 8]), ("responses", [12, 12])])
+def test_four_times_the_length_halves_a_budget_if_tokens_count(cost, budgets):
+    sampler, resumed = published(cost=cost), published(cost=cost)
+    sampler.observe(Observation("ab", [[1, 0], [1, 0]], [1.0, 1.0], lengths=[[8, 12], [30, 50]]))
+    resumed.load_state_dict(sampler.state_dict())
+    assert sampler.allocate("ab", 24) == resumed.allocate("ab", 24) == budgets
+
+
+@pytest.mark.parametrize("pilots", [1, 2, 4, 8])
+def test_default_budgets_hold_the_pilots_and_leave_no_prompt_out(pilots):
+    rng = np.random.default_rng(pilots)
+    ids = [*map(str, range(20))]
+    for mean in range(2, 13):
+        correct = rng.random((20, pilots)) < rng.beta(0.3, 0.3, (20, 1))
+        norms = rng.lognormal(0, 3, 20) * correct.any(1)
+        lengths = rng.integers(1, 16_000, (20, pilots)).tolist()
+        sampler = GVM(pilots=pilots)
+        sampler.observe(Observation(ids, correct.tolist(), norms, lengths=lengths, pilots=True))
+        budgets = sampler.allocate(ids, 20 * mean)
+        assert sum(budgets) == 20 * mean and max(budgets) > mean
+        assert min(budgets) >= (pilots if pilots < mean else 1)

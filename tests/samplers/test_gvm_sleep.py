@@ -15,7 +15,7 @@ TWO_PLANS = (
     "sampler=gvm",
     "sampler.pilots=2",
     "datamodule.max_response_tokens=24",
-    "limits.max_responses=80",  # 16 pilots and 32 responses in the first epoch
+    "limits.max_responses=48",  # 32 in the first epoch, and the 16 pilots of the second
     "engine=transformers",
 )
 

@@ -178,7 +178,7 @@ def train_7b_to_scale(folder: Path) -> None:
     memory.total = int((1 - inputs.SLACK["cuda"]) * total - inputs.CONTEXT["cuda"])  # for tensors
     learn(
         folder / "run",
-        *("model=hf", f"model.path={folder / 'model'}", "model.dtype=bfloat16"),
+        *("model=hf", f"model.path={folder / 'model'}", "model.dtype=bfloat16", "lr=1e-6"),
         f"model.lora={{r: {16 // SCALE}}}",
         f"datamodule.max_prompt_tokens={1024 // SCALE}",
         f"datamodule.max_response_tokens={2048 // SCALE}",

@@ -5,12 +5,12 @@ import pytest
 from rlzoo.errors import UserError
 from rlzoo.tasks.arithmetic import (
     LEVELS,
-    SPLITS,
     USUAL,
     ArithmeticCorpus,
     ArithmeticPrompts,
     split_of,
 )
+from rlzoo.tasks.splits import SPLITS
 from rlzoo.types import Prompt
 
 

@@ -22,10 +22,12 @@ class MyAlgorithm(PolicyAlgorithm):
         return advantages
 
 
-def short(completions: list[str], **columns: Any) -> list[float]:
+def short(completions: list[Any], **columns: Any) -> list[float]:
     """0 to 1 for each response: the shorter, the higher.
 
     Args:
+        completions: texts, or lists of messages if the prompts are.
         columns: of the data, with a value for each response, such as `answer`.
     """
-    return [max(0.0, 1 - len(text) / 100) for text in completions]
+    texts = [x if isinstance(x, str) else x[-1]["content"] for x in completions]
+    return [max(0.0, 1 - len(text) / 100) for text in texts]

@@ -1,0 +1,102 @@
+"""Keeps pilots until the rollout step of their prompt, where they are a part of its budget.
+
+From the second step of a plan on, older weights have sampled them. Their tokens are marked so, as
+in partial rollouts: they get importance weights, and are not compared between trainer and engine.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rlzoo.rollouts.generate import RolloutGenerator, concatenate
+from rlzoo.rollouts.position import BudgetPosition
+from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
+from rlzoo.types import Rollouts
+
+
+class PilotBuffer:
+    """The pilots of the current plan that have yet to train. Every rank holds all."""
+
+    def __init__(self) -> None:
+        self._pilots: Rollouts | None = None
+        self._saved: dict[str, Any] | None = None  # those of a checkpoint, without their prompts
+
+    def fill(self, pilots: Rollouts, budgets: Mapping[str, int]) -> Tensor:
+        """Keeps the first pilots of each prompt, up to its budget; returns [N] bool, which."""
+        remaining = Counter(budgets)
+        is_kept = torch.zeros(len(pilots), dtype=torch.bool)
+        for i, prompt_id in enumerate(prompt_ids(pilots)):
+            is_kept[i] = remaining[prompt_id] > 0
+            remaining[prompt_id] -= 1
+        self._pilots = subset(pilots, is_kept)
+        self._saved = None
+        return is_kept
+
+    def clear(self) -> None:
+        self.load_state_dict(None)
+
+    def waiting(self, data: BudgetPosition) -> Rollouts | None:
+        if self._saved is not None:
+            self._pilots = restore_rollouts(self._saved, data.shard())
+            self._saved = None
+        return self._pilots
+
+    def counts(self, data: BudgetPosition) -> Counter[str]:
+        """The number of pilots by prompt id."""
+        pilots = self.waiting(data)
+        return Counter(prompt_ids(pilots) if pilots else ())
+
+    def add_to(
+        self, rollouts: Rollouts, data: BudgetPosition, generator: RolloutGenerator
+    ) -> Rollouts:
+        """The new responses of a rollout step with the pilots of its prompts, which the ledger then
+        counts as responses for training."""
+        pilots = self.waiting(data)
+        if not pilots:
+            return rollouts
+        due_ids = {prompt.id for prompt in data.shard()[: data.next_prompt]}
+        is_due = torch.tensor([prompt_id in due_ids for prompt_id in prompt_ids(pilots)])
+        due = subset(pilots, is_due)
+        self._pilots = subset(pilots, ~is_due)
+        generator.ledger.move_responses("pilot", "train", due.lengths.tolist())
+        if age := rollouts.policy_version - due.policy_version:
+            due = with_age(due, age)
+            rollouts = with_age(rollouts, 0)
+        rollouts = concatenate([due, rollouts])
+        if rollouts.parts:
+            generator.reward.recount_failures(rollouts)
+        return rollouts
+
+    def state_dict(self) -> dict[str, Any] | None:
+        return rollouts_state(self._pilots) if self._pilots else self._saved
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        self._pilots = None
+        self._saved = state
+
+
+def prompt_ids(rollouts: Rollouts) -> list[str]:
+    """[N] the id of each response's prompt."""
+    return [rollouts.prompts[group].id for group in rollouts.group_ids.tolist()]
+
+
+def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
+    """The rollouts where a mask [N] is True, with their share of the sampling seconds."""
+    share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
+    return replace(
+        rollouts.at(mask.nonzero()[:, 0].tolist()),
+        sampling_seconds=share * rollouts.sampling_seconds,
+        failed={},
+        num_unparsed_references=0,
+        num_near_ties=0,
+    )
+
+
+def with_age(rollouts: Rollouts, age: int) -> Rollouts:
+    """The rollouts with the same `token_ages` for all tokens."""
+    ages = [torch.full(x.shape, age, dtype=torch.int32) for x in rollouts.responses]
+    return replace(rollouts, token_ages=ages)

@@ -1,0 +1,106 @@
+"""A run keeps the learning rate and the sampler of its released version, through several resumes.
+
+Runs that set the released values stand for that version's; test_released.py has recorded ones.
+"""
+
+import pytest
+import torch
+
+import rlzoo
+from rlzoo import GRPO, GVM, RolloutDataModule
+from rlzoo.assembly.trainer_resume import SETTINGS
+from rlzoo.compatibility import find_data_state
+from rlzoo.compatibility.old_names import RELEASED_GVM
+from rlzoo.errors import UserError
+from rlzoo.samplers import Neyman
+from tests import warm
+from tests.api.plain_trainers import plain_trainer
+
+pytestmark = pytest.mark.slow
+LORA = {"r": 2}
+SIZES = {
+    **{"num_train": 16, "num_val": 2, "val_responses": 1, "max_response_tokens": 32},
+    **{"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16},
+    "engine": "transformers",
+}
+
+
+def make_released(file, target, has_record=True):
+    state = torch.load(file)
+    del find_data_state(state)["has_released_sampler"]
+    if not has_record:
+        del state[SETTINGS]
+        del state["hyper_parameters"]["lr"]
+    torch.save(state, target)
+    return target
+
+
+def settings_of(sampler):
+    return {name: getattr(sampler, name) for name in RELEASED_GVM}
+
+
+def fit(folder, sampler, epochs, ckpt_path=None, lr=None, **settings):
+    """Trains; returns the Trainer and its checkpoint."""
+    trainer = plain_trainer(folder, max_epochs=epochs, limit_val_batches=0)
+    data = RolloutDataModule(sampler=sampler, seed=0, **SIZES, **settings)
+    with warm.process_kept():
+        algo = GRPO("tiny", lora=LORA, lr=lr, updates=1, seed=0)
+        trainer.fit(algo, datamodule=data, ckpt_path=ckpt_path)
+    trainer.save_checkpoint(folder / f"{epochs}.ckpt")
+    return trainer, folder / f"{epochs}.ckpt"
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory):
+    return fit(tmp_path_factory.mktemp("first"), GVM(**RELEASED_GVM), 1, lr=1e-4)[1]
+
+
+class ClosedGVM(GVM):
+    def __init__(self):
+        super().__init__(beta=2.0)
+
+
+@pytest.mark.parametrize("sampler, has_record", [(GVM, True), ("gvm", True), (ClosedGVM, False)])
+def test_trainer_keeps_the_released_defaults(sampler, has_record, checkpoint, tmp_path):
+    file = make_released(checkpoint, tmp_path / "released.ckpt", has_record)
+    for epochs in (2, 3):
+        trainer, file = fit(tmp_path, sampler() if callable(sampler) else sampler, epochs, file)
+        assert settings_of(trainer.datamodule.sampler) == RELEASED_GVM
+        assert trainer.lightning_module.configured_lr == 1e-4
+        assert trainer.optimizers[0].param_groups[0]["initial_lr"] == 1e-4
+
+
+def test_trainer_compares_given_values_that_are_defaults(checkpoint, tmp_path):
+    file = make_released(checkpoint, tmp_path / "released.ckpt")
+    with pytest.raises(UserError, match="reuse: False -> auto\n.*lr: 0.0001 -> auto"):
+        fit(tmp_path, GVM(reuse="auto"), 2, file, lr="auto")
+    with pytest.raises(UserError, match="reuse: False -> auto"):
+        fit(tmp_path, "gvm", 2, file, reuse="auto")
+
+
+def test_only_a_released_run_reuses_pilots_in_one_step(tmp_path):
+    _, file = fit(tmp_path, Neyman(reuse=True), 1)
+    trainer, _ = fit(tmp_path, Neyman(reuse=True), 2, file)
+    assert trainer.datamodule.sampler.reuse is True
+    assert trainer.lightning_module.configured_lr == "auto"
+    trainer, _ = fit(tmp_path, Neyman(reuse=True), 2, make_released(file, file))
+    assert trainer.datamodule.sampler.reuse == "first_step"
+
+
+def train(run_dir, epochs, **settings):
+    common = {"sampler": "gvm", "model.lora": LORA, "trainer.max_epochs": epochs}
+    with warm.process_kept():
+        return rlzoo.train(run_dir=run_dir, report=False, logger="csv", **SIZES | common | settings)
+
+
+def test_run_keeps_the_released_defaults_unless_they_are_given(tmp_path):
+    train(tmp_path, 1, lr=1e-4, **RELEASED_GVM)
+    file = (tmp_path / "checkpoints" / "last.ckpt").resolve()
+    make_released(file, file)
+    for name in ("lr", "reuse"):
+        with pytest.raises(UserError, match=f"{name}: .* -> auto"):
+            train(tmp_path, 2, ckpt_path="last", **{name: "auto"})
+    for epochs, resume in ((2, "exact"), (3, "weights")):
+        run = train(tmp_path, epochs, ckpt_path="last", resume=resume)
+        assert run.summary["responses"] == epochs * (16 + 4 * 4)  # with pilots that do not train
+        assert "auto_lr" not in torch.load(tmp_path / "checkpoints" / "last.ckpt")
