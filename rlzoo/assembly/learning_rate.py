@@ -38,8 +38,9 @@ def resolve_lr(
     is_for_class = not readers and algo.has_default_lr
     if is_unset and (readers or is_for_class):
         declared = declared_lr(cfg, defaults_of_config(model))
-        if resumed and (lr := released_lr(recorded_lr(resumed), declared)):
-            add_settings(cfg, {"lr": lr})
+        released = released_lr(recorded_lr(resumed), declared) if resumed else None
+        if released:
+            add_settings(cfg, {"lr": released})
         elif is_for_optimizer or is_for_class:
             add_settings(cfg, {"lr": algo.default_lr(num_parameters, declared)})
     elif not (readers or algo.has_default_lr or cfg.algo.get("optimizer")):

@@ -163,8 +163,9 @@ def missing_signal(run: Run) -> Iterator[Finding]:
 
 def constant_rewards(run: Run) -> Iterator[Finding]:
     """Reward parts that never vary. A condition that always or never holds, 1 or 0, may be fine."""
-    for name in run.metrics:
-        means = run.values(name) if name.startswith("reward/") and name.count("/") == 1 else []
+    parts = [name for name in run.metrics if name.rpartition("/")[0] == "reward"]
+    for name in parts:
+        means = run.values(name)
         is_constant = len(means) >= 3 and math.isclose(min(means), max(means))
         if is_constant and abs(means[0]) not in (0, 1):
             yield Finding(

@@ -20,4 +20,4 @@ from rlzoo.report.runs import Run
 )
 def test_reward_part_that_never_varies_is_named(name, means, is_named):
     findings = constant_rewards(Run(Path("run"), {}, {}, {}, {name: means}))
-    assert [x.title for x in findings] == [f"{name} does not change"] * is_named
+    assert [x.title for x in findings] == ([f"{name} does not change"] if is_named else [])
