@@ -55,6 +55,7 @@ def test_known_models_have_the_published_number_of_parameters():
     "options",
     [
         ("limits.max_responses=90", "sampler=gvm", "sampler.pilots=2", "val_every=2"),
+        ("limits.max_responses=90", "sampler=gvm_paper", "sampler.pilots=2", "val_every=2"),
         (
             "limits.max_responses=null",
             "limits.max_updates=5",
@@ -72,7 +73,7 @@ def test_a_run_draws_what_its_plan_counts(options, tmp_path):
     warm.passed(tmp_path, *options)
     spent = json.loads((tmp_path / "summary.json").read_text())["ledger"]
     assert spent["responses/train"] == work.responses
-    assert spent.get("responses/pilot", 0) == work.pilots
+    assert spent.get("responses/pilot", 0) == work.pilots - work.reused
     assert spent.get("responses/val", 0) == work.validated
     made = sum(spent.get(name, 0) for name in ("updates", "skipped/empty", "skipped/non_finite"))
     assert made == work.updates

@@ -38,7 +38,7 @@ from tests.loop.whole_runs import run
 STEPS = 3  # the second ends an epoch
 SINGLE = (
     *OPTIONS,
-    f"limits.max_responses={STEPS * 48}",
+    f"limits.max_responses={STEPS * 32}",
     "trainer.devices=1",
     "logger=csv",
     "algo=ppo",
@@ -139,16 +139,16 @@ def test_resume_weights_continues_on_another_number_of_ranks(reference, tmp_path
     run_dir = tmp_path / "moved"
     shutil.copytree(reference, run_dir, symlinks=True)
     alone = (*OPTIONS, "strategy=auto", "trainer.devices=1", "ckpt_path=last")
-    output = run(run_dir, *alone, "limits.max_responses=288", expected=2)
+    output = run(run_dir, *alone, "limits.max_responses=192", expected=2)
     assert "saved by 2 process(es) under DeepSpeed stage 2" in output and "resume=weights" in output
-    run(run_dir, *alone, "limits.max_responses=288", "resume=weights")
+    run(run_dir, *alone, "limits.max_responses=192", "resume=weights")
     before, after = (read_rows(d / "metrics.csv") for d in (reference, run_dir))
     assert [row["rollout_step"] for row in after] == [str(step) for step in range(7)]
     same = [name for name in before[0] if not name.startswith("time/")]
     assert [[row[name] for name in same] for row in after[: len(before)]] == [
         [row[name] for name in same] for row in before
     ]
-    assert int(after[-1]["responses"]) == 288
+    assert int(after[-1]["responses"]) == 192
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ FIXED = (  # key=value, and what is listed
         "sampler=uniform",
         "sampler._target_: rlzoo.samplers.GVM -> rlzoo.samplers.Uniform",
     ),
-    ("sampler.pilots=8", "sampler.pilots: 4 -> 8"),
+    ("sampler.pilots=8", "sampler.pilots: 2 -> 8"),
     ("datamodule.responses_per_step=128", "datamodule.responses_per_step: 256 -> 128"),
     ("datamodule.prompts_per_epoch=32", "datamodule.prompts_per_epoch: 64 -> 32"),
     ("init_from=other", "init_from: null -> other"),

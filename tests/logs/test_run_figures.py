@@ -81,6 +81,7 @@ def test_the_summary_says_what_pilots_cost_in_seconds(run):
     pilots = sum(float(v) for n, v in spent.items() if n.startswith("time/") and "/pilot" in n)
     whole = float(spent["time/seconds"])
     assert summary["pilot_seconds_share"] == pytest.approx(pilots / whole, rel=0.3)
+    assert summary["pilot_share"] == 16 / 32
     assert 0 < summary["pilot_seconds_share"] < 1 and 0 < summary["planning_share"] < 1
 
 

@@ -347,9 +347,9 @@ def test_a_run_resumes_to_the_same_adapters_and_its_policy_loads(family, tmp_pat
         "val_every=0",
     )
     whole, parts = tmp_path / "whole", tmp_path / "parts"
-    run(whole, *options, "limits.max_responses=96")  # pilots, and two rollout steps
-    run(parts, *options, "limits.max_responses=64")
-    run(parts, *options, "limits.max_responses=96", "ckpt_path=last")
+    run(whole, *options, "limits.max_responses=64")  # two rollout steps, with their pilots
+    run(parts, *options, "limits.max_responses=32")
+    run(parts, *options, "limits.max_responses=64", "ckpt_path=last")
     ours, theirs = weights(parts), weights(whole)
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
     assert summary_of(whole)["updates"] == 4
