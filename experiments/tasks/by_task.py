@@ -2,7 +2,7 @@
 
     python experiments/tasks/by_task.py [outputs/tasks]
 
-Writes by_task.csv, with a row for each run and task, and by_task.md. Prints how far `auto` is ahead
+Writes by_task.csv, with a row for each run and task, and a table. Prints how far `auto` is ahead
 of the other samplers, in points over pairs of runs with the same seed.
 """
 

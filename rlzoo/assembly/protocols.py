@@ -7,6 +7,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.memory.workload import Trainable
+from rlzoo.models.origin import Origin
 from rlzoo.models.source import PolicySource
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
@@ -38,7 +39,7 @@ class Algorithm(Trainable, Protocol):
     """A `PolicyAlgorithm` before its models are built."""
 
     policy_source: PolicySource
-    policy_origin: dict[str, Any]
+    policy_origin: Origin
     scheduler_factory: SchedulerFactory | None
     seed: int
     uses_advantages: bool

@@ -67,7 +67,7 @@ def headline(record: Mapping[str, Any]) -> str:
         names["sampler"] = class_name(record["sampler"])
     names["model"] = record["model"]["path"]
     is_number = isinstance(lr, int | float)
-    names["learning rate"] = f"{lr:g}" if is_number else lr or "that of the optimizer"
+    names["learning rate"] = f"{lr:g}" if is_number else str(lr or "that of the optimizer")
     return f"Training with {', '.join(f'{name} {value}' for name, value in names.items())}."
 
 
