@@ -16,7 +16,7 @@ SOURCES = [
 ]
 CODE = [path for folder, files in SOURCES for path in (ROOT / folder).rglob(files)]
 
-WRITTEN = {"table.md"}  # pages that a study writes
+WRITTEN = {"table.md", "by_task.md"}  # pages that a study writes
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 PAGE = re.compile(r"(?<![\w/.-])((?:[\w-]+/)*[\w-]+\.md)\b")
 SECTION = re.compile(r"([\w/-]+\.md) (\d+(?:\.\d+)?)(?: and (\d+(?:\.\d+)?))?")

@@ -297,7 +297,8 @@ sections:
     - names: [responses/STREAM, tokens/STREAM]
       meaning: >-
         for each stream: `train`, `pilot`, `val`, `ahead` for responses that are generated but
-        not yet used, and `stored` for those that an algorithm trains on again
+        not yet used, and `stored` for those that an algorithm trains on again. A pilot moves to
+        `train` in the step that trains on it
     - names: [decoding_steps]
       meaning: >-
         sequential decoding steps of training and pilots: the most new tokens of a response, summed
