@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+import sysconfig
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -124,9 +125,19 @@ def first_line(error: BaseException) -> str:
     return next((line.strip() for line in str(error).splitlines() if line.strip()), repr(error))
 
 
+def is_user_code(file: str) -> bool:
+    """Whether a source file belongs neither to Python, nor to an installed package or rlzoo."""
+    path = Path(file)
+    is_installed = {"site-packages", "dist-packages"} & set(path.parts)
+    is_built_in = path.is_relative_to(sysconfig.get_path("stdlib")) or file.startswith("<")
+    return not (is_installed or is_built_in or path.is_relative_to(Path(__file__).parent))
+
+
 def describe_raised(error: BaseException) -> str:
-    """Type, message and line of an error in a user's function, such as a reward."""
-    frame = traceback.extract_tb(error.__traceback__)[-1]
+    """Type and message of an error, and the last line of the user's code that led to it, or else
+    the line that raised it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    frame = next((x for x in reversed(frames) if is_user_code(x.filename)), frames[-1])
     text = one_line(error)
     file = frame.filename
     line = frame.lineno

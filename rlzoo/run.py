@@ -35,7 +35,7 @@ from rlzoo.config.composition import (
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.subclasses import leave_defaults_to_class
-from rlzoo.errors import UserError, one_line, write_error
+from rlzoo.errors import UserError, describe_raised, one_line, write_error
 from rlzoo.launch.inputs import check_start
 
 FAILED = 2  # exit code of a run that was refused or failed
@@ -163,7 +163,7 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
         message = explain(error, cfg)
         if message is None or cfg.debug is True:
             traceback.print_exc()
-        fail(message or f"{type(error).__name__}: {error}")
+        fail(message or describe_raised(error))
 
 
 def message_of(error: UserError) -> str:

@@ -23,7 +23,7 @@ from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_values, node_types, raise_problems
-from rlzoo.errors import UserError, write_error
+from rlzoo.errors import UserError, describe_raised, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.launch.run_dir import make
 from rlzoo.models.paths import model_directory
@@ -93,7 +93,7 @@ def main() -> None:
         if message is None or "debug=true" in arguments:
             traceback.print_exc()
         if os.environ.get("LOCAL_RANK", "0") == "0":  # once on every machine
-            print(f"rlzoo: {message or f'{type(error).__name__}: {error}'}", file=sys.stderr)
+            print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
         sys.exit(2)
 
 
