@@ -34,6 +34,7 @@ CHOICES = {  # config groups that bring their own settings, and a setting that i
     "model": "model.path",
     "data": "data._target_",
 }
+NAMED_BY_PATH = (("model", "hf"), ("data", "file"))  # choices that stand for any model or file
 MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")  # settings that a model brings
 READ_BY = {  # settings whose value counts, the later one first, and the setting that they read
     "algo.lr": "lr",
@@ -126,7 +127,10 @@ class Run(NamedTuple):
         if path := self.config.get("data.path"):
             paths = path if isinstance(path, list) else [path]
             names["data"] = " + ".join(map(short_name, paths))
-        return {name: str(self.summary.get(name, value)) for name, value in names.items()}
+        for group in names.keys() & self.summary.keys():
+            if (group, self.summary[group]) not in NAMED_BY_PATH:
+                names[group] = str(self.summary[group])
+        return names
 
     @property
     def has_verdicts(self) -> bool:

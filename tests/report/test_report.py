@@ -384,6 +384,14 @@ def test_list_of_data_files_names_the_run():
     assert run.choices["data"] == "add.jsonl + mul.jsonl"
 
 
+def test_model_and_file_keep_their_names_when_the_run_ends():
+    config = {"data.path": "sets/add.jsonl", "model.path": "org/Model-7B"}
+    running = Run(Path("run"), config, {}, {}, {})
+    ended = running._replace(summary={"data": "file", "model": "hf"})
+    assert ended.choices == running.choices
+    assert running._replace(summary={"data": "gsm8k"}).choices["data"] == "gsm8k"
+
+
 @pytest.mark.parametrize(
     ("errors", "level"), [([0.07, 0.07], "good"), ([0.08, 0.08], "watch"), ([None, None], "watch")]
 )
