@@ -88,11 +88,12 @@ def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
     return f"{gain}: leave it out."
 
 
-def trial_note(gain: Gain) -> str:
-    """A line of `trial=true`."""
+def trial_note(cfg: DictConfig, gain: Gain) -> str | None:
+    """A line of `trial=true`; None if the run neither has partial rollouts nor could use them."""
     setting = f"partial_rollout_tokens={gain.segment_tokens}"
     if gain.longest <= gain.segment_tokens:
-        return f"{setting} gains nothing: the longest response has {gain.longest} tokens."
+        note = f"{setting} gains nothing: the longest response has {gain.longest} tokens."
+        return note if is_set(cfg) else None
     steps = (
         f"With {setting}, a rollout step has {gain.segment_tokens:,} decoding steps instead of"
         f" {gain.longest:,}"

@@ -266,8 +266,8 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     steps = count_work(cfg, signal.tokens).steps
     length = "1 rollout step" if steps == 1 else f"{steps:,} rollout steps"
     yield f"The run has {length} and takes {duration(hours)} on this machine."
-    if trial.gain:
-        yield trial_note(trial.gain)
+    if trial.gain and (note := trial_note(cfg, trial.gain)):
+        yield note
     found = list(advice(cfg, trial, hours))
     yield from (f"- {reason}" for _, reason in found)
     if settings := " ".join(filter(None, (setting for setting, _ in found))):

@@ -157,7 +157,11 @@ def generate_responses(
     unchecked = [prompt for name in missing for prompt in suites[name].prompts]
     with candidate(cfg, tokenizer, bars, environment, unchecked) as generator:
         for name, suite in suites.items():
-            bars.print_line(f"{name}: {len(suite.prompts):,} questions, {suite.k} responses each")
+            bars.print_line(
+                f"{name}: {len(suite.prompts):,} questions, {suite.k} responses each, at"
+                f" temperature {suite.params.temperature:g} and with up to"
+                f" {suite.params.max_response_tokens:,} tokens"
+            )
             folder = suite_folder(run_dir, name)
             generate_missing(
                 generator, suite.prompts, suite.k, folder, params=suite.params, about=about

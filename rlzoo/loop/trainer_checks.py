@@ -239,7 +239,7 @@ def check_saves(callback: Callback, updates: int) -> None:
     every = callback._every_n_train_steps
     if callback._train_time_interval is not None:
         setting = "train_time_interval"
-        fix = "rlzoo.callbacks.Checkpoint(every_seconds=...)"
+        fix = "rlzoo.callbacks.Checkpoint(run_dir, every=None, every_seconds=...)"
     elif every % updates:
         setting = f"every_n_train_steps={every}"
         fix = f"a multiple of {updates}"

@@ -46,7 +46,10 @@ def test_trial_advises_by_the_measured_seconds():
     assert trial_advice(with_setting, slow)[0] == "partial_rollout_tokens=null"
     assert trial_advice(without, slow) is trial_advice(with_setting, fast) is None
     assert trial_advice(without, unknown) is trial_advice(with_setting, unknown) is None
-    assert trial_note(fast).endswith("instead of 3,000, and is 2.0 times as fast.")
+    assert trial_note(without, fast).endswith("instead of 3,000, and is 2.0 times as fast.")
+    too_short = Gain(768, 30, 10.0, 0.0)
+    assert trial_note(without, too_short) is None
+    assert "gains nothing" in trial_note(with_setting, too_short)
 
 
 def test_trial_generates_each_response_from_each_of_its_cuts():
