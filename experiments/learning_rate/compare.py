@@ -118,7 +118,10 @@ BEDS = {
     ),
     "sgd": Bed(("3e-3", "1e-2", "3e-2"), {}, SGD),
     "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
+    "ppo": Bed(TINY_RATES, {"algo": "ppo"}),
+    "iterative_dpo": Bed(TINY_RATES, {"algo": "iterative_dpo"}),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
+    "sums_long_run": Bed((), SUMS | {"max_responses": 5 * 1024, "val_every": 16}),
 }
 
 
