@@ -4,7 +4,7 @@ all of them alike."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -17,16 +17,18 @@ class Ratio(NamedTuple):
     high: float  # the largest pair's
 
 
-def interleaved(runs: Mapping[str, Callable[[], object]], repeats: int) -> dict[str, list[float]]:
-    """Seconds of `repeats` calls of each run, by its name; one more call of each is not timed.
+def turns(names: Iterable[str], repeat: int) -> list[str]:
+    """The order of a repeat: as given and backwards by turns, so that a drift favours no run."""
+    return list(names)[:: 1 if repeat % 2 == 0 else -1]
 
-    Every repeat calls all of them, in the given order and backwards by turns.
-    """
+
+def interleaved(runs: Mapping[str, Callable[[], object]], repeats: int) -> dict[str, list[float]]:
+    """Seconds of `repeats` calls of each run, by its name; one more call of each is not timed."""
     for run in runs.values():
         run()
     seconds: dict[str, list[float]] = {name: [] for name in runs}
     for repeat in range(repeats):
-        for name in list(runs)[:: 1 if repeat % 2 == 0 else -1]:
+        for name in turns(runs, repeat):
             began = time.perf_counter()
             runs[name]()
             seconds[name].append(time.perf_counter() - began)

@@ -25,7 +25,7 @@ from pathlib import Path
 from statistics import median
 
 from rlzoo.errors import UserError
-from rlzoo_bench._interleaved import figures, ratio
+from rlzoo_bench._interleaved import figures, ratio, turns
 
 RUN_TARGET = re.compile(r"^run:.*\n\t.* -m rlzoo\.run (.*) \$\(ARGS\)", re.MULTILINE)
 
@@ -93,8 +93,8 @@ def main(argv: Sequence[str]) -> None:
     runs: dict[str, list[dict[str, float]]] = {name: [] for name in checkouts}
     with tempfile.TemporaryDirectory() as folder:
         for repeat in range(options.repeats):
-            for name, checkout in checkouts.items():
-                run = train(checkout, Path(folder, f"{name}{repeat}"))
+            for name in turns(checkouts, repeat):
+                run = train(checkouts[name], Path(folder, f"{name}{repeat}"))
                 runs[name].append(run)
                 print(f"{name}: {describe(run)}", flush=True)
     print(json.dumps(compare(runs["this"], runs["other"])))
