@@ -108,7 +108,7 @@ def plotly() -> str:
 
 def page_title(runs: Sequence[Run]) -> str:
     """Algorithm, sampler, model and data, as far as all runs have the same."""
-    first, *others = (run.choices | {"algo": run.choices["algo"].upper()} for run in runs)
+    first, *others = (run.title_names | {"algo": run.choices["algo"].upper()} for run in runs)
     common = [x for name, x in first.items() if all(other[name] == x for other in others)]
     parts = [f"{len(runs)} runs", *common] if len(runs) > 1 else common
     return ", ".join(part for part in parts if part != "none")

@@ -127,10 +127,13 @@ class Run(NamedTuple):
         if path := self.config.get("data.path"):
             paths = path if isinstance(path, list) else [path]
             names["data"] = " + ".join(map(short_name, paths))
-        for group in names.keys() & self.summary.keys():
-            if (group, self.summary[group]) not in NAMED_BY_PATH:
-                names[group] = str(self.summary[group])
-        return names
+        return {name: str(self.summary.get(name, value)) for name, value in names.items()}
+
+    @property
+    def title_names(self) -> dict[str, str]:
+        """`choices`, with the names of the model and the file in place of `hf` and `file`."""
+        summary = dict(item for item in self.summary.items() if item not in NAMED_BY_PATH)
+        return self._replace(summary=summary).choices
 
     @property
     def has_verdicts(self) -> bool:

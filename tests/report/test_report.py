@@ -384,12 +384,12 @@ def test_list_of_data_files_names_the_run():
     assert run.choices["data"] == "add.jsonl + mul.jsonl"
 
 
-def test_model_and_file_keep_their_names_when_the_run_ends():
+def test_title_names_model_and_file_after_the_run_too():
     config = {"data.path": "sets/add.jsonl", "model.path": "org/Model-7B"}
     running = Run(Path("run"), config, {}, {}, {})
     ended = running._replace(summary={"data": "file", "model": "hf"})
-    assert ended.choices == running.choices
-    assert running._replace(summary={"data": "gsm8k"}).choices["data"] == "gsm8k"
+    assert ended.title_names == running.title_names
+    assert running._replace(summary={"data": "gsm8k"}).title_names["data"] == "gsm8k"
 
 
 @pytest.mark.parametrize(
