@@ -22,7 +22,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture
-from rlzoo.errors import UserError
+from rlzoo.errors import UserError, describe_raised
 from rlzoo.launch.run_dir import claim
 from rlzoo.run import INTERRUPTED, explain
 from rlzoo.values import PathText, Text
@@ -55,7 +55,7 @@ def main() -> None:
         message = explain(error, cfg)
         if message is None or cfg.debug:
             traceback.print_exc()
-        print(f"rlzoo: {message or f'{type(error).__name__}: {error}'}", file=sys.stderr)
+        print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
         sys.exit(2)
 
 
