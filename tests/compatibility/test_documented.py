@@ -24,7 +24,8 @@ from tests.cli.command_checks import HYDRA, check_overrides, parse_options
 from tests.compatibility.releases import LOADER, RELEASED, TESTS
 
 CONF = TESTS.parent / "conf"
-COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b")  # whose settings and commands are recorded too
+# Versions whose settings and commands are recorded too.
+COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b", "f6038186")
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # --- names --------------------------------------------------------------------------------------
@@ -57,7 +58,7 @@ MEMBERS = {  # documented attributes and methods
     "rlzoo.TrainedRun": "metrics summary config model tokenizer generate evaluate report"
     " push_to_hub",
     "rlzoo": "GRPO GSPO CISPO RLOO RAFT RAFTPlusPlus Reinforce ReinforceRej PPO IterativeDPO GVM"
-    " Auto Dynamic RolloutDataModule DeepSpeed FSDP train load",
+    " Auto Dynamic RolloutDataModule DeepSpeed FSDP train load compare PolicyAlgorithm Sampler",
 }
 
 

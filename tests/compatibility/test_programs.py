@@ -205,6 +205,8 @@ def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
         ("6e5b424b", "extending_1", "Penalized", {"strength": 0.1}),
         ("6e5b424b", "extending_2", "RunningBaseline", {}),
         ("6e5b424b", "unsure", "Unsure", {}),
+        ("f6038186", "extending_1", "Unclipped", {}),
+        ("f6038186", "experience_replay", "Replay", {}),
     ],
 )
 def test_documented_subclass_trains_in_a_trainer(commit, page, name, arguments, in_tmp_path):

@@ -112,7 +112,7 @@ COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
 
 
-@pytest.fixture(scope="module", params=[f"format_{number}" for number in range(1, 6)])
+@pytest.fixture(scope="module", params=[f"format_{number}" for number in range(1, 7)])
 def released(request, tmp_path_factory) -> Path:
     """A run directory of a released version."""
     run_dir = tmp_path_factory.mktemp("released") / request.param
@@ -142,7 +142,7 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     shutil.copytree(released, run_dir, symlinks=True)
     warm.passed(run_dir, *RECORDED, "limits.max_responses=110", "ckpt_path=last", small=False)
     expected, resumed = rows(FIXTURES / f"{released.name}.csv"), rows(run_dir / "metrics.csv")
-    assert len(resumed) == len(expected) == 6
+    assert len(resumed) == len(expected) >= 6
     for now, then in zip(resumed, expected, strict=True):
         assert_same_row(now, then)
     assert not columns(FIXTURES / f"{released.name}.csv") - columns(run_dir / "metrics.csv")
@@ -155,7 +155,7 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["format_4", "format_5"])
+@pytest.mark.parametrize("version", ["format_4", "format_5", "format_6"])
 def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
     stored = FIXTURES / version  # the config.yaml of format 4 names modules of rlzoo.extras
     with warm.process_kept():
@@ -172,7 +172,8 @@ def test_a_released_run_gives_a_report(released, tmp_path):
     assert run.config["reward.parts.accuracy.num_workers"]
     html.write([released], tmp_path / "report.html")
     (page,) = html.page_data([run])["runs"]
-    assert page["metrics"]["responses"][-1] == 55 and page["rollouts"] and page["budgets"]
+    assert page["metrics"]["responses"][-1] == rows(released / "metrics.csv")[-1]["responses"]
+    assert page["rollouts"] and page["budgets"]
 
 
 @pytest.mark.slow
@@ -187,10 +188,11 @@ def test_a_released_checkpoint_is_exported_and_evaluated(released, tmp_path):
 
 @pytest.mark.slow
 def test_rollouts_and_weights_of_a_released_run_train_another(released, tmp_path):
+    num_updates = rows(released / "metrics.csv")[-1]["updates"]
     weights = released / "checkpoints" / "last.ckpt"
     replay = [f"replay={released / 'rollouts'}", f"init_from={weights}"]
     warm.passed(tmp_path / "run", *RECORDED[:-2], *replay, "sampler=uniform", small=False)
-    assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] == 4
+    assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] == num_updates
 
 
 # --- checkpoints of a plain Trainer -------------------------------------------------------------

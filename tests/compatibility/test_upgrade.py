@@ -23,11 +23,11 @@ from rlzoo.models.paths import training_settings
 from rlzoo.types import Prompt
 from tests.released import FIXTURES
 
-FORMATS = [f"format_{number}" for number in range(1, 6)]
+FORMATS = [f"format_{number}" for number in range(1, 7)]
 
 
 def recorded_state(version):
-    return read_state(FIXTURES / version / "checkpoints" / "step_000002.ckpt")
+    return read_state(FIXTURES / version / "checkpoints" / "last.ckpt")
 
 
 @pytest.mark.parametrize("version", FORMATS)
