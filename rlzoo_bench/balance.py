@@ -40,7 +40,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.errors import check_at_least
-from rlzoo.learning.microbatching import balance, plan_updates
+from rlzoo.learning.microbatching import assign_microbatches, balance
 from rlzoo.rollouts.shares import Slice, split_over_ranks
 from rlzoo.samplers.gvm import GVM, gvm_weights
 
@@ -159,7 +159,7 @@ def loads(
         [[] for _ in range(ranks)] for _ in range(updates)
     ]
     for rank in range(ranks):
-        plans = plan_updates(
+        assignments = assign_microbatches(
             [[i] for i in range(len(sizes))],
             lengths,
             sizes,
@@ -173,7 +173,7 @@ def loads(
             seed=0,
             rollout_step=seed,
         )
-        for step, parts in enumerate(plans):
+        for step, parts in enumerate(assignments):
             for part in parts:
                 mine = torch.tensor([sizes[i] for i in part.rollouts], dtype=torch.double)
                 slots = len(mine) * max(mine.tolist(), default=0)

@@ -39,7 +39,7 @@ from transformers.models.qwen2.modeling_qwen2 import Qwen2DecoderLayer
 
 from rlzoo.algos import GRPO
 from rlzoo.errors import check_at_least
-from rlzoo.loop import planning
+from rlzoo.loop.updates import begin_step, compute_advantages, make_updates, training_groups
 from rlzoo.models.checks import packing_obstacle
 from rlzoo.types import Prompt, Rollouts
 from rlzoo_bench._slots import slots_counted
@@ -124,8 +124,8 @@ def trained(responses: int, seed: int, ranks: int, checkpointing: bool) -> Passe
     )
     algo.configure_model()
     rollouts = rollouts_of(responses, seed)
-    planning.begin_step(algo, rollouts)
-    units = planning.training_groups(algo, rollouts)
+    begin_step(algo, rollouts)
+    units = training_groups(algo, rollouts)
     tokens = sum(rollouts.num_tokens(i) for i in range(len(rollouts)))
     layers, calls, microbatches = algo.policy.config.num_hidden_layers, 0, []
     with slots_counted(of=Qwen2DecoderLayer) as counts:
@@ -133,8 +133,13 @@ def trained(responses: int, seed: int, ranks: int, checkpointing: bool) -> Passe
             algo.trainer = SimpleNamespace(  # type: ignore[assignment]  # what the step asks for
                 world_size=ranks, global_rank=rank, precision_plugin=Precision()
             )
-            (update,) = planning.plan_updates(
-                algo, rollouts, units, planning.credit(algo, rollouts), rank=rank, world_size=ranks
+            (update,) = make_updates(
+                algo,
+                rollouts,
+                units,
+                compute_advantages(algo, rollouts),
+                rank=rank,
+                world_size=ranks,
             )
             microbatches.append(len(update.microbatches))
             for part in update.split():

@@ -15,7 +15,8 @@ from rlzoo.algos import PolicyAlgorithm
 from rlzoo.config.folder import conf_dir
 from rlzoo.distillation import OPD
 from rlzoo.distillation.teachers import Teachers
-from rlzoo.loop import planning, prepare_updates
+from rlzoo.loop import prepare_updates
+from rlzoo.loop.updates import compute_advantages, make_updates, training_groups
 from rlzoo.ranks import world
 from rlzoo.types import RolloutBatch, Rollouts, Update
 from tests.conftest import make_tiny_model
@@ -121,11 +122,9 @@ def planned(
     world_size: int = 1,
 ) -> list[RolloutBatch]:
     """A rank's microbatches of rollouts that are scored already, or need not be."""
-    units, credit = planning.training_groups(algo, rollouts), planning.credit(algo, rollouts)
+    units, credit = training_groups(algo, rollouts), compute_advantages(algo, rollouts)
     split(algo, rollouts, parts, world_size)
-    return flat(
-        planning.plan_updates(algo, rollouts, units, credit, rank=rank, world_size=world_size)
-    )
+    return flat(make_updates(algo, rollouts, units, credit, rank=rank, world_size=world_size))
 
 
 def gradient(

@@ -6,7 +6,7 @@ from rlzoo.learning.microbatching import trained_lengths
 from rlzoo.types import Rollouts
 
 
-@honors_override
+@honors_override("training_flops")
 def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
     """FLOPs of a rollout step's updates over all ranks; None if unknown for this model."""
     lengths, responses = trained_lengths(rollouts.with_stored or rollouts)

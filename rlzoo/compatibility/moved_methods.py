@@ -11,9 +11,13 @@ from rlzoo.compatibility.deprecation import OldNameWarning
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def moved_to(path: str) -> Callable[..., Any]:
-    """A method that calls the function of this dotted name, which has `@honors_override`."""
-    name = path.rpartition(".")[2]
+def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
+    """A method that calls the function of this dotted name, which has `@honors_override`.
+
+    Args:
+        name: of the method; None is that of the function.
+    """
+    name = name or path.rpartition(".")[2]
 
     def method(algo: object, /, *args: Any, **kwargs: Any) -> Any:
         message = f"PolicyAlgorithm.{name}(...) is now {path}(algo, ...)."
@@ -26,29 +30,31 @@ def moved_to(path: str) -> Callable[..., Any]:
 class MovedMethods:
     """What a program, or a subclass through `super()`, may still call."""
 
-    begin_step = moved_to("rlzoo.loop.planning.begin_step")
-    training_groups = moved_to("rlzoo.loop.planning.training_groups")
-    credit = moved_to("rlzoo.loop.planning.credit")
-    score = moved_to("rlzoo.loop.planning.score")
-    plan_updates = moved_to("rlzoo.loop.planning.plan_updates")
+    begin_step = moved_to("rlzoo.loop.updates.begin_step")
+    training_groups = moved_to("rlzoo.loop.updates.training_groups")
+    credit = moved_to("rlzoo.loop.updates.compute_advantages", "credit")
+    score = moved_to("rlzoo.loop.updates.compute_scores", "score")
+    plan_updates = moved_to("rlzoo.loop.updates.make_updates", "plan_updates")
     training_flops = moved_to("rlzoo.algos.flops.training_flops")
 
 
-def honors_override(function: Function) -> Function:
-    """Calls an algorithm's own method of the function's name instead, if it has one."""
-    name = function.__name__
+def honors_override(name: str) -> Callable[[Function], Function]:
+    """Calls an algorithm's own method of this name instead of the function, if it has one."""
 
-    @wraps(function)
-    def call(algo: object, /, *args: Any, **kwargs: Any) -> Any:
-        method = getattr(algo, name)
-        if getattr(method, "__func__", None) is vars(MovedMethods)[name]:
-            return function(algo, *args, **kwargs)
-        warnings.warn(
-            f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks that"
-            " help(PolicyAlgorithm) lists.",
-            OldNameWarning,
-            stacklevel=2,
-        )
-        return method(*args, **kwargs)
+    def decorate(function: Function) -> Function:
+        @wraps(function)
+        def call(algo: object, /, *args: Any, **kwargs: Any) -> Any:
+            method = getattr(algo, name)
+            if getattr(method, "__func__", None) is vars(MovedMethods)[name]:
+                return function(algo, *args, **kwargs)
+            warnings.warn(
+                f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks that"
+                " help(PolicyAlgorithm) lists.",
+                OldNameWarning,
+                stacklevel=2,
+            )
+            return method(*args, **kwargs)
 
-    return cast(Function, call)
+        return cast(Function, call)
+
+    return decorate

@@ -151,14 +151,14 @@ def whiten(values: Tensor, weights: Tensor, *, epsilon: float = 1e-8) -> Tensor:
     return torch.where(count > 0, (wide - mean) / (variance + epsilon).sqrt(), 0.0).to(values.dtype)
 
 
-class TokenCredit(NamedTuple):
+class TokenAdvantages(NamedTuple):
     advantages: Tensor  # [N, T]
     returns: Tensor  # [N, T] targets of the critic
 
 
 def generalized_advantages(
     token_rewards: Tensor, values: Tensor, mask: Tensor, *, gamma: float = 1.0, lam: float = 1.0
-) -> TokenCredit:
+) -> TokenAdvantages:
     """Generalized advantage estimation (arXiv:1506.02438 Eq. 16), and returns A + V.
 
     delta_t = r_t + gamma V_{t+1} - V_t and A_t = delta_t + gamma lam A_{t+1}. The value after the
@@ -181,7 +181,7 @@ def generalized_advantages(
         next_value = torch.where(mask[:, t], values[:, t], next_value)
         advantages[:, t] = advantage
     advantages = torch.where(mask, advantages, 0.0)
-    return TokenCredit(advantages, torch.where(mask, advantages + values, 0.0))
+    return TokenAdvantages(advantages, torch.where(mask, advantages + values, 0.0))
 
 
 def split_groups(group_ids: Tensor, size: int) -> Tensor:

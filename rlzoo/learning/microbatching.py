@@ -14,7 +14,7 @@ from rlzoo.types import Credit, EmptyStepBatch, RolloutBatch, Rollouts, collate
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
 PARTS_OF_RANK = 32  # minimum of an update that are assigned to ranks, to balance them
-AUTO_TOKENS = 16384  # tokens of a microbatch if the memory plan gives no other number
+AUTO_TOKENS = 16384  # tokens of a microbatch if the memory forecast gives no other number
 
 
 class TokenWeights(NamedTuple):
@@ -76,7 +76,7 @@ def update_groups(
     rollout_step: int,
     pass_: int = 0,
 ) -> list[list[int]]:
-    """For each optimizer step of a pass, its indices into `groups`; see `plan_updates`."""
+    """For each optimizer step of a pass, its indices into `groups`; see `assign_microbatches`."""
     group_prompts = None if prompts is None else [prompts[group[0]] for group in groups]
     order = derive_seed(seed, "updates", rollout_step, pass_)
     return split_updates(len(groups), updates, order, group_prompts)
@@ -199,7 +199,7 @@ def microbatches(
 
     Args:
         units: rollouts that stay together.
-        num_tokens, prompts: of each rollout, see `plan_updates`.
+        num_tokens, prompts: of each rollout, see `assign_microbatches`.
     """
     if prompts is not None and not padded:
         share = sum(num_tokens[i] for unit in units for i in unit) // ranks
@@ -211,15 +211,15 @@ def microbatches(
     return [[[i for unit in part for i in units[unit]] for part in parts] for parts in packed]
 
 
-class Plan(NamedTuple):
-    """One microbatch of this rank."""
+class Assignment(NamedTuple):
+    """The rollouts of one microbatch of this rank."""
 
     rollouts: list[int]  # indices
     per_token: Tensor  # [len(rollouts)] float32, weight of every response token of a rollout
     divisor: float  # of the optimizer step, see `RolloutBatch`
 
 
-def plan_updates(
+def assign_microbatches(
     groups: Sequence[Sequence[int]],
     lengths: Tensor,
     num_tokens: Sequence[int],
@@ -237,11 +237,11 @@ def plan_updates(
     max_length: int,
     seed: int,
     rollout_step: int,
-) -> list[list[Plan]]:
+) -> list[list[Assignment]]:
     """The microbatches of this rank in each of `passes * updates` optimizer steps.
 
-    Every rank makes the full plan from the same rollouts and keeps its part, so that divisors and
-    numbers of microbatches need no communication.
+    Every rank assigns all rollouts in the same way and keeps its part, so that divisors and numbers
+    of microbatches need no communication.
 
     Args:
         groups: indices of the rollouts that train; those in one list stay in one microbatch.
@@ -266,22 +266,24 @@ def plan_updates(
             units = [list(groups[g]) for g in update]
             if needs_forward is not None:
                 units = [unit for unit in units if needs_forward[unit].all()]
-            plans = []
+            assignments = []
             for rows in microbatches(units, num_tokens, prompts, budget, padded, world_size)[rank]:
                 stacked = torch.stack([per_token[i] for i in rows]) if rows else torch.zeros(0)
-                plans.append(Plan(rows, stacked, token.divisor))
-            steps.append(plans)
+                assignments.append(Assignment(rows, stacked, token.divisor))
+            steps.append(assignments)
     return steps
 
 
-def microbatch(rollouts: Rollouts, plan: Plan, credit: Credit, pad_token_id: int) -> RolloutBatch:
-    """The rollouts of a plan with their weights, rewards, advantages and scores, padded. Raises a
+def microbatch(
+    rollouts: Rollouts, assignment: Assignment, credit: Credit, pad_token_id: int
+) -> RolloutBatch:
+    """The assigned rollouts with their weights, rewards, advantages and scores, padded. Raises a
     RuntimeError if a score is missing for some tokens."""
     outcomes = {"rewards": rollouts.rewards, "correct": rollouts.correct}
     scores: dict[str, Tensor | Sequence[Tensor]] = {**outcomes, **rollouts.scores, **credit.targets}
     rows = []
     for i, weight, row in zip(
-        plan.rollouts, plan.per_token, rollouts.rows(plan.rollouts), strict=True
+        assignment.rollouts, assignment.per_token, rollouts.rows(assignment.rollouts), strict=True
     ):
         row_scores = {name: values[i] for name, values in scores.items()}
         for name, values in row_scores.items():
@@ -292,7 +294,7 @@ def microbatch(rollouts: Rollouts, plan: Plan, credit: Credit, pad_token_id: int
                 )
         tokens = {**row.tokens, **row_scores, "weights": weight, "advantages": credit.advantages[i]}
         rows.append(row._replace(tokens=tokens))
-    batch = collate(rows, pad_token_id, plan.divisor, scores)
+    batch = collate(rows, pad_token_id, assignment.divisor, scores)
     if not len(rollouts):
         batch = EmptyStepBatch(batch.tensors(), batch.divisor)
     return batch if "correct" in credit.targets else batch.replaced(correct=batch.correct.bool())

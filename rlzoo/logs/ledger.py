@@ -72,16 +72,16 @@ class Ledger:
         self.record_responses(to, lengths)
 
     def record_token_usage(
-        self, lengths: list[int], trains: list[bool], has_credit: list[bool]
+        self, lengths: list[int], trains: list[bool], has_advantage: list[bool]
     ) -> None:
         """Counts the training tokens of a rollout step by use: trained on with an advantage
         ("credit"), trained on with advantage 0 ("no_credit"), or not trained on ("filtered").
 
         Args:
-            lengths, trains, has_credit: of each response.
+            lengths, trains, has_advantage: of each response.
         """
-        for length, trained, credited in zip(lengths, trains, has_credit, strict=True):
-            use = "credit" if credited else "no_credit" if trained else "filtered"
+        for length, trained, is_nonzero in zip(lengths, trains, has_advantage, strict=True):
+            use = "credit" if is_nonzero else "no_credit" if trained else "filtered"
             self.counts[f"fate/{use}"] += length
 
     def token_usage(self) -> dict[str, float]:

@@ -1,79 +1,73 @@
-"""Turns the responses of a rollout step into updates: which train, their advantages and scores."""
+"""Turns the responses of a rollout step into updates: which train, their advantages and scores.
+
+`prepare_updates` has the order, and the functions after it call the hooks of the algorithm.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import dataclasses
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor
 
-from rlzoo.learning.advantages import group_stats, response_advantages
-from rlzoo.learning.microbatching import token_weights
-from rlzoo.learning.selection import kept_indices
-from rlzoo.loop import planning
+from rlzoo.compatibility.moved_methods import honors_override
+from rlzoo.learning import microbatching
+from rlzoo.learning.advantages import as_credit, group_stats, response_advantages
+from rlzoo.learning.selection import add_unselected, kept_indices, selected_groups, warn_if_single
+from rlzoo.loop.step_records import at_indices, record_costs, record_results
 from rlzoo.loop.stored_responses import add_stored_responses
-from rlzoo.models.logprobs import shared_lengths, shares_prompts
-from rlzoo.ranks import all_gather
 from rlzoo.samplers.base import Sampler
+from rlzoo.types import Credit, DeclaredScores, Rollouts, Update
 
 if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
-    from rlzoo.types import Credit, Rollouts, Update
+
+
+def ignore_progress(n: int) -> None:
+    """Shows no progress."""
 
 
 def prepare_updates(
     rollouts: Rollouts,
     algo: PolicyAlgorithm,
-    on_progress: Callable[[int], None] = planning.ignore_progress,
+    on_progress: Callable[[int], None] = ignore_progress,
     sampler: Sampler | None = None,
 ) -> list[Update]:
-    """Turns rollouts into this rank's microbatches: filter, compute advantages, score, pack. The
-    sampler may exclude responses from training and weight the others."""
+    """This rank's microbatches of each update of a rollout step. The sampler may exclude responses
+    from training and weight the others."""
     sampler = sampler or Sampler()
+    passes = algo.logprob_passes
+
+    # The responses: those whose reward counts, then stored ones.
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     batch = add_stored_responses(algo, batch)
-    planning.begin_step(algo, batch)
-    groups = planning.training_groups(algo, batch)
-    weights = sampler.weigh(batch) if len(batch) else None
-    if weights is not None:
-        batch.weights = weights if batch.weights is None else batch.weights * weights
-    credit = score_and_credit(batch, groups, algo, on_progress)
+    begin_step(algo, batch)
+
+    # Those that train, and their weights.
+    groups = training_groups(algo, batch)
+    apply_sampler_weights(batch, sampler)
+
+    # Scores, such as old log-probs, and advantages.
+    if passes.advantages_need_scores:
+        compute_scores(algo, batch, groups, on_progress)
+        credit = compute_advantages(algo, batch)
+    else:  # responses without an advantage may need no score
+        credit = compute_advantages(algo, batch)
+        compute_scores(algo, batch, passes.groups_to_score(batch, groups, credit), on_progress)
+
+    # Microbatches of the responses that have a gradient.
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
-    batch.needs_forward[sorted(algo.logprob_passes.with_gradient(groups, credit))] = True
-    advantages = response_advantages(batch, credit if algo.uses_advantages else None)
-    record_results(rollouts, batch, indices, advantages)
-    trained = sorted(i for group in groups for i in group)
-    skipped = [i for i in trained if not batch.needs_forward[i]]
-    record_means(batch, algo, [i for i in skipped if i < len(indices)], not batch.replayed)
-    record_means(batch, algo, [i for i in skipped if i >= len(indices)], on_policy=False)
+    batch.needs_forward[sorted(passes.with_gradient(groups, credit))] = True
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    updates = planning.plan_updates(algo, batch, groups, credit, rank=rank, world_size=world_size)
-    if shares_prompts(algo.policy):
-        batches = (batch for update in updates for batch in update.microbatches)
-        shared = sum(int(shared_lengths(batch).sum()) for batch in batches)
-        rollouts.shared_tokens = sum(all_gather(shared))
-    record_token_usage(rollouts, algo, [indices[i] for i in trained if i < len(indices)])
-    record_passes(batch, algo, trained, rollouts.shared_tokens)
+    updates = make_updates(algo, batch, groups, credit, rank=rank, world_size=world_size)
+
+    # For logs and ledger.
+    advantages = response_advantages(batch, credit if algo.uses_advantages else None)
+    record_results(rollouts, batch, indices, advantages)
+    record_costs(rollouts, batch, indices, groups, updates, algo)
     return updates
-
-
-def score_and_credit(
-    rollouts: Rollouts,
-    groups: list[list[int]],
-    algo: PolicyAlgorithm,
-    on_progress: Callable[[int], None],
-) -> Credit:
-    """Computes scores and advantages. Advantages that need no score come first, since responses
-    without an advantage may then need no score."""
-    if algo.logprob_passes.advantages_need_scores:
-        planning.score(algo, rollouts, groups, on_progress)
-        return planning.credit(algo, rollouts)
-    credit = planning.credit(algo, rollouts)
-    to_score = algo.logprob_passes.groups_to_score(rollouts, groups, credit)
-    planning.score(algo, rollouts, to_score, on_progress)
-    return credit
 
 
 def filter_rollouts(
@@ -97,69 +91,110 @@ def filter_rollouts(
     return batch, indices
 
 
-def record_results(
-    rollouts: Rollouts, batch: Rollouts, indices: list[int], advantages: Tensor
+@honors_override("begin_step")
+def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
+    """Starts a rollout step, before anything is computed from its responses."""
+    algo.rollout_step = rollouts.rollout_step
+    algo.logprob_passes.begin_step(rollouts)
+
+
+@honors_override("training_groups")
+def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]]:
+    """Indices of the responses to train on, in lists that must stay in one update.
+
+    Sets `rollouts.selected`. With `rejected=zero`, responses that are not selected stay, with
+    advantage 0.
+    """
+    if algo.smallest_group > 1 and not algo.has_warned_of_single_responses:
+        name = type(algo).__name__
+        algo.has_warned_of_single_responses = warn_if_single(rollouts, name)
+    selection = algo.select(rollouts) if len(rollouts) else []
+    groups = selected_groups(selection, algo.excluded(rollouts))
+    rollouts.selected = torch.zeros(len(rollouts), dtype=torch.bool)
+    rollouts.selected[[i for group in groups for i in group]] = True
+    return add_unselected(groups, rollouts) if algo.rejected == "zero" else groups
+
+
+def apply_sampler_weights(rollouts: Rollouts, sampler: Sampler) -> None:
+    """Multiplies the weights of the responses by the sampler's."""
+    weights = sampler.weigh(rollouts) if len(rollouts) else None
+    if weights is not None:
+        rollouts.weights = weights if rollouts.weights is None else rollouts.weights * weights
+
+
+@honors_override("credit")
+def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
+    """The advantages, which are 0 for responses that stay without being selected."""
+    if not len(rollouts):
+        return Credit(torch.zeros(0))
+    scores = DeclaredScores(rollouts.scores)
+    if algo.logprob_passes.uses_engine_logprobs:
+        scores["old_logprobs"] = rollouts.engine_logprobs
+    rollouts = dataclasses.replace(rollouts, scores=scores)
+    assert rollouts.selected is not None, "set by training_groups"
+    shaped = dataclasses.replace(rollouts, rewards=algo.shape_rewards(rollouts))
+    source = f"{type(algo).__name__}.compute_advantages"
+    credit = as_credit(algo.compute_advantages(shaped), len(rollouts), source)
+    if algo.rejected == "zero":
+        pairs = zip(credit.advantages, rollouts.selected, strict=True)
+        credit = credit._replace(advantages=[a if train else 0 * a for a, train in pairs])
+    if algo.teachers is not None and algo.uses_advantages:
+        credit = algo.teachers.add_advantages(credit, rollouts)
+    return credit
+
+
+@honors_override("score")
+def compute_scores(
+    algo: PolicyAlgorithm,
+    rollouts: Rollouts,
+    groups: Sequence[Sequence[int]],
+    on_progress: Callable[[int], None] = ignore_progress,
 ) -> None:
-    """Stores what was computed of the rollouts at `indices`, with their advantages [len(batch)],
-    with all rollouts, for the logs. `batch` has them first, and then any stored responses."""
-    assert batch.selected is not None, "set by training_groups"
-    if batch is not rollouts:
-        for name, scores in batch.scores.items():
-            by_index = dict(zip(indices, scores[: len(indices)], strict=True))
-            rollouts.scores[name] = [by_index.get(i, torch.zeros(0)) for i in range(len(rollouts))]
-    rollouts.selected = at_indices(batch.selected, indices, len(rollouts))
-    rollouts.advantages = at_indices(advantages, indices, len(rollouts))
-    assert batch.needs_forward is not None, "set by prepare_updates"
-    rollouts.needs_forward = at_indices(batch.needs_forward, indices, len(rollouts))
-    rollouts.with_stored = batch if len(batch) > len(indices) else None
+    """Computes `rollouts.scores` that the training of these groups needs."""
+    algo.logprob_passes.score(rollouts, groups, on_progress)
+    if algo.teachers is not None:
+        algo.teachers.score(algo, rollouts, groups)
+    algo.add_scores(rollouts)
 
 
-def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
-    """[size] the first values at their indices, 0 elsewhere."""
-    result = values.new_zeros(size)
-    result[indices] = values[: len(indices)]
-    return result
-
-
-def record_token_usage(rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int]) -> None:
-    """Records how many of the generated tokens are trained on."""
-    assert rollouts.advantages is not None, "see record_results"
-    trains = torch.zeros(len(rollouts), dtype=torch.bool)
-    trains[trained] = True
-    lengths = rollouts.lengths.tolist()
-    has_advantage = (rollouts.advantages != 0).tolist()
-    algo.ledger.record_token_usage(lengths, trains.tolist(), has_advantage)
-
-
-def record_passes(
-    rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int], shared_tokens: int
-) -> None:
-    """Records the tokens of the training passes, and those that need no pass."""
-    assert rollouts.needs_forward is not None, "set by prepare_updates"
-    tokens = algo.passes * sum(rollouts.num_tokens(i) for i in trained if rollouts.needs_forward[i])
-    tokens -= shared_tokens
-    algo.ledger.record_passes("training", tokens, backward=True)
-    if saved := algo.passes * sum(map(rollouts.num_tokens, trained)) - tokens:
-        algo.ledger.counts["saved/training"] += saved
-
-
-def record_means(
-    rollouts: Rollouts, algo: PolicyAlgorithm, skipped: list[int], on_policy: bool
-) -> None:
-    """Adds responses without a pass to the means of the step, on one rank. Their loss is 0, and the
-    mean of -log p over the tokens that a policy generates is its entropy."""
-    if not skipped or algo.trainer.global_rank > 0:
-        return
-    lengths = rollouts.lengths[skipped]
-    masks = rollouts.masks
-    weights = torch.ones(len(rollouts)) if rollouts.weights is None else rollouts.weights
-    limit = algo.max_response_tokens
-    weights = token_weights(lengths, weights[skipped], algo.aggregation, limit).per_token
-    sums = {"loss": torch.zeros(())}
-    if on_policy:
-        logprobs = [rollouts.engine_logprobs[i][masks[i]].sum() for i in skipped]
-        sums["entropy"] = -algo.passes * (weights * torch.stack(logprobs)).sum()
-    algo.means.update(sums, algo.passes * (weights * lengths).sum().to(algo.device))
+@honors_override("plan_updates")
+def make_updates(
+    algo: PolicyAlgorithm,
+    rollouts: Rollouts,
+    groups: Sequence[Sequence[int]],
+    credit: Credit,
+    *,
+    rank: int = 0,
+    world_size: int = 1,
+) -> list[Update]:
+    """This rank's microbatches of each optimizer step of a rollout step."""
+    steps = microbatching.assign_microbatches(
+        groups,
+        rollouts.lengths,
+        [rollouts.num_tokens(i) for i in range(len(rollouts))],
+        rollouts.weights,
+        rollouts.needs_forward,
+        None if algo.splits_groups else rollouts.group_ids.tolist(),
+        updates=algo.updates,
+        passes=algo.passes,
+        budget=algo.tokens_per_microbatch,
+        padded=algo.pads,
+        rank=rank,
+        world_size=world_size,
+        aggregation=algo.aggregation,
+        max_length=algo.max_response_tokens,
+        seed=algo.seed,
+        rollout_step=rollouts.rollout_step,
+    )
+    updates = []
+    for index, assignments in enumerate(steps):
+        scored = algo.logprob_passes.with_update_scores(rollouts, index)
+        batches = [
+            microbatching.microbatch(scored, assignment, credit, algo.pad_token_id)
+            for assignment in assignments
+        ]
+        updates.append(Update(batches, index, last=index == len(steps) - 1))
+    return updates
 
 
 def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:

@@ -91,31 +91,31 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
     low, high = torch.full((2, len(RATES)), torch.nan, dtype=weights.dtype)
     quantiles = np.nanquantile(values[:, is_estimated], [0.025, 0.975], axis=0)
     low[is_estimated], high[is_estimated] = torch.from_numpy(quantiles)
-    credit = credit_by_correct(outcomes)
-    predicted = None if credit is None else relative(omega_uniform(*credit, RATES))
+    advantages = advantages_by_correct(outcomes)
+    predicted = None if advantages is None else relative(omega_uniform(*advantages, RATES))
     return PromptWeights(RATES, share, relative(weights), low, high, predicted)
 
 
 def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     """The groups of all rollout steps, equal ones counted, and their outcomes."""
     steps = [(step, 1, path) for step, path in numbered_files(folder)]
-    plans = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]  # before the step
-    pilots: dict[str, tuple[int, int]] = {}  # correct and all, by prompt, of the latest plan
+    pilot_files = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]
+    pilots: dict[str, tuple[int, int]] = {}  # correct and all, by prompt, of the latest pilots
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
     if steps and None in pq.read_table(steps[0][2], columns=["verdict"])["verdict"].to_pylist():
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
-    for _, is_step, path in sorted(plans + steps):
+    for _, is_step, path in sorted(pilot_files + steps):  # pilots come before their step
         groups = read_groups(path)
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
         elif "advantage" in pq.read_schema(path).names:
-            for prompt_id, num_correct, size, *credit in groups:
+            for prompt_id, num_correct, size, *advantages in groups:
                 pilot_correct, num_pilots = pilots.get(prompt_id, (0, 0))
                 num_wrong = size - num_correct + num_pilots - pilot_correct
-                key = (num_correct + pilot_correct, num_wrong, *credit)
+                key = (num_correct + pilot_correct, num_wrong, *advantages)
                 counts[tuple(round(float(value), 6) for value in key)] += 1
-                outcomes[Outcome(size, num_correct, *credit)] += 1
+                outcomes[Outcome(size, num_correct, *advantages)] += 1
     if not counts or any(np.isnan(key).any() for key in counts):
         raise UserError(
             f"{folder} has no rollouts with advantages: callbacks.rollout_log.rollouts_every is 0,"
@@ -126,7 +126,7 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     return Groups(columns[0], columns[1], columns[2], columns[3], num_groups), outcomes
 
 
-def credit_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] | None:
+def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] | None:
     """Summed advantages of correct and of wrong responses, [size + 1] each, by number of correct
     responses in a group.
 

@@ -77,8 +77,8 @@ class Group(NamedTuple):
     prompt_id: str
     num_correct: int
     size: int
-    correct_credit: float  # sum of the advantages of correct responses, 0 if unknown
-    wrong_credit: float  # and of all others
+    correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
+    wrong_advantage: float  # and of all others
 
 
 def read_groups(path: Path) -> list[Group]:
@@ -91,13 +91,13 @@ def read_groups(path: Path) -> list[Group]:
     ids = table["prompt_id"].combine_chunks().dictionary_encode()
     group = ids.indices.to_numpy()
     correct = np.array(table["verdict"].to_pylist()) == "right"
-    credit = table["advantage"].to_numpy() if "advantage" in columns else 0.0 * group
+    advantages = table["advantage"].to_numpy() if "advantage" in columns else 0.0 * group
     count = len(ids.dictionary)
     sums = (
         np.bincount(group, weights=correct, minlength=count).astype(int),
         np.bincount(group, minlength=count),
-        np.bincount(group, weights=credit * correct, minlength=count),
-        np.bincount(group, weights=credit * ~correct, minlength=count),
+        np.bincount(group, weights=advantages * correct, minlength=count),
+        np.bincount(group, weights=advantages * ~correct, minlength=count),
     )
     rows = zip(ids.dictionary.to_pylist(), *(column.tolist() for column in sums), strict=True)
     return [Group(*row) for row in rows]

@@ -7,7 +7,7 @@ import torch
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
-from rlzoo.loop import planning
+from rlzoo.loop.updates import training_groups
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import RolloutBatch
 from tests.algos.scored_steps import step
@@ -125,7 +125,7 @@ def test_a_pair_is_made_of_rollouts_that_may_train():
     rollouts = step(ONE_OF_FOUR, [0.0, 1.0])
     rollouts.truncated[[1, 4]] = True
     algo = build("iterative_dpo", configure=False, overlong_filter=True)
-    assert planning.training_groups(algo, rollouts) == [[0, 2]]
+    assert training_groups(algo, rollouts) == [[0, 2]]
 
 
 def test_an_answer_near_the_length_limit_loses_reward_in_dapo():

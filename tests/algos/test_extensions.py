@@ -13,7 +13,8 @@ from rlzoo import RolloutDataModule
 from rlzoo.algos import GRPO, IterativeDPO
 from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_rows
-from rlzoo.loop import planning, prepare_updates
+from rlzoo.loop import prepare_updates
+from rlzoo.loop.updates import compute_advantages, training_groups
 from rlzoo.types import Credit, NoSuchScore, Update
 from tests import warm
 from tests.conftest import make_tiny_model
@@ -64,7 +65,7 @@ def test_kept_responses_train_and_are_their_own_baseline():
     rollouts = recorded_rollouts((5, 1, 4))
     rollouts.rewards = torch.tensor([0.0, 0.5, 1.0, 0.5, 0.5, 1.0, 0.5, 1.0, 1.0, 0.5])
     (batch,) = planned(train_all(build("extremes", keep=2)), rollouts)
-    (units,) = [planning.training_groups(build("extremes", keep=2, configure=False), rollouts)]
+    (units,) = [training_groups(build("extremes", keep=2, configure=False), rollouts)]
     assert sorted(i for unit in units for i in unit) == [0, 2, 5, 7, 9]
     assert int(batch.response_mask.any(1).sum()) == 5
     found = sorted(round(a, 3) for a in batch.advantages[:, 0].tolist())
@@ -252,6 +253,6 @@ def test_wrong_advantages_are_named(result, message):
     algo = GRPO(make_tiny_model, torch.optim.SGD, updates=1)
     algo.compute_advantages = lambda rollouts: result
     rollouts = recorded_rollouts((3, 4))
-    planning.training_groups(algo, rollouts)
+    training_groups(algo, rollouts)
     with pytest.raises(UserError, match=f"GRPO.compute_advantages returned {message} for 7 resp"):
-        planning.credit(algo, rollouts)
+        compute_advantages(algo, rollouts)

@@ -11,7 +11,8 @@ from lightning.pytorch.plugins.precision import Precision
 from rlzoo.algos import GRPO, RAFT, PolicyAlgorithm, ReinforceRej
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AGGREGATIONS
-from rlzoo.loop import planning, prepare_updates
+from rlzoo.loop import prepare_updates
+from rlzoo.loop.updates import compute_advantages, make_updates, training_groups
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import RolloutBatch, Rollouts, Update
 from tests import zoo
@@ -129,8 +130,8 @@ def test_reinforce_rej_credits_wrong_rollouts_with_minus_one():
 
 def test_every_update_gets_the_same_number_of_rollouts():
     algo, rollouts = algorithm(updates=4, tokens_per_microbatch=20), recorded_rollouts((5, 4, 3))
-    units, credit = planning.training_groups(algo, rollouts), planning.credit(algo, rollouts)
-    updates = planning.plan_updates(algo, rollouts, units, credit)
+    units, credit = training_groups(algo, rollouts), compute_advantages(algo, rollouts)
+    updates = make_updates(algo, rollouts, units, credit)
     assert [update.last for update in updates] == [False] * 3 + [True]
     assert [update.index for update in updates] == [0, 1, 2, 3]
     assert max(len(update.microbatches) for update in updates) > 1

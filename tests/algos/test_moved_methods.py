@@ -1,22 +1,30 @@
 """Calls and overrides of the methods that are functions."""
 
+from importlib import import_module
+
 import pytest
 import torch
 
 from rlzoo.algos import GRPO
 from rlzoo.algos.flops import training_flops
 from rlzoo.compatibility import OldNameWarning
-from rlzoo.loop import planning
+from rlzoo.loop.updates import (
+    begin_step,
+    compute_advantages,
+    compute_scores,
+    make_updates,
+    training_groups,
+)
 from rlzoo.types import Prompt, Rollouts
 
-FUNCTIONS = [
-    planning.begin_step,
-    planning.training_groups,
-    planning.credit,
-    planning.score,
-    planning.plan_updates,
-    training_flops,
-]
+FUNCTIONS = {  # by the name of the method
+    "begin_step": begin_step,
+    "training_groups": training_groups,
+    "credit": compute_advantages,
+    "score": compute_scores,
+    "plan_updates": make_updates,
+    "training_flops": training_flops,
+}
 
 
 def two_responses() -> Rollouts:
@@ -34,14 +42,13 @@ def two_responses() -> Rollouts:
 
 
 def test_a_call_of_a_moved_method_works_and_warns():
-    with pytest.warns(OldNameWarning, match="is now rlzoo.loop.planning.training_groups"):
+    with pytest.warns(OldNameWarning, match="is now rlzoo.loop.updates.training_groups"):
         groups = GRPO("tiny").training_groups(two_responses())
     assert groups == [[0], [1]]
 
 
-@pytest.mark.parametrize("function", FUNCTIONS)
-def test_an_override_is_called_and_warns(function):
-    name = function.__name__
+@pytest.mark.parametrize(("name", "function"), FUNCTIONS.items())
+def test_an_override_is_called_and_warns(name, function):
     own = type("Own", (GRPO,), {name: lambda self, rollouts: rollouts})
     with pytest.warns(OldNameWarning, match=f"Overriding Own.{name}"):
         assert function(own("tiny"), "rollouts") == "rollouts"
@@ -53,4 +60,13 @@ def test_an_override_may_call_super():
             return super().training_groups(rollouts)[:1]
 
     with pytest.warns(OldNameWarning):
-        assert planning.training_groups(FirstOnly("tiny"), two_responses()) == [[0]]
+        assert training_groups(FirstOnly("tiny"), two_responses()) == [[0]]
+
+
+@pytest.mark.parametrize("name", sorted(FUNCTIONS.keys() - {"training_flops"}))
+@pytest.mark.filterwarnings("ignore::rlzoo.compatibility.OldNameWarning")
+def test_functions_of_the_module_planning_are_found(name):
+    from rlzoo.loop import planning
+
+    assert getattr(planning, name) is FUNCTIONS[name]
+    assert getattr(import_module("rlzoo.loop.planning"), name) is FUNCTIONS[name]

@@ -11,7 +11,7 @@ import torch
 
 from rlzoo.algos.passes import LogprobPasses
 from rlzoo.learning.losses import clipped_surrogate_loss, engine_old_logprobs
-from rlzoo.loop import planning
+from rlzoo.loop.updates import compute_advantages
 from rlzoo.types import RolloutBatch
 from tests import warm
 from tests.recorded import recorded_rollouts
@@ -102,10 +102,10 @@ def test_credit_takes_the_kl_at_sampling_time_from_the_engine():
     algo = build("rloo", kl_coef=0.5, kl_in="reward", kl_estimator="k1", old_logprobs="engine")
     rollouts = recorded_rollouts((2, 2))
     prepared(algo, rollouts)
-    plain = planning.credit(algo, rollouts).advantages
+    plain = compute_advantages(algo, rollouts).advantages
     rollouts.engine_logprobs[0] = rollouts.engine_logprobs[0] - 2.0
     assert not torch.equal(
-        torch.as_tensor(planning.credit(algo, rollouts).advantages), torch.as_tensor(plain)
+        torch.as_tensor(compute_advantages(algo, rollouts).advantages), torch.as_tensor(plain)
     )
 
 

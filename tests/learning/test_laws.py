@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rlzoo.algos import GRPO
 from rlzoo.learning.losses import LossOutput, zero_without_advantage
-from rlzoo.loop import planning
+from rlzoo.loop.updates import training_groups
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
 from tests.recorded import judged, recorded_rollouts
@@ -223,7 +223,7 @@ def test_every_pass_trains_every_unit_once(name, passes, updates):
     algo, rollouts = train_all(build(name, passes=passes, updates=updates)), mixed()
     batches = prepared(algo, rollouts, parts=2)
     assert len(batches) >= passes * updates
-    trained = sorted(i for unit in planning.training_groups(algo, rollouts) for i in unit)
+    trained = sorted(i for unit in training_groups(algo, rollouts) for i in unit)
     expected = int(rollouts.lengths[trained].sum()) * passes
     assert sum(int(batch.response_mask.sum()) for batch in batches) == expected
 

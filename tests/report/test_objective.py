@@ -7,11 +7,12 @@ import torch
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.errors import UserError
 from rlzoo.learning.advantages import response_advantages
-from rlzoo.loop import planning, prepare_updates
+from rlzoo.loop import prepare_updates
+from rlzoo.loop.updates import compute_advantages, training_groups
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.objective import (
     RATES,
-    credit_by_correct,
+    advantages_by_correct,
     load_groups,
     objective,
     omega_uniform,
@@ -30,30 +31,30 @@ EXPECTED = {  # with N responses to every prompt, by hand
 }
 
 
-def stored_credit(name, folder, *steps):
-    """`credit_by_correct` of rollout steps whose groups have these numbers of correct responses."""
+def stored_advantages(name, folder, *steps):
+    """`advantages_by_correct` of rollout steps with these numbers of correct responses."""
     algo = zoo.build(name, configure=False)
     for step, counts in enumerate(steps):
         rollouts = recorded_rollouts((N,) * len(counts), step)
         judged(rollouts, torch.cat([torch.arange(N) < count for count in counts]).float())
-        planning.training_groups(algo, rollouts)
-        rollouts.advantages = response_advantages(rollouts, planning.credit(algo, rollouts))
+        training_groups(algo, rollouts)
+        rollouts.advantages = response_advantages(rollouts, compute_advantages(algo, rollouts))
         write_rollouts(folder / f"step_{step:06d}.parquet", rollouts, load_tokenizer("tiny"))
-    return credit_by_correct(load_groups(folder)[1])
+    return advantages_by_correct(load_groups(folder)[1])
 
 
 @pytest.mark.parametrize("name", EXPECTED)
 def test_the_prediction_is_the_exact_formula(name, tmp_path):
-    credit = stored_credit(name, tmp_path, range(N + 1), [0, 0, 3])
-    torch.testing.assert_close(omega_uniform(*credit, RATES), EXPECTED[name](RATES))
+    advantages = stored_advantages(name, tmp_path, range(N + 1), [0, 0, 3])
+    torch.testing.assert_close(omega_uniform(*advantages, RATES), EXPECTED[name](RATES))
 
 
 def test_advantages_over_several_groups_have_no_prediction(tmp_path):
-    assert stored_credit("reinforce_pp_baseline", tmp_path, range(N + 1), [0, 0, 3]) is None
+    assert stored_advantages("reinforce_pp_baseline", tmp_path, range(N + 1), [0, 0, 3]) is None
 
 
 def test_outcome_that_never_occurred_has_no_prediction(tmp_path):
-    assert stored_credit("rloo", tmp_path, range(N)) is None
+    assert stored_advantages("rloo", tmp_path, range(N)) is None
 
 
 @pytest.fixture(scope="module")

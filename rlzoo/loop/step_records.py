@@ -1,0 +1,103 @@
+"""Records for logs and ledger which responses of a rollout step train, and what that costs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from rlzoo.learning.microbatching import token_weights
+from rlzoo.models.logprobs import shared_lengths, shares_prompts
+from rlzoo.ranks import all_gather
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base import PolicyAlgorithm
+    from rlzoo.types import Rollouts, Update
+
+
+def record_results(
+    rollouts: Rollouts, batch: Rollouts, indices: list[int], advantages: Tensor
+) -> None:
+    """Stores what was computed of the rollouts at `indices`, with their advantages [len(batch)],
+    with all rollouts, for the logs. `batch` has them first, and then any stored responses."""
+    assert batch.selected is not None, "set by training_groups"
+    if batch is not rollouts:
+        for name, scores in batch.scores.items():
+            by_index = dict(zip(indices, scores[: len(indices)], strict=True))
+            rollouts.scores[name] = [by_index.get(i, torch.zeros(0)) for i in range(len(rollouts))]
+    rollouts.selected = at_indices(batch.selected, indices, len(rollouts))
+    rollouts.advantages = at_indices(advantages, indices, len(rollouts))
+    assert batch.needs_forward is not None, "set by prepare_updates"
+    rollouts.needs_forward = at_indices(batch.needs_forward, indices, len(rollouts))
+    rollouts.with_stored = batch if len(batch) > len(indices) else None
+
+
+def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
+    """[size] the first values at their indices, 0 elsewhere."""
+    result = values.new_zeros(size)
+    result[indices] = values[: len(indices)]
+    return result
+
+
+def record_costs(
+    rollouts: Rollouts,
+    batch: Rollouts,
+    indices: list[int],
+    groups: list[list[int]],
+    updates: list[Update],
+    algo: PolicyAlgorithm,
+) -> None:
+    """Counts the tokens that train, with a pass or without; see `record_results`."""
+    assert batch.needs_forward is not None, "set by prepare_updates"
+    trained = sorted(i for group in groups for i in group)
+    skipped = [i for i in trained if not batch.needs_forward[i]]
+    record_means(batch, algo, [i for i in skipped if i < len(indices)], not batch.replayed)
+    record_means(batch, algo, [i for i in skipped if i >= len(indices)], on_policy=False)
+    if shares_prompts(algo.policy):
+        microbatches = (microbatch for update in updates for microbatch in update.microbatches)
+        shared = sum(int(shared_lengths(microbatch).sum()) for microbatch in microbatches)
+        rollouts.shared_tokens = sum(all_gather(shared))
+    record_token_usage(rollouts, algo, [indices[i] for i in trained if i < len(indices)])
+    record_passes(batch, algo, trained, rollouts.shared_tokens)
+
+
+def record_token_usage(rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int]) -> None:
+    """Records how many of the generated tokens are trained on."""
+    assert rollouts.advantages is not None, "see record_results"
+    trains = torch.zeros(len(rollouts), dtype=torch.bool)
+    trains[trained] = True
+    lengths = rollouts.lengths.tolist()
+    has_advantage = (rollouts.advantages != 0).tolist()
+    algo.ledger.record_token_usage(lengths, trains.tolist(), has_advantage)
+
+
+def record_passes(
+    rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int], shared_tokens: int
+) -> None:
+    """Records the tokens of the training passes, and those that need no pass."""
+    assert rollouts.needs_forward is not None, "set by prepare_updates"
+    tokens = algo.passes * sum(rollouts.num_tokens(i) for i in trained if rollouts.needs_forward[i])
+    tokens -= shared_tokens
+    algo.ledger.record_passes("training", tokens, backward=True)
+    if saved := algo.passes * sum(map(rollouts.num_tokens, trained)) - tokens:
+        algo.ledger.counts["saved/training"] += saved
+
+
+def record_means(
+    rollouts: Rollouts, algo: PolicyAlgorithm, skipped: list[int], on_policy: bool
+) -> None:
+    """Adds responses without a pass to the means of the step, on one rank. Their loss is 0, and the
+    mean of -log p over the tokens that a policy generates is its entropy."""
+    if not skipped or algo.trainer.global_rank > 0:
+        return
+    lengths = rollouts.lengths[skipped]
+    masks = rollouts.masks
+    weights = torch.ones(len(rollouts)) if rollouts.weights is None else rollouts.weights
+    limit = algo.max_response_tokens
+    weights = token_weights(lengths, weights[skipped], algo.aggregation, limit).per_token
+    sums = {"loss": torch.zeros(())}
+    if on_policy:
+        logprobs = [rollouts.engine_logprobs[i][masks[i]].sum() for i in skipped]
+        sums["entropy"] = -algo.passes * (weights * torch.stack(logprobs)).sum()
+    algo.means.update(sums, algo.passes * (weights * lengths).sum().to(algo.device))
