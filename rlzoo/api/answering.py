@@ -53,7 +53,7 @@ def answer_questions(
         environment.prepare(template, tokenizer, stop_ids)
     prompts = [to_prompt(str(i), question) for i, question in enumerate(questions)]
     prompts = template.encode(prompts, tokenizer, ANY_LENGTH)
-    requests = [Request(prompt.token_ids, (0,)) for prompt in prompts]
+    requests = [Request(p.token_ids, (0,), media_hash=p.media_hash) for p in prompts]
 
     def respond(requests: Sequence[Request]) -> list[Response]:
         batch = tokenizer.pad(

@@ -96,10 +96,16 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
         precision=config.trainer.precision,
     )
     engine.load_weights(engine.weights.items(), version=0)
-    requests = [Request(p.token_ids, (response_seed(0, "val", 0, 0, p.id, 0),)) for p in prompts]
+    requests = [
+        Request(p.token_ids, (response_seed(0, "val", 0, 0, p.id, 0),), media_hash=p.media_hash)
+        for p in prompts
+    ]
     params = sampling_params(sizes, tokenizer)
     pairs = zip(prompts, engine.generate(requests, params, 0), strict=True)
-    return [BatchRow(prompt.token_ids, response.token_ids) for prompt, (response,) in pairs]
+    return [
+        BatchRow(prompt.token_ids, response.token_ids, media_hash=prompt.media_hash)
+        for prompt, (response,) in pairs
+    ]
 
 
 def score_rows(

@@ -3,17 +3,16 @@
 import hashlib
 import logging
 import re
-from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, overload
 
 import numpy as np
-import xxhash
 from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
+from rlzoo.types.prompts import text_hash, to_bytes
 
 Array = NDArray[Any]
 
@@ -23,7 +22,6 @@ CHUNK = 1024  # prompts that are created together
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")  # columns
 NUM_COMPARED = 16  # prompts whose tokens ranks compare
 NUM_HASHED = 64  # prompts whose tokens stand for all in a checkpoint
-SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
 DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
 
@@ -31,7 +29,7 @@ class PromptIndex(NamedTuple):
     """What P prompts are compared by: 32 bytes each."""
 
     ids: Array  # [P] uint64 hashes
-    questions: Array  # [P] uint64 hashes, the same however a question is spaced
+    questions: Array  # [P] uint64, `Prompt.row_key`
     answers: Array  # [P] uint64 hashes of reference answers
     max_tokens: Array  # [P] int64, an upper bound: bytes of the question until it is tokenized
 
@@ -119,14 +117,10 @@ def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
 def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
     if isinstance(prompts, LazyPrompts):
         return prompts.hashes
-    questions = [
-        xxhash.xxh3_64_intdigest(normalize_spaces(prompt.question)) ^ prompt.row_hash
-        for prompt in prompts
-    ]
     sizes = [len(prompt.token_ids) or count_bytes(prompt) for prompt in prompts]
     return PromptIndex(
         np.array([hash_id(prompt.id) for prompt in prompts], np.uint64),
-        np.array(questions, np.uint64),
+        np.array([prompt.row_key for prompt in prompts], np.uint64),
         np.array([text_hash(prompt.answer) for prompt in prompts], np.uint64),
         np.array(sizes, np.int64),
     )
@@ -141,30 +135,13 @@ def count_bytes(prompt: Prompt) -> int:
     return sum(len(to_bytes(text)) for text in texts)
 
 
-def to_bytes(text: str) -> bytes:
-    return text.encode("utf-8", "surrogatepass")
-
-
-def normalize_spaces(text: str | bytes) -> bytes:
-    """A text in UTF-8 with one space for any run of white space, and none at its ends."""
-    text = (to_bytes(text) if isinstance(text, str) else text).translate(SPACES)
-    while b"  " in text:  # three times as fast as split and join
-        text = text.replace(b"  ", b" ")
-    return text.strip()
-
-
-def default_id(question_hash: int) -> str:
+def default_id(row_key: int) -> str:
     """The id of a prompt for which the data has none."""
-    return f"prompt-{question_hash:016x}"
+    return f"prompt-{row_key:016x}"
 
 
 def hash_id(prompt_id: str) -> int:
     return int(prompt_id[7:], 16) if DEFAULT_ID.fullmatch(prompt_id) else text_hash(prompt_id)
-
-
-def text_hash(text: str) -> int:
-    """64 bits, the same on every machine."""
-    return int(xxhash.xxh3_64_intdigest(to_bytes(text)))
 
 
 def first_occurrences(hashes: Array) -> Array:
@@ -196,7 +173,7 @@ def uniform(hashes: Array, seed: int) -> Array:
 def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn") -> LazyPrompts:
     """The training prompts, without those of validation if `on_overlap` is "drop".
 
-    Questions are compared, not ids.
+    Row keys are compared, not ids.
 
     Raises:
         UserError: a question is in both splits, and `on_overlap` is "error".
@@ -232,8 +209,8 @@ def check_same_on_ranks(train: Sequence[Prompt], val: Sequence[Prompt]) -> None:
     from rlzoo.ranks import all_gather  # imports torch
 
     hashes = [part for prompts in (train, val) for part in index_prompts(prompts)[:3]]
-    tokens = [prompt.token_ids for prompts in (train, val) for prompt in prompts[:NUM_COMPARED]]
-    digests = all_gather((digest(*hashes), tokens))
+    inputs = [prompt.input_key for prompts in (train, val) for prompt in prompts[:NUM_COMPARED]]
+    digests = all_gather((digest(*hashes), inputs))
     if different := [rank for rank, value in enumerate(digests) if value != digests[0]]:
         raise UserError(
             f"Rank {different[0]} has other prompts than rank 0. Give all nodes the same data files"
@@ -245,9 +222,9 @@ def hash_prompts(prompts: Sequence[Prompt]) -> dict[str, Any]:
     """Digests by which a resumed run recognizes its prompts, without creating all of them.
 
     Returns:
-        `count`; digests of `ids`, of `texts` (question and answer) and of the `tokens` of some
-        prompts, all in order; and `set`, a digest of the ids in any order. `system_column` only
-        if prompts have their system prompt from a column.
+        `count`; digests of `ids`, of `texts` (row key and answer) and of the `tokens` (input key)
+        of some prompts, all in order; and `set`, a digest of the ids in any order. `system_column`
+        only if prompts have their system prompt from a column.
     """
     prompts = as_lazy(prompts)
     index = prompts.hashes
@@ -256,7 +233,7 @@ def hash_prompts(prompts: Sequence[Prompt]) -> dict[str, Any]:
     tokens = hashlib.blake2b(digest_size=16)
     sampled = prompts.create(sample)
     for prompt in sampled:
-        tokens.update(array("q", [len(prompt.token_ids), *prompt.token_ids]).tobytes())
+        tokens.update(prompt.input_key.to_bytes())
     notes = {"system_column": True} if any(map(uses_system_column, sampled)) else {}
     return notes | {
         "count": count,

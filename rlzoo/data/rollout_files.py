@@ -1,4 +1,8 @@
-"""Rollout steps as parquet files, which are read back bit for bit by `replay=`."""
+"""Rollout steps as parquet files, which are read back bit for bit by `replay=`.
+
+The fields of `Rollouts` declare their own columns. This module adds those of the prompts, and those
+that are derived for people.
+"""
 
 import hashlib
 import itertools
@@ -18,14 +22,13 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.rewards.base import Verdict, is_correct
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.types.fields import Declaration, Named, ObjectPerResponse, PerResponse, PerToken
+from rlzoo.types.rollouts import FIELDS
 
-TOKENS = {
-    "prompt_ids": pyarrow.list_(pyarrow.int32()),
-    "response_ids": pyarrow.list_(pyarrow.int32()),
-    "sampler_logprobs": pyarrow.list_(pyarrow.float32()),
-}
 REQUIRED = (  # columns that a replay needs
-    *TOKENS,
+    "prompt_ids",
+    "response_ids",
+    "sampler_logprobs",
     "prompt_id",
     "question",
     "answer",
@@ -38,12 +41,15 @@ REQUIRED = (  # columns that a replay needs
 GAP = "logprob_gap"  # of each token: trainer log-prob minus engine log-prob, if it was scored
 TEACHER = "teacher_logprobs"  # of each token, from a run with a teacher
 GENERATED = "generated"  # of each token, if the policy has tools; see `Rollouts.generated`
-AGES = "token_ages"  # see `Rollouts.token_ages`
 REUSED = "reused"  # of pilots: whether the file of a rollout step gets the response too
-READ = "answer_read"  # files of earlier versions lack this column and the next
-ROW = "row"  # of the data source, as JSON
+ROW = "row"  # of the data source, as JSON; files of earlier versions lack it
 SOURCE = "source"  # its name, if the data has several
-PART = "reward/"  # prefix of the parts of the reward
+MEDIA = "media_hash"  # see `Prompt`; only if a prompt has one
+ORDER = (  # of the columns that a file has; any others follow
+    *("rollout_step", "policy_version", "prompt_id", "question", "answer", ROW, "response"),
+    *("reward", "verdict", "answer_read", "advantage", "reward/", "length", "truncated"),
+    *("prompt_ids", "response_ids", "sampler_logprobs", SOURCE, REUSED, GENERATED, "token_ages"),
+)
 STEP_FILE = re.compile(r"step_(\d{6,})\.parquet")
 NUM_READABLE = 32  # responses of a table for people
 NUM_DECODED = 16  # responses of a file that are compared with their tokens
@@ -72,42 +78,73 @@ class RolloutWriter:
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
     """Writes one row per rollout, in order. The file is complete or absent."""
-    prompts = rollouts.prompts
-    groups = pyarrow.array(rollouts.group_ids.numpy())
-
-    def repeat(values: list[Any], type_: pyarrow.DataType) -> pyarrow.Array:
-        """A value of each prompt for each of its rollouts."""
-        return pyarrow.array(values, type_).take(groups)
-
     # Every column has a declared type: readers of a folder take the types of its first file, which
     # may have no rows, or only missing values.
-    columns = {
-        "rollout_step": pyarrow.repeat(pyarrow.scalar(rollouts.rollout_step), len(rollouts)),
-        "policy_version": pyarrow.repeat(pyarrow.scalar(rollouts.policy_version), len(rollouts)),
-        "prompt_id": repeat([prompt.id for prompt in prompts], pyarrow.string()),
-        "question": repeat([p.question + (p.observation or "") for p in prompts], pyarrow.string()),
-        "answer": repeat([prompt.answer for prompt in prompts], pyarrow.string()),
-        ROW: repeat([json.dumps(dict(p.row), default=str) for p in prompts], pyarrow.string()),
-        "response": pyarrow.array(map(tokenizer.decode, rollouts.responses), pyarrow.string()),
-        "reward": pyarrow.array(rollouts.rewards.tolist(), pyarrow.float64()),
-        "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
-        READ: pyarrow.array(rollouts.answers, pyarrow.string()),
-        **({} if rollouts.advantages is None else {"advantage": rollouts.advantages.numpy()}),
-        **{f"{PART}{name}": values.numpy() for name, values in rollouts.parts.items()},
-        "length": pyarrow.array(rollouts.lengths.tolist(), pyarrow.int64()),
-        "truncated": pyarrow.array(rollouts.truncated.tolist(), pyarrow.bool_()),
-        "prompt_ids": repeat([p.token_ids for p in prompts], TOKENS["prompt_ids"]),
-        "response_ids": to_lists(rollouts.responses, torch.int32),
-        "sampler_logprobs": to_lists(rollouts.engine_logprobs, torch.float32),
+    columns = prompt_columns(rollouts) | derived_columns(rollouts, tokenizer)
+    for name, value in rollouts.present_fields().items():
+        if column := FIELDS[name].column:
+            columns |= to_columns(FIELDS[name], column, value, len(rollouts))
+    table = pyarrow.table({name: columns[name] for name in sorted(columns, key=column_position)})
+    with atomic_write(path) as partial:
+        pyarrow.parquet.write_table(table, partial)
+
+
+def column_position(column: str) -> int:
+    prefix, slash, _ = column.partition("/")
+    return ORDER.index(prefix + slash) if prefix + slash in ORDER else len(ORDER)
+
+
+def to_columns(
+    declared: Declaration, column: str, value: Any, num_rows: int
+) -> dict[str, pyarrow.Array]:
+    """The value of a field of `Rollouts` as columns, by their names."""
+    match declared:
+        case Named():
+            parts = (
+                to_columns(declared.each, f"{column}/{name}", x, num_rows)
+                for name, x in value.items()
+            )
+            return {name: array for part in parts for name, array in part.items()}
+        case PerToken():
+            return {column: to_lists(value, declared.saved_dtype)}
+        case PerResponse():
+            return {column: pyarrow.array(value.to(declared.saved_dtype).numpy())}
+        case ObjectPerResponse():
+            items = (declared.item(value, i) for i in range(num_rows))
+            texts = [json.dumps(x) if isinstance(x, dict) else x for x in items]
+            return {column: pyarrow.array(texts, pyarrow.string())}
+    return {column: pyarrow.repeat(pyarrow.scalar(value), num_rows)}
+
+
+def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
+    """The prompt of each response."""
+    prompts = rollouts.prompts
+    texts: dict[str, Sequence[str | None]] = {
+        "prompt_id": [prompt.id for prompt in prompts],
+        "question": [prompt.question + (prompt.observation or "") for prompt in prompts],
+        "answer": [prompt.answer for prompt in prompts],
+        ROW: [json.dumps(dict(prompt.row), default=str) for prompt in prompts],
     }
     if any(prompt.source for prompt in prompts):
-        columns[SOURCE] = repeat([prompt.source for prompt in prompts], pyarrow.string())
+        texts[SOURCE] = [prompt.source for prompt in prompts]
+    if any(prompt.media_hash for prompt in prompts):
+        texts[MEDIA] = [prompt.media_hash for prompt in prompts]
+    columns = {name: pyarrow.array(values, pyarrow.string()) for name, values in texts.items()}
+    token_ids = [prompt.token_ids for prompt in prompts]
+    columns["prompt_ids"] = pyarrow.array(token_ids, pyarrow.list_(pyarrow.int32()))
+    groups = pyarrow.array(rollouts.group_ids.numpy())
+    return {name: column.take(groups) for name, column in columns.items()}
+
+
+def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    """Columns that show fields in another form, or a part of one."""
+    columns = {
+        "response": pyarrow.array(map(tokenizer.decode, rollouts.responses), pyarrow.string()),
+        "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
+        "length": pyarrow.array(rollouts.lengths.tolist(), pyarrow.int64()),
+    }
     if rollouts.selected is not None and rollouts.advantages is None:
         columns[REUSED] = pyarrow.array(rollouts.selected.tolist(), pyarrow.bool_())
-    if rollouts.generated is not None:
-        columns[GENERATED] = to_lists(rollouts.generated, torch.bool)
-    if rollouts.token_ages is not None:
-        columns[AGES] = to_lists(rollouts.token_ages, torch.int32)
     if any(episode is not None for episode in rollouts.episodes):
         columns["tool_calls"] = [0 if e is None else e.calls for e in rollouts.episodes]
         errors = [None if e is None else e.failed for e in rollouts.episodes]
@@ -117,8 +154,7 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
         columns[GAP] = to_lists([a - b if len(a) else a for a, b in pairs], torch.float16)
     if teacher_logprobs := rollouts.scores.get(TEACHER):
         columns[TEACHER] = to_lists(teacher_logprobs, torch.float32)
-    with atomic_write(path) as partial:
-        pyarrow.parquet.write_table(pyarrow.table(columns), partial)
+    return columns
 
 
 def verdict_names(rollouts: Rollouts) -> list[str | None]:
@@ -166,48 +202,73 @@ def read_rollouts(
     Raises:
         UserError: the file is damaged, or was written with another tokenizer.
     """
-    optional = (TEACHER, READ, ROW, SOURCE, GENERATED, AGES)
-    names = [n for n in column_names(path) if n in (*REQUIRED, *optional) or n.startswith(PART)]
-    rows: list[dict[str, Any]] = pyarrow.parquet.read_table(path, columns=names).to_pylist()
+    names = column_names(path)
+    table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
+    texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, "verdict", "reward")
+    rows: list[dict[str, Any]] = table.select([x for x in texts if x in names]).to_pylist()
     prompts: dict[str, Prompt] = {}
-    for row in rows:
+    for row, token_ids in zip(rows, table["prompt_ids"], strict=True):
         if (prompt_id := row["prompt_id"]) not in prompts:
             prompts[prompt_id] = Prompt(
                 prompt_id,
                 row["question"],
                 row["answer"],
                 row=json.loads(row.get(ROW) or "{}"),
-                token_ids=tuple(row["prompt_ids"]),
+                token_ids=tuple(token_ids.as_py()),
                 source=row.get(SOURCE),
+                media_hash=row.get(MEDIA) or "",
             )
     without_verdicts = frozenset(row.get(SOURCE) for row in rows if not row["verdict"])
     is_judged = (row.get(SOURCE) not in without_verdicts for row in rows)
     if tokenizer is not None:
-        check_tokens(path, rows, tokenizer)
+        check_tokens(path, table, tokenizer)
     group_of = {prompt_id: group for group, prompt_id in enumerate(prompts)}
+    values = {"policy_version": 0} | read_fields(table) | {"rollout_step": rollout_step}
     return Rollouts(
         prompts=list(prompts.values()),
         group_ids=torch.tensor([group_of[row["prompt_id"]] for row in rows], dtype=torch.long),
-        responses=[torch.tensor(row["response_ids"], dtype=torch.long) for row in rows],
-        engine_logprobs=[torch.tensor(row["sampler_logprobs"]) for row in rows],
-        truncated=torch.tensor([row["truncated"] for row in rows], dtype=torch.bool),
-        rewards=torch.tensor([row["reward"] for row in rows], dtype=torch.float32),
         verdicts=torch.tensor([read_verdict(row) for row in rows], dtype=torch.int8),
         has_verdicts=not rows or any(is_judged),
         sources_without_verdicts=without_verdicts,
-        policy_version=rows[0]["policy_version"] if rows else 0,
-        rollout_step=rollout_step,
-        answers=[row.get(READ) for row in rows],
-        generated=[torch.tensor(row[GENERATED]) for row in rows] if GENERATED in names else None,
-        token_ages=[torch.tensor(row[AGES]).int() for row in rows] if AGES in names else None,
-        parts={
-            name.removeprefix(PART): torch.tensor([row[name] for row in rows], dtype=torch.float32)
-            for name in names
-            if name.startswith(PART)
-        },
         replayed=True,
-        scores={TEACHER: [torch.tensor(row[TEACHER]) for row in rows]} if TEACHER in names else {},
+        **values,
     )
+
+
+def read_fields(table: pyarrow.Table) -> dict[str, Any]:
+    """The fields of `Rollouts` that a table has values of, by name."""
+    sizes = [len(token_ids) for token_ids in table["response_ids"]]
+    values = {
+        name: from_columns(declared, declared.column, table, sizes)
+        for name, declared in FIELDS.items()
+        if declared.column and not declared.temporary
+    }
+    if teacher_logprobs := from_columns(PerToken("float32", fill=None), TEACHER, table, sizes):
+        values["scores"] = {TEACHER: teacher_logprobs}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def from_columns(
+    declared: Declaration, column: str, table: pyarrow.Table, sizes: Sequence[int]
+) -> Any:
+    """The inverse of `to_columns`; None if the table has no values of the field."""
+    if isinstance(declared, Named):
+        names = [name for name in table.column_names if name.startswith(f"{column}/")]
+        values = {name: from_columns(declared.each, name, table, sizes) for name in names}
+        return {name.removeprefix(f"{column}/"): x for name, x in values.items() if x is not None}
+    if column not in table.column_names:
+        return None
+    if isinstance(declared, PerToken):
+        return declared.from_items([to_tensor(cell) for cell in table[column]], sizes)
+    items = table[column].to_pylist()
+    if isinstance(declared, ObjectPerResponse) and declared.type_ is not str:
+        items = [None if text is None else json.loads(text) for text in items]
+    return declared.from_items(items, sizes)
+
+
+def to_tensor(cell: pyarrow.Scalar) -> Tensor | None:
+    """A list of numbers, without a Python object for each; None for an empty cell."""
+    return torch.tensor(cell.values.to_numpy(zero_copy_only=False)) if cell.is_valid else None
 
 
 def read_verdict(row: Mapping[str, Any]) -> Verdict:
@@ -237,11 +298,10 @@ def column_names(path: Path) -> list[str]:
     return names
 
 
-def check_tokens(
-    path: Path, rows: Sequence[dict[str, Any]], tokenizer: PreTrainedTokenizerBase
-) -> None:
+def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenizerBase) -> None:
     """Raises a UserError if the tokenizer decodes the tokens to another text than the file's."""
-    for row in rows[:: max(1, len(rows) // NUM_DECODED)]:
+    for i in range(0, len(table), max(1, len(table) // NUM_DECODED)):
+        (row,) = table.select(["response_ids", "response"]).slice(i, 1).to_pylist()
         text = tokenizer.decode(row["response_ids"])
         if text != row["response"]:
             raise UserError(

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import pyarrow
 import pyarrow.json
-import xxhash
 from tqdm import tqdm
 
 from rlzoo.data.answers import (
@@ -48,8 +47,6 @@ from rlzoo.data.lazy import (
     default_id,
     first_occurrences,
     index_prompts,
-    normalize_spaces,
-    text_hash,
 )
 from rlzoo.data.messages import message_text
 from rlzoo.data.options import CHOICE_FORMATS, correct_letter, row_options
@@ -68,6 +65,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.math.grading import tight
 from rlzoo.rewards.math.spelling import number, with_units
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
+from rlzoo.types.prompts import row_key, text_hash
 
 log = logging.getLogger(__name__)
 
@@ -106,8 +104,7 @@ class RowReader:
         row_hash = self.row_hash(source, system if is_text else None, arguments)
         source.pop(REPEAT, None)
         if columns.id is None:
-            question_hash = xxhash.xxh3_64_intdigest(normalize_spaces(question))
-            prompt_id = default_id(question_hash ^ row_hash)
+            prompt_id = default_id(row_key(question, row_hash))
         else:
             prompt_id = convert_cell(row, columns.id, "id_column", to_text)
         answer = "" if self.is_supervised else read_answer(row, columns, self.needs_answer)
@@ -476,7 +473,7 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
         texts = [*map(str.encode, questions)]
     except (LookupError, TypeError, ValueError):  # InvalidRow and ArrowInvalid are ValueErrors
         return None
-    keys = np.array([xxhash.xxh3_64_intdigest(normalize_spaces(text)) for text in texts], np.uint64)
+    keys = np.array([*map(row_key, texts)], np.uint64)
     hashes = np.array([answer_hashes[value] for value in answers], np.uint64)
     return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]))
 
@@ -484,10 +481,9 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
 def describe_repeat(table: Table, reader: RowReader, row: int, original: int) -> str:
     """The error for a row that repeats the id or the question of an earlier one."""
     repeat, first = (reader.prompt(row) for row in table.rows([row, original]))
-    same_question = normalize_spaces(repeat.question) == normalize_spaces(first.question)
     subject = "" if repeat.id == first.id else "the question of "
     message = f"repeats {subject}prompt {first.id!r} of {table.location(original)}"
-    if same_question and repeat.answer != first.answer:
+    if repeat.row_key == first.row_key and repeat.answer != first.answer:
         message += f", with another answer ({repeat.answer!r}, there {first.answer!r})"
     if reader.needs_row:
         message += ". For another episode of the environment, add a column that differs: a seed"

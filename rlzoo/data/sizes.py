@@ -48,8 +48,8 @@ def measure_prompts(
             return DataSize(len(train))
         val = source.load("val")
         if drop_overlap:
-            questions = {prompt.question for prompt in val}
-            train = [prompt for prompt in train if prompt.question not in questions]
+            val_keys = {prompt.row_key for prompt in val}
+            train = [prompt for prompt in train if prompt.row_key not in val_keys]
         encoded = source.template.encode([*train, *val], tokenizer, ANY_LENGTH)
     lengths = [len(prompt.token_ids) for prompt in encoded]
     allowed = [length for length in lengths if length <= max_prompt_tokens]

@@ -344,7 +344,7 @@ def first_tokens(row: BatchRow, count: int) -> BatchRow:
     generated = None if row.generated is None else row.generated[:count]
     engine_logprobs = torch.as_tensor(row.tokens["engine_logprobs"])[:count]
     tokens = {"engine_logprobs": engine_logprobs}
-    return BatchRow(row.prompt_ids, row.response_ids[:count], tokens, generated)
+    return row._replace(response_ids=row.response_ids[:count], tokens=tokens, generated=generated)
 
 
 def response_logits(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:

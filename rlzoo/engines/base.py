@@ -3,7 +3,7 @@
 import logging
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, Protocol
 
 import torch
@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM, PretrainedConfig, PreTrainedModel
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.errors import UserError
 from rlzoo.ranks import world
+from rlzoo.types.rollouts import collect_per_token
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +38,8 @@ class Request(NamedTuple):
     # The unfinished response that `token_ids` end with. An engine that can continue its random
     # numbers uses these instead of `seeds`, and so samples what it would have without the cut.
     prefix: Prefix | None = None
+    # See `Prompt`. What an engine has cached for equal tokens holds only if this is equal too.
+    media_hash: str = ""
 
 
 class Response(NamedTuple):
@@ -44,6 +47,7 @@ class Response(NamedTuple):
     logprobs: Tensor  # [L] float32 nats, of the sampled tokens after temperature
     truncated: bool  # ended by the token limit
     near_ties: int  # tokens that rounding may have decided
+    per_token: Mapping[str, Tensor] = {}  # name of a further field of `Rollouts` -> [L]
 
 
 OnResponse = Callable[[int, int, Response], None]  # (index of request, index in it, response)
@@ -62,7 +66,25 @@ def cut_at_stop(response: Response, stop: StopStrings | None) -> Response:
     end = None if stop is None else stop.end(response.token_ids.tolist())
     if end is None:
         return response
-    return Response(response.token_ids[:end], response.logprobs[:end], False, response.near_ties)
+    return response._replace(
+        token_ids=response.token_ids[:end],
+        logprobs=response.logprobs[:end],
+        truncated=False,
+        per_token={name: values[:end] for name, values in response.per_token.items()},
+    )
+
+
+def join_responses(parts: Sequence[Response]) -> Response:
+    """One response from its segments or turns."""
+    sizes = [len(part.token_ids) for part in parts]
+    per_token = collect_per_token([part.per_token for part in parts], sizes)
+    return Response(
+        token_ids=torch.cat([part.token_ids for part in parts]),
+        logprobs=torch.cat([part.logprobs for part in parts]),
+        truncated=parts[-1].truncated,
+        near_ties=sum(part.near_ties for part in parts),
+        per_token={name: torch.cat(values) for name, values in per_token.items()},
+    )
 
 
 def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.data.environment import OnResponse
-from rlzoo.engines.base import Request, Response
+from rlzoo.engines.base import Request, Response, join_responses
 from rlzoo.environments.chat import Call
 from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
 from rlzoo.errors import UserError
@@ -96,6 +96,7 @@ class Conversation:
             (seed,),
             max_tokens=remaining,
             continues=self.last_answer,
+            media_hash=self.request.media_hash,
         )
 
     def _start(self) -> dict[str, Tool]:
@@ -134,12 +135,7 @@ class Conversation:
 
     def response(self) -> Response:
         """All tokens after the prompt; log-probs are 0 where nothing was sampled."""
-        return Response(
-            token_ids=torch.cat([part.token_ids for part in self.parts]),
-            logprobs=torch.cat([part.logprobs for part in self.parts]),
-            truncated=self.parts[-1].truncated,
-            near_ties=sum(part.near_ties for part in self.parts),
-        )
+        return join_responses(self.parts)
 
     def mask(self) -> Tensor:
         """[L] bool, see `Rollouts.generated`."""

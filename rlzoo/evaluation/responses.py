@@ -7,8 +7,7 @@ same files.
 
 import hashlib
 import json
-from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -17,7 +16,13 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.data.rollout_files import RolloutWriter, answer_spans, read_rollouts, write_rollouts
+from rlzoo.data.rollout_files import (
+    MEDIA,
+    RolloutWriter,
+    answer_spans,
+    read_rollouts,
+    write_rollouts,
+)
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.evaluation.scores import CURRENT, read_columns, response_files
@@ -28,7 +33,8 @@ from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.tasks.grading import ENTRY, TaskPool
-from rlzoo.types import Prompt
+from rlzoo.types import InputKey, Prompt
+from rlzoo.types.prompts import to_bytes
 
 CONDITIONS = "_about.json"  # what the responses of a folder depend on
 PER_FILE = 1024  # responses of each rank in a file, which is what a kill can lose
@@ -63,7 +69,7 @@ class StoredResponses(NamedTuple):
     """What a folder contains."""
 
     counts: dict[str, int]  # responses by question id
-    digests: dict[str, str]  # of the prompt tokens and the reference answer, by question id
+    digests: dict[str, str]  # of the prompt's input key and the reference answer, by question id
     lengths: list[int]  # tokens of each response
     next_file: int  # its number
 
@@ -245,12 +251,18 @@ def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
         )
     files = response_files(folder)
     next_file = 1 + int(files[-1].stem.removeprefix("part_")) if files else 0
-    responses = read_columns(folder, "prompt_id", "answer", "prompt_ids", "length").to_pandas()
+    columns = ("prompt_id", "answer", "prompt_ids", "length")
+    responses = read_columns(folder, *columns, optional=[MEDIA]).to_pandas()
+    questions = responses.drop_duplicates("prompt_id").reindex(
+        columns=[*columns, MEDIA], fill_value=""
+    )
     return StoredResponses(
         responses["prompt_id"].value_counts().to_dict(),
         {
-            row.prompt_id: question_digest(row.answer, row.prompt_ids)
-            for row in responses.drop_duplicates("prompt_id").itertuples()
+            row.prompt_id: question_digest(
+                row.answer, InputKey(tuple(row.prompt_ids), row.media_hash)
+            )
+            for row in questions.fillna({MEDIA: ""}).itertuples()
         },
         responses["length"].tolist(),
         next_file,
@@ -262,7 +274,7 @@ def find_missing(
 ) -> Iterator[Missing]:
     for prompt in prompts:
         count = stored.counts.get(prompt.id, 0)
-        if count and stored.digests[prompt.id] != question_digest(prompt.answer, prompt.token_ids):
+        if count and stored.digests[prompt.id] != question_digest(prompt.answer, prompt.input_key):
             raise UserError(
                 f"{folder} has responses to {prompt.id!r} with other prompt tokens or another"
                 " reference answer: the prompt template, the tokenizer or the data has changed. Set"
@@ -284,9 +296,9 @@ def batch_questions(missing: Iterable[Missing], size: int) -> Iterator[list[Miss
         yield batch
 
 
-def question_digest(answer: str, token_ids: Sequence[int]) -> str:
-    digest = hashlib.blake2b(answer.encode("utf-8", "surrogatepass"), digest_size=8)
-    digest.update(array("q", token_ids).tobytes())
+def question_digest(answer: str, input_key: InputKey) -> str:
+    digest = hashlib.blake2b(to_bytes(answer), digest_size=8)
+    digest.update(input_key.to_bytes())
     return digest.hexdigest()
 
 

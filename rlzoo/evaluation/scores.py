@@ -1,6 +1,7 @@
 """Reads the scores of an evaluation's responses. Imports no PyTorch, which takes seconds."""
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -40,12 +41,13 @@ def response_files(folder: Path) -> list[Path]:
     return sorted(folder.glob("part_*.parquet"))
 
 
-def read_columns(folder: Path, *columns: str) -> pyarrow.Table:
-    """These columns of all responses of a folder."""
+def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> pyarrow.Table:
+    """These columns of all responses of a folder, and the optional ones that any file has."""
     tables = []
     for path in response_files(folder):
         try:
-            tables.append(pq.read_table(path, columns=list(columns)))
+            present = [name for name in optional if name in pq.read_schema(path).names]
+            tables.append(pq.read_table(path, columns=[*columns, *present]))
         except (pyarrow.ArrowException, KeyError, OSError) as error:
             raise UserError(
                 f"{path} cannot be read ({error}). Remove it, and run the command again: only its"

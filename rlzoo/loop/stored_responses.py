@@ -5,14 +5,13 @@ weights from their own log-probs, and stay out of the comparison of trainer and 
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 
 import torch
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.ranks import all_gather
-from rlzoo.types import Episode, Rollouts, StoredResponse, join_rollouts
+from rlzoo.types import Rollouts, StoredResponse, join_rollouts
 
 
 def add_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts:
@@ -27,7 +26,8 @@ def add_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts:
     if not len(stored):
         return rollouts
     algo.ledger.record_responses("stored", stored.lengths.tolist())
-    return join_stored(rollouts, stored)
+    group_ids = torch.cat([rollouts.group_ids, stored.group_ids])
+    return join_rollouts([rollouts, stored], rollouts.prompts, group_ids)
 
 
 def find_problem(responses: object, prompt_ids: Collection[str]) -> str | None:
@@ -66,47 +66,11 @@ def rank_difference(responses: Sequence[StoredResponse]) -> str | None:
 
 def as_rollouts(responses: Sequence[StoredResponse], step: Rollouts) -> Rollouts:
     """Stored responses with the prompts of a rollout step."""
-    groups = {prompt.id: group for group, prompt in enumerate(step.prompts)}
-    token_ages = []
-    masks = []
-    for response in responses:
-        shape = response["token_ids"].shape
-        # At least 1, since the version of another run's weights says nothing about these.
-        age = max(1, step.policy_version - response["policy_version"])
-        token_ages.append(torch.full(shape, age, dtype=torch.int32))
-        mask = response["generated"]
-        masks.append(torch.ones(shape, dtype=torch.bool) if mask is None else mask)
-    return replace(
-        step.at([]),
-        group_ids=torch.tensor([groups[x["prompt_id"]] for x in responses], dtype=torch.long),
-        responses=[x["token_ids"].long() for x in responses],
-        engine_logprobs=[x["logprobs"] for x in responses],
-        truncated=torch.tensor([x["truncated"] for x in responses], dtype=torch.bool),
-        rewards=torch.tensor([x["reward"] for x in responses], dtype=torch.float32),
-        verdicts=torch.tensor([x["verdict"] for x in responses], dtype=torch.int8),
-        answers=[x["answer"] for x in responses],
-        episodes=[Episode(**x["episode"]) if x["episode"] else None for x in responses],
-        generated=masks if any(x["generated"] is not None for x in responses) else None,
-        token_ages=token_ages,
-        parts={
-            name: torch.tensor([x["parts"].get(name, torch.nan) for x in responses])
-            for name in step.parts
-        },
-        scores={name: [torch.zeros(0)] * len(responses) for name in step.scores},
-        failed={},
-        num_near_ties=0,
-        num_unparsed_references=0,
-        sampling_seconds=0.0,
-    )
-
-
-def join_stored(new: Rollouts, stored: Rollouts) -> Rollouts:
-    """The new responses, then the stored ones, which no sampler excludes."""
-    ages = new.token_ages or [torch.zeros(len(x), dtype=torch.int32) for x in new.responses]
-    group_ids = torch.cat([new.group_ids, stored.group_ids])
-    joined = join_rollouts([replace(new, token_ages=ages), stored], new.prompts, group_ids)
-    joined.scores = {name: scores + stored.scores[name] for name, scores in new.scores.items()}
-    joined.stored_mask = torch.arange(len(joined)) >= len(new)
-    if new.sampler_mask is not None:
-        joined.sampler_mask = torch.cat([new.sampler_mask, new.sampler_mask.new_ones(len(stored))])
-    return joined
+    stored = step.from_stored(responses)
+    stored.parts = {name: values for name, values in stored.parts.items() if name in step.parts}
+    # At least 1, since the version of another run's weights says nothing about these.
+    ages = [max(1, step.policy_version - response["policy_version"]) for response in responses]
+    pairs = zip(stored.sizes, ages, strict=True)
+    stored.token_ages = [torch.full((size,), age, dtype=torch.int32) for size, age in pairs]
+    stored.stored_mask = torch.ones(len(stored), dtype=torch.bool)
+    return stored

@@ -65,7 +65,6 @@ class PilotBuffer:
         generator.ledger.move_responses("pilot", "train", due.lengths.tolist())
         if age := rollouts.policy_version - due.policy_version:
             due = with_age(due, age)
-            rollouts = with_age(rollouts, 0)
         rollouts = concatenate([due, rollouts])
         if rollouts.parts:
             generator.reward.recount_failures(rollouts)
@@ -87,13 +86,8 @@ def prompt_ids(rollouts: Rollouts) -> list[str]:
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
     """The rollouts where a mask [N] is True, with their share of the sampling seconds."""
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
-    return replace(
-        rollouts.at(mask.nonzero()[:, 0].tolist()),
-        sampling_seconds=share * rollouts.sampling_seconds,
-        failed={},
-        num_unparsed_references=0,
-        num_near_ties=0,
-    )
+    part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
+    return replace(part, sampling_seconds=share * rollouts.sampling_seconds)
 
 
 def with_age(rollouts: Rollouts, age: int) -> Rollouts:

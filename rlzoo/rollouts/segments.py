@@ -7,12 +7,17 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor
 
-from rlzoo.engines.base import Prefix, Request, Response, SamplingParams, cut_at_stop
+from rlzoo.engines.base import (
+    Prefix,
+    Request,
+    Response,
+    SamplingParams,
+    cut_at_stop,
+    join_responses,
+)
 from rlzoo.rng import derive_seed
 from rlzoo.types import Prompt
-
-TENSORS = ("token_ids", "logprobs", "versions")  # of a `PartialResponse`
-NUMBERS = ("seed", "is_stopped", "near_ties")
+from rlzoo.types.rollouts import collect_per_token
 
 
 class PartialResponse(NamedTuple):
@@ -24,6 +29,7 @@ class PartialResponse(NamedTuple):
     versions: Tensor = torch.zeros(0, dtype=torch.int32)  # [L] policy version of these weights
     is_stopped: bool = False  # by an end token or a stop string
     near_ties: int = 0
+    per_token: Mapping[str, Tensor] = {}  # see `Response`
 
     @property
     def length(self) -> int:
@@ -35,12 +41,7 @@ class PartialResponse(NamedTuple):
     def extended(self, segment: Response, version: int, params: SamplingParams) -> Self:
         """The response with its next segment, up to the first stop string. The engine has not
         found one that begins in an earlier segment."""
-        joined = Response(
-            torch.cat([self.token_ids, segment.token_ids]),
-            torch.cat([self.logprobs, segment.logprobs]),
-            segment.truncated,
-            self.near_ties + segment.near_ties,
-        )
+        joined = join_responses([self.as_response(), segment])
         joined = cut_at_stop(joined, params.stop)
         new_versions = self.versions.new_full((len(joined.token_ids) - self.length,), version)
         return self._replace(
@@ -49,10 +50,12 @@ class PartialResponse(NamedTuple):
             versions=torch.cat([self.versions, new_versions]),
             is_stopped=not joined.truncated,
             near_ties=joined.near_ties,
+            per_token=joined.per_token,
         )
 
     def as_response(self) -> Response:
-        return Response(self.token_ids, self.logprobs, not self.is_stopped, self.near_ties)
+        truncated = not self.is_stopped
+        return Response(self.token_ids, self.logprobs, truncated, self.near_ties, self.per_token)
 
 
 class Group(NamedTuple):
@@ -76,45 +79,67 @@ def next_requests(
 ) -> list[tuple[Request, list[int]]]:
     """Requests for the next segments of a group, each with the indices of its responses."""
     limit = params.max_response_tokens
-    prompt_ids = group.prompt.token_ids
+    prompt = group.prompt
     if not group.num_tokens:  # one request, so that the engine reads the prompt once
         seeds = tuple(response.seed for response in group.responses)
-        request = Request(prompt_ids, seeds, max_tokens=min(segment_tokens, limit))
+        request = Request(
+            prompt.token_ids,
+            seeds,
+            max_tokens=min(segment_tokens, limit),
+            media_hash=prompt.media_hash,
+        )
         return [(request, group.unfinished(params))]
     requests = []
     for k in group.unfinished(params):
         response = group.responses[k]
         request = Request(
-            (*prompt_ids, *response.token_ids.tolist()),
+            (*prompt.token_ids, *response.token_ids.tolist()),
             # With the response's own seed, vLLM would repeat the noise of the first segment.
             (derive_seed(response.seed, "segment", response.length),),
             max_tokens=min(segment_tokens, limit - response.length),
             prefix=Prefix(response.seed, response.length),
+            media_hash=prompt.media_hash,
         )
         requests.append((request, [k]))
     return requests
 
 
 def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:
-    """Groups as lists and three tensors, for a checkpoint or for other ranks."""
+    """Groups as lists and a few tensors, for a checkpoint or for other ranks."""
     responses = [response for group in groups for response in group.responses]
-    with_empty = [PartialResponse(0), *responses]  # `cat` needs at least one tensor
-    return {
+    lengths = [response.length for response in responses]
+    packed: dict[str, Any] = {
         "prompt_ids": [group.prompt.id for group in groups],
         "rounds": [group.round_ for group in groups],
         "sizes": [len(group.responses) for group in groups],
-        "lengths": [response.length for response in responses],
-        **{name: [getattr(response, name) for response in responses] for name in NUMBERS},
-        **{name: torch.cat([getattr(x, name) for x in with_empty]) for name in TENSORS},
+        "lengths": lengths,
     }
+    for name, empty in PartialResponse(0)._asdict().items():
+        values = [getattr(response, name) for response in responses]
+        if isinstance(empty, Tensor):
+            packed[name] = torch.cat([empty, *values])
+        elif not isinstance(empty, Mapping):
+            packed[name] = values
+        elif per_token := collect_per_token(values, lengths):
+            packed[name] = {key: torch.cat(tensors) for key, tensors in per_token.items()}
+    return packed
+
+
+def unpack_column(packed: Any, lengths: list[int]) -> Sequence[Any]:
+    """The value of each response, from one field of `PartialResponse` in `pack_groups`."""
+    if isinstance(packed, Tensor):
+        return packed.cpu().split(lengths)
+    if isinstance(packed, Mapping):
+        columns = {name: unpack_column(values, lengths) for name, values in packed.items()}
+        return [{name: x[i] for name, x in columns.items()} for i in range(len(lengths))]
+    return [*packed]
 
 
 def unpack_groups(packed: Mapping[str, Any], prompts: Mapping[str, Prompt]) -> list[Group]:
     """The groups of `pack_groups`, with their prompts by id."""
-    columns = {name: packed[name] for name in NUMBERS}
-    columns |= {name: packed[name].cpu().split(packed["lengths"]) for name in TENSORS}
-    rows = zip(*(columns[name] for name in PartialResponse._fields), strict=True)
-    responses = itertools.starmap(PartialResponse, rows)
+    names = [name for name in PartialResponse._fields if name in packed]
+    rows = zip(*(unpack_column(packed[name], packed["lengths"]) for name in names), strict=True)
+    responses = (PartialResponse(**dict(zip(names, row, strict=True))) for row in rows)
     groups = zip(packed["prompt_ids"], packed["sizes"], packed["rounds"], strict=True)
     return [
         Group(prompts[prompt_id], [*itertools.islice(responses, size)], round_)

@@ -94,9 +94,8 @@ class EngineProcess(TransformersEngine):
                 assert follow_ups is not None
                 self._connection.send(list(follow_ups.take(message)))  # type: ignore[arg-type]
                 continue
-            request, index, token_ids, logprobs, *rest = message
-            response = Response(torch.from_numpy(token_ids), torch.from_numpy(logprobs), *rest)
-            add(request, index, response)
+            request, index, response = message
+            add(request, index, convert_tensors(response, torch.from_numpy))
         self._generating = False
 
     def checksum(self) -> int:
@@ -163,12 +162,20 @@ def run_engine(
     serve(connection, engine)
 
 
+def convert_tensors(response: Response, convert: Callable[[Any], Any]) -> Response:
+    """To arrays for the pipe, which would put each tensor into shared memory, and back."""
+    return response._replace(
+        token_ids=convert(response.token_ids),
+        logprobs=convert(response.logprobs),
+        per_token={name: convert(values) for name, values in response.per_token.items()},
+    )
+
+
 def serve(connection: Connection, engine: TransformersEngine) -> None:
     """Answers the messages of the trainer's process until the pipe is closed."""
 
     def send(request: int, index: int, response: Response) -> None:
-        tensors = response.token_ids.numpy(), response.logprobs.numpy()
-        connection.send((request, index, *tensors, response.truncated, response.near_ties))
+        connection.send((request, index, convert_tensors(response, Tensor.numpy)))
 
     while True:
         try:

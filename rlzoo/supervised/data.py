@@ -23,8 +23,6 @@ from rlzoo.data.lazy import (
     check_changes,
     drop_overlap,
     hash_prompts,
-    text_hash,
-    to_bytes,
 )
 from rlzoo.data.messages import message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
@@ -41,6 +39,7 @@ from rlzoo.rng import derive_seed, shuffled
 from rlzoo.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.supervised.targets import AssistantTurns, EndOfTurn, TargetEncoder
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
+from rlzoo.types.prompts import text_hash, to_bytes
 from rlzoo.values import AtLeast1, PathText, Seed
 
 Chat = tuple[dict[str, Any], ...]  # messages with role and content
@@ -242,7 +241,7 @@ class SFTDataModule(lightning.LightningDataModule):
                     check_example(limits_of(self.tokenizer), str(i), row)
                     self.end_token_ids.update(() if has_token_ids(pair) else end_tokens(row))
                 valid.append(i)
-                hashes.add(hash(tuple(rows[-1].prompt_ids)))
+                hashes.add(hash(rows[-1].input_key))
             elif self.on_too_long == "error":
                 raise UserError(
                     f"Example {i} of {name} has {problem}. Raise the limit, or drop such"
@@ -283,7 +282,8 @@ class SFTDataModule(lightning.LightningDataModule):
             self._encoders[prompt.source] = TargetEncoder(
                 template, self.tokenizer, self.assistant_turns, self.end_of_turn
             )
-        return self._encoders[prompt.source].encode(prompt)
+        rows = self._encoders[prompt.source].encode(prompt)
+        return [row._replace(media_hash=prompt.media_hash) for row in rows]
 
     # Updates
 

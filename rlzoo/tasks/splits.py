@@ -17,13 +17,13 @@ def split_of(question: str) -> str:
 
 def distinct_prompts(generate: Callable[[], Prompt], split: str) -> Iterator[Prompt]:
     """The prompts of a random generator that belong to a split, each once, until none is left."""
-    questions = set[str]()
+    row_keys = set[int]()
     repeats = 0
     while repeats <= MAX_REPEATS:
         prompt = generate()
-        if prompt.question in questions:
+        if prompt.row_key in row_keys:
             repeats += 1
         elif split_of(prompt.question) == split:
-            questions.add(prompt.question)
+            row_keys.add(prompt.row_key)
             repeats = 0
             yield prompt

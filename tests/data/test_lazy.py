@@ -10,13 +10,14 @@ import pyarrow.parquet
 import pytest
 
 from rlzoo.data import files, prompts, rows
-from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, normalize_spaces, uniform
+from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, uniform
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
+from rlzoo.types.prompts import normalize_spaces
 from tests.rollouts.epochs import begin_epoch
 
 SIZES = {"prompts_per_epoch": 16, "responses_per_prompt": 4, "responses_per_step": 16}

@@ -12,7 +12,6 @@ import torch
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.data import rollout_files as rollout_files_module
 from rlzoo.data.rollout_files import (
-    TOKENS,
     RolloutWriter,
     read_rollouts,
     rollout_files,
@@ -85,7 +84,8 @@ def test_the_columns_are_those_of_lists_made_row_by_row(tmp_path):
     assert table["response_ids"].to_pylist() == [r.tolist() for r in written.responses]
     assert table["sampler_logprobs"].to_pylist() == [r.tolist() for r in written.engine_logprobs]
     assert table["response"].to_pylist() == [TOKENIZER.decode(r) for r in written.responses]
-    assert {name: table.schema.field(name).type for name in TOKENS} == TOKENS
+    names = ("prompt_ids", "response_ids", "sampler_logprobs")
+    assert [str(table[name].type.value_type) for name in names] == ["int32", "int32", "float"]
 
 
 def test_a_file_that_cannot_be_finished_is_not_there_and_says_so(tmp_path, monkeypatch):

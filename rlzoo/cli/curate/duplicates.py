@@ -23,12 +23,13 @@ from scipy.sparse import coo_matrix, csr_matrix
 from scipy.sparse.csgraph import connected_components
 
 from rlzoo.cli.curate.stage import cells, short
-from rlzoo.data.lazy import first_occurrences, text_hash
+from rlzoo.data.lazy import first_occurrences
 from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError, import_optional
 from rlzoo.introspection import checked
 from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.types import Prompt
+from rlzoo.types.prompts import text_hash
 from rlzoo.values import AtLeast1, ShareAbove0
 
 Array = NDArray[Any]

@@ -1,0 +1,55 @@
+"""Data that passes between the packages: prompts, rollouts, advantages, microbatches and updates.
+
+Letters in shapes: P prompts, N rollouts of a rollout step, B rollouts of a microbatch, L tokens of
+one response, T response tokens (padded), S prompt plus response tokens (padded), V vocabulary.
+
+These modules import torch only within functions: checks of settings and data, and the verifier's
+workers, start without it.
+"""
+
+from rlzoo.types.aliases import NormOf, OptimizerFactory, PolicyFactory, SchedulerFactory
+from rlzoo.types.batches import (
+    BatchRow,
+    Credit,
+    DeclaredScores,
+    EmptyStepBatch,
+    NoSuchScore,
+    RolloutBatch,
+    Update,
+    collate,
+)
+from rlzoo.types.prompts import ACCEPTED, TOLERANCE, InputKey, Prompt, get_cell
+from rlzoo.types.rollouts import (
+    CORRECT,
+    UNVERIFIABLE,
+    Episode,
+    Rollouts,
+    StoredResponse,
+    join_rollouts,
+)
+
+__all__ = [
+    "ACCEPTED",
+    "CORRECT",
+    "TOLERANCE",
+    "UNVERIFIABLE",
+    "BatchRow",
+    "Credit",
+    "DeclaredScores",
+    "EmptyStepBatch",
+    "Episode",
+    "InputKey",
+    "NoSuchScore",
+    "NormOf",
+    "OptimizerFactory",
+    "PolicyFactory",
+    "Prompt",
+    "RolloutBatch",
+    "Rollouts",
+    "SchedulerFactory",
+    "StoredResponse",
+    "Update",
+    "collate",
+    "get_cell",
+    "join_rollouts",
+]

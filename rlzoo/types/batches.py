@@ -1,0 +1,212 @@
+"""What a loss gets: advantages, microbatches and updates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from rlzoo.compatibility import renamed_attribute
+from rlzoo.errors import UserError
+from rlzoo.types.prompts import InputKey
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+
+class BatchRow(NamedTuple):
+    """One prompt with one response, as `collate` takes it."""
+
+    prompt_ids: Sequence[int]
+    response_ids: Tensor  # [L] int64
+    tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
+    generated: Tensor | None = None  # [L] bool, see `Rollouts.generated`
+    media_hash: str = ""  # of the prompt
+
+    @property
+    def input_key(self) -> InputKey:
+        """See `Prompt.input_key`."""
+        return InputKey(tuple(self.prompt_ids), self.media_hash)
+
+
+class Credit(NamedTuple):
+    """Advantages of a rollout step, and further targets of the loss."""
+
+    advantages: Tensor | Sequence[Tensor]  # [N] of each rollout, or N x [L] of each token
+    # name -> [N] or N x [L], such as the critic's returns
+    targets: Mapping[str, Tensor | Sequence[Tensor]] = {}
+
+
+class NoSuchScore(UserError, AttributeError):
+    """An algorithm reads a score that it does not declare or that nothing computes."""
+
+
+class DeclaredScores(dict[str, list["Tensor"]]):
+    """`Rollouts.scores` as `compute_advantages` gets them: a missing one is explained."""
+
+    def __missing__(self, name: str) -> list[Tensor]:
+        raise NoSuchScore(
+            f"The advantages read rollouts.scores[{name!r}], which was not computed before them."
+            f' Declare it in the algorithm\'s class: credit_scores = ("{name}",).'
+        )
+
+
+class RolloutBatch:
+    """A microbatch: the rollouts of one forward pass.
+
+    Beside the tensors in ALWAYS it has a [B, T] float32 for each name in `Rollouts.scores` and
+    `Credit.targets`. A missing one raises an error: a default of 0 would be a log-prob of 1.
+    The loss also gets `rewards` (float32, before `shape_rewards`) and `correct` (bool). Like
+    `advantages` they are [B, T]: the value of a response on each of its tokens, and 0 elsewhere.
+
+    It is no dataclass, since precision plugins cast the tensors of a dataclass to half precision.
+    A microbatch without rollouts has one row of weight 0, so that its loss has a gradient of 0.
+
+    Raises:
+        NoSuchScore: from reading a score that was not computed.
+    """
+
+    ALWAYS = (
+        "input_ids",  # [B, S] int64, prompt then response, padded on the right
+        "prompt_lengths",  # [B] int64
+        "prompt_rows",  # [B] int64, the first row whose prompt has the same `input_key`
+        "response_lengths",  # [B] int64
+        "response_ids",  # [B, T] int64, padded on the right
+        "response_mask",  # [B, T] bool, tokens that the policy generated, end-of-sequence included
+        "weights",  # [B, T] float32, 0 off the response
+        "advantages",  # [B, T] float32
+        "engine_logprobs",  # [B, T] float32 nats
+    )
+
+    sampler_logprobs = renamed_attribute("engine_logprobs")
+
+    def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
+        self.__dict__.update(tensors)
+        self.divisor = divisor  # sum of the optimizer step's weights, all microbatches and ranks
+
+    def __getattr__(self, name: str) -> Tensor:
+        """Raises the error for a missing attribute."""
+        if name.startswith("_"):
+            raise AttributeError(name)  # `copy` and `pickle` look for such names
+        computed = ", ".join(n for n in self.tensors() if n not in self.ALWAYS) or "none"
+        raise NoSuchScore(
+            f"The loss reads batch.{name}, which was not computed (computed scores: {computed})."
+            " Declare it in the algorithm's `scores`, for example"
+            ' scores = ("old_logprobs", "entropy"); algo.kl_coef > 0 declares ref_logprobs.'
+        )
+
+    def tensors(self) -> dict[str, Tensor]:
+        from torch import Tensor
+
+        return {name: value for name, value in vars(self).items() if isinstance(value, Tensor)}
+
+    def to(self, device: torch.device | str, **_: object) -> RolloutBatch:
+        """The microbatch on a device. Tensors of equal type and shape are copied together, since
+        each copy to a GPU waits for the work before it."""
+        import torch
+
+        tensors = self.tensors()
+        groups: dict[object, list[str]] = {}
+        for name, tensor in tensors.items():
+            if tensor.device != torch.device(device):
+                groups.setdefault((tensor.device, tensor.dtype, tensor.shape), []).append(name)
+        moved: dict[str, Tensor] = {}
+        for names in groups.values():
+            stacked = torch.stack([tensors[name] for name in names]).to(device)
+            moved |= {name: stacked[i] for i, name in enumerate(names)}
+        return self.replaced(**moved)
+
+    def replaced(self, **tensors: Tensor) -> RolloutBatch:
+        """A copy of the microbatch with some tensors replaced."""
+        return type(self)(self.tensors() | tensors, self.divisor)
+
+
+class EmptyStepBatch(RolloutBatch):
+    """The microbatch of a rollout step without responses. No `compute_advantages` has named the
+    targets that the loss reads, so every value that it lacks is 0, as its weights are."""
+
+    def __getattr__(self, name: str) -> Tensor:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return self.weights.new_zeros(self.weights.shape)
+
+
+class Update:
+    """One optimizer step: its microbatches on this rank, as many as on every other rank.
+
+    Lightning's batch is an update, not a microbatch.
+
+    Attributes:
+        index: of the update in its rollout step, from 0.
+        last: whether the update is the last one of its rollout step.
+        first_microbatch: index of the first microbatch here, if `split` has divided the update.
+        is_last_part: False for a part of a divided update that others follow.
+    """
+
+    def __init__(
+        self,
+        microbatches: Sequence[RolloutBatch],
+        index: int = 0,
+        last: bool = False,
+        first_microbatch: int = 0,
+        is_last_part: bool = True,
+    ) -> None:
+        self.microbatches = list(microbatches)
+        self.index = index
+        self.last = last
+        self.first_microbatch = first_microbatch
+        self.is_last_part = is_last_part
+
+    def to(self, *_: object, **__: object) -> Update:
+        """Returns itself: each microbatch is moved to the device just before its forward pass."""
+        return self
+
+    def split(self) -> list[Update]:
+        """Updates of one microbatch each; only the last one may end the rollout step."""
+        end = len(self.microbatches) - 1
+        return [
+            Update([batch], self.index, self.last and i == end, i, i == end)
+            for i, batch in enumerate(self.microbatches)
+        ]
+
+
+def collate(
+    rows: Sequence[BatchRow], pad_token_id: int = 0, divisor: float = 1.0, names: Iterable[str] = ()
+) -> RolloutBatch:
+    """Pads rows to a microbatch; without rows it has one row of mask False.
+
+    Args:
+        divisor: of the optimizer step, see `RolloutBatch`.
+        names: per-token values that the microbatch has even if no row has them. The default of
+            `weights` is 1 on the response, that of any other value 0.
+    """
+    import torch
+
+    count = max(1, len(rows))
+    width = max((len(row.response_ids) for row in rows), default=1)
+    total = max((len(row.prompt_ids) + len(row.response_ids) for row in rows), default=2)
+    row_names = (name for row in rows for name in row.tokens)
+    per_token = dict.fromkeys(("weights", "advantages", "engine_logprobs", *names, *row_names))
+    tensors = {name: torch.zeros(count, width) for name in per_token} | {
+        "input_ids": torch.full((count, total), pad_token_id),
+        "prompt_lengths": torch.ones(count, dtype=torch.long),
+        "prompt_rows": torch.zeros(count, dtype=torch.long),
+        "response_lengths": torch.zeros(count, dtype=torch.long),
+        "response_ids": torch.full((count, width), pad_token_id),
+        "response_mask": torch.zeros(count, width, dtype=torch.bool),
+    }
+    first_rows: dict[InputKey, int] = {}
+    for i, row in enumerate(rows):
+        start = len(row.prompt_ids)
+        length = len(row.response_ids)
+        tensors["prompt_rows"][i] = first_rows.setdefault(row.input_key, i)
+        tensors["input_ids"][i, :start] = torch.tensor(row.prompt_ids)
+        tensors["input_ids"][i, start : start + length] = row.response_ids
+        tensors["prompt_lengths"][i] = start
+        tensors["response_ids"][i, :length] = row.response_ids
+        mask = torch.ones(length, dtype=torch.bool) if row.generated is None else row.generated
+        tensors["response_lengths"][i] = length
+        tensors["response_mask"][i, :length] = mask
+        for name, values in {"weights": 1.0, **row.tokens}.items():
+            tensors[name][i, :length] = values * mask
+    return RolloutBatch(tensors, divisor)

@@ -1,0 +1,155 @@
+"""A prompt, and the two keys by which prompts are compared.
+
+`Prompt.input_key` says that the model reads the same, `Prompt.row_key` that two prompts are the
+same row of the data. Nothing compares tokens or questions in their place.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import Any, NamedTuple
+
+import xxhash
+
+TOLERANCE = "answer_tolerance"  # key in `Prompt.row`, which is stored with the rollouts
+ACCEPTED = "any_of_answers"  # the same
+SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
+
+
+def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
+    """The value of a column. Dots lead into objects and lists, unless a column has that name; `:-1`
+    is all but the last of a list.
+
+    Returns:
+        `default` if the row has no such column, None below a null.
+    """
+    if name in row:
+        return row[name]
+    value: Any = row
+    for part in name.split("."):
+        if value is None:
+            return None
+        try:
+            is_list = isinstance(value, list)
+            value = (
+                value[:-1] if is_list and part == ":-1" else value[int(part) if is_list else part]
+            )
+        except (LookupError, TypeError, ValueError):
+            return default
+    return value
+
+
+def to_bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogatepass")
+
+
+def normalize_spaces(text: str | bytes) -> bytes:
+    """A text in UTF-8 with one space for any run of white space, and none at its ends."""
+    text = (to_bytes(text) if isinstance(text, str) else text).translate(SPACES)
+    while b"  " in text:  # three times as fast as split and join
+        text = text.replace(b"  ", b" ")
+    return text.strip()
+
+
+def text_hash(text: str) -> int:
+    """64 bits, the same on every machine."""
+    return int(xxhash.xxh3_64_intdigest(to_bytes(text)))
+
+
+def row_key(question: str | bytes, row_hash: int = 0, media_hash: str = "") -> int:
+    """`Prompt.row_key`, for rows that are no prompts yet."""
+    key: int = xxhash.xxh3_64_intdigest(normalize_spaces(question)) ^ row_hash
+    return key ^ text_hash(f"media {media_hash}") if media_hash else key
+
+
+class InputKey(NamedTuple):
+    """All that the model reads of a prompt."""
+
+    token_ids: tuple[int, ...]
+    media_hash: str = ""  # see `Prompt`
+
+    def to_bytes(self) -> bytes:
+        """For digests. Checkpoints hold digests of these bytes."""
+        tokens = array("q", [len(self.token_ids), *self.token_ids])
+        return tokens.tobytes() + to_bytes(self.media_hash)
+
+
+@dataclass(frozen=True)
+class Prompt:
+    """One question with its reference answer.
+
+    Attributes:
+        id: the same across runs, splits, filters and shuffles; budgets are keyed by it.
+        question: text of the user message, before any chat template.
+        answer: reference answer as text, without a box.
+        solution: worked solution, if the data has one (`algo=sft` trains on it).
+        row: the other columns of the data set, such as level and subject, for rewards and tables.
+            A nested column is a dict.
+        token_ids: the rendered prompt; empty until a template has encoded it.
+        opens_think: whether the rendered prompt ends in `<think>`, so that the response starts
+            inside the reasoning and has no opening tag.
+        turns: the full chat as messages with role and content, if the data has one. `question` is
+            then its text, and no template is applied.
+        is_text: whether the data has the chat as text, so that reward functions get texts.
+        observation: text that an environment adds to the question, if any.
+        row_hash: of `row` if an environment reads it, since prompts may then have the same question
+            and differ; else 0.
+        ground_truth: the reference answer if it is an object or a list; `answer` is its JSON.
+        grader: the class that scores answers to a generated task, such as
+            `rlzoo.tasks.grading.TaskPool`; None: the reward compares them with `answer`.
+        source: the name of its data set, if the data has several.
+        completion: the solution as messages, if `solution` does not have all of them: thoughts,
+            calls of tools, several turns.
+        template_arguments: what the row passes to the chat template, such as `tools`.
+        media_hash: of what the model reads that the tokens do not determine, as the pixels behind
+            the placeholders of an image; empty for text.
+    """
+
+    id: str
+    question: str
+    answer: str
+    solution: str | None = None
+    row: Mapping[str, Any] = field(default_factory=dict)
+    token_ids: tuple[int, ...] = ()
+    opens_think: bool = False
+    turns: tuple[dict[str, Any], ...] | None = None
+    observation: str | None = None
+    row_hash: int = 0
+    grader: type[Any] | None = None
+    is_text: bool = False
+    ground_truth: Any = None
+    source: str | None = None
+    completion: tuple[dict[str, Any], ...] | None = None
+    template_arguments: Mapping[str, Any] = field(default_factory=dict)
+    media_hash: str = ""
+
+    @property
+    def input_key(self) -> InputKey:
+        """Equal if the model reads the same, so that what it computes of one prompt holds for the
+        other. The prompt must be encoded."""
+        return InputKey(self.token_ids, self.media_hash)
+
+    @property
+    def row_key(self) -> int:
+        """64 bits that are equal for the same row of the data, whatever its id, its reference
+        answer, the spacing of its question and the template are. Default ids, repeats, the overlap
+        of splits and the fingerprint of a resume follow from it."""
+        return row_key(self.question, self.row_hash, self.media_hash)
+
+    @property
+    def reference(self) -> Any:
+        """The reference answer as the data has it: text, or an object."""
+        return self.answer if self.ground_truth is None else self.ground_truth
+
+    @property
+    def accepted_answers(self) -> Sequence[str]:
+        """The answers of which each is correct; `answer` is the first."""
+        return self.row.get(ACCEPTED) or (self.answer,)
+
+    @property
+    def tolerance(self) -> Fraction:
+        """Largest distance from the reference answer at which a number is correct."""
+        return Fraction(self.row.get(TOLERANCE, 0))

@@ -1,0 +1,353 @@
+"""The responses of a rollout step, with all that is known about them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import nan
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypedDict, cast
+
+from rlzoo.compatibility import renamed_arguments, renamed_attribute
+from rlzoo.types.batches import BatchRow
+from rlzoo.types.fields import (
+    Named,
+    ObjectPerResponse,
+    PerResponse,
+    PerStep,
+    PerToken,
+    StepSet,
+    StepTotal,
+    read_declarations,
+)
+from rlzoo.types.prompts import Prompt
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+# Values of rlzoo.rewards.base.Verdict
+CORRECT = 1
+UNVERIFIABLE = 2
+
+
+class Episode(NamedTuple):
+    """How a response used tools."""
+
+    turns: int = 1  # answers of the policy
+    calls: int = 0  # of tools
+    invalid_calls: int = 0  # that could not be parsed, or name no tool
+    seconds: float = 0.0  # in tools and the environment
+    failed: str | None = None  # why the environment failed; the response then does not train
+
+
+class StoredResponse(TypedDict):
+    """A response for experience replay, in types that a checkpoint may hold; see `Rollouts`.
+
+    Every stored response has these keys. Further fields of `Rollouts` add theirs.
+    """
+
+    prompt_id: str
+    token_ids: Tensor  # [L] int32
+    logprobs: Tensor  # [L] float32 nats, of the policy that generated it
+    policy_version: int
+    reward: float
+    parts: dict[str, float]
+    verdict: int
+    truncated: bool
+    answer: str | None
+    generated: Tensor | None  # [L] bool
+    episode: dict[str, Any] | None
+
+
+@renamed_arguments(sampler_logprobs="engine_logprobs")
+@dataclass
+class Rollouts:
+    """All rollouts of one rollout step, one round of pilots or one validation.
+
+    The responses to one prompt are its group; groups may differ in size. After generation every
+    rank holds the same Rollouts in the same order, so that all ranks make the same decisions.
+
+    Each field is declared as a value of the step, of each response or of each token
+    (`rlzoo.types.fields`). Slicing, joining, the exchange between ranks, checkpoints, `store`,
+    microbatches and the rollout files follow from that.
+    """
+
+    prompts: Annotated[list[Prompt], PerStep()]  # P, distinct
+    # [N] index into prompts
+    group_ids: Annotated[Tensor, PerResponse("int64", key=None, column=None)]
+    responses: Annotated[  # N x [L] token ids
+        list[Tensor],
+        PerToken("int64", saved_as="int32", key="token_ids", column="response_ids", in_batch=False),
+    ]
+    # N x [L] nats, as the engine reports them
+    engine_logprobs: Annotated[
+        list[Tensor], PerToken("float32", key="logprobs", column="sampler_logprobs")
+    ]
+    truncated: Annotated[Tensor, PerResponse("bool")]  # [N] whether the length limit cut it off
+    rewards: Annotated[  # [N]
+        Tensor, PerResponse("float32", saved_as="float64", key="reward", column="reward")
+    ]
+    # [N] values of rlzoo.rewards.base.Verdict
+    verdicts: Annotated[Tensor, PerResponse("int8", key="verdict", column=None)]
+    # Optimizer steps taken by the weights that generated
+    policy_version: Annotated[int, PerStep(key="policy_version", column="policy_version")]
+    rollout_step: Annotated[int, PerStep(column="rollout_step")]
+    # Whether truncated responses are excluded (`reward.truncated`)
+    drop_truncated: Annotated[bool, PerStep()] = False
+    # False if the reward is only a number, so that no response is called correct or wrong; a reward
+    # of 1 or more still counts as correct for algorithms that need it
+    has_verdicts: Annotated[bool, PerStep(combine=all)] = True
+    # The same of single sources
+    sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
+    num_near_ties: Annotated[int, StepTotal()] = 0  # tokens whose choice rounding errors may change
+    # reward part -> responses on which it raised, timed out or returned an invalid value; they get
+    # no reward from it
+    failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
+    # Responses whose reference answer cannot be parsed
+    num_unparsed_references: Annotated[int, StepTotal()] = 0
+    # Of the slowest rank; 0 if nothing was generated
+    sampling_seconds: Annotated[float, StepTotal()] = 0.0
+    rounds: Annotated[int, PerStep()] = 1  # generation rounds of the rollout step
+    replayed: Annotated[bool, PerStep()] = False  # read from a file instead of generated
+    lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
+    # N x [L] with partial rollouts, stored responses or older pilots: optimizer steps between the
+    # weights that sampled a token and `policy_version`
+    token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
+    # Whether no earlier rollout step had responses to train on
+    follows_empty_steps: Annotated[bool, PerStep()] = False
+    # [N] the answer extracted from each response, if any
+    answers: Annotated[
+        Sequence[str | None], ObjectPerResponse(str, key="answer", column="answer_read")
+    ] = ()
+    # N x [L] False on tokens of a response that the policy did not generate, which are the replies
+    # of tools and the chat template around them; None: it generated all
+    generated: Annotated[list[Tensor] | None, PerToken("bool", fill=True, in_batch=False)] = None
+    # [N] the use of tools in each response, if any
+    episodes: Annotated[
+        Sequence[Episode | None], ObjectPerResponse(Episode, key="episode", column=None)
+    ] = ()
+    # reward part -> [N] unweighted; NaN where the part does not apply
+    parts: Annotated[
+        Mapping[str, Tensor], Named(PerResponse("float32", fill=nan), column="reward")
+    ] = field(default_factory=dict)
+    # [N] weight of each rollout in the loss; None: 1
+    weights: Annotated[Tensor | None, PerResponse("float32", fill=1, temporary=True)] = None
+    # [N] rollouts that the sampler leaves for training; None: all
+    sampler_mask: Annotated[Tensor | None, PerResponse("bool", fill=True, temporary=True)] = None
+    # [N] rollouts that train; set by `training_groups`
+    selected: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
+    # Of prompts that training passes share; set by `prepare_updates`
+    shared_tokens: Annotated[int, PerStep()] = 0
+    # [N] see `response_advantages`
+    advantages: Annotated[
+        Tensor | None, PerResponse("float32", temporary=True, column="advantage")
+    ] = None
+    # [N] rollouts in the training passes; None: not yet known
+    needs_forward: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
+    # name -> N x [L] from the trainer's models: old_logprobs, ref_logprobs, values or an
+    # algorithm's own score. A name is absent if it was not computed; the tensor of a rollout that
+    # was not scored is empty.
+    scores: Annotated[
+        dict[str, list[Tensor]], Named(PerToken("float32", fill=None), key=None, column=None)
+    ] = field(default_factory=dict)
+    # [N] see `is_stored`; None: no response is
+    stored_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column=None)] = None
+    # What has trained, if the algorithm added stored responses; set by `prepare_updates`
+    with_stored: Annotated[Rollouts | None, PerStep(temporary=True)] = None
+
+    right = renamed_attribute("correct")
+    sampler_logprobs = renamed_attribute("engine_logprobs")
+
+    def __post_init__(self) -> None:
+        for name, declared in FIELDS.items():
+            if isinstance(declared, ObjectPerResponse) and not getattr(self, name):
+                setattr(self, name, [None] * len(self))
+
+    def __getstate__(self) -> dict[str, Any]:
+        packed = {name: FIELDS[name].pack(value) for name, value in self.present_fields().items()}
+        return vars(self) | packed | {"sizes": self.sizes}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        sizes = state.pop("sizes")
+        for name, value in state.items():
+            is_packed = name in FIELDS and value is not None
+            setattr(self, name, FIELDS[name].unpack(value, sizes) if is_packed else value)
+        self.__post_init__()  # an older pickle may lack a field
+
+    def __len__(self) -> int:
+        return len(self.responses)
+
+    def present_fields(self) -> dict[str, Any]:
+        """The fields that are not None, by name."""
+        return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
+
+    @property
+    def sizes(self) -> list[int]:
+        """[N] tokens of each response, with those that the policy did not generate."""
+        return [response.numel() for response in self.responses]
+
+    @property
+    def lengths(self) -> Tensor:
+        """[N] int64, generated tokens of each response."""
+        import torch
+
+        if self.generated is None:
+            return torch.tensor([len(r) for r in self.responses], dtype=torch.long)
+        return torch.tensor([int(mask.sum()) for mask in self.generated], dtype=torch.long)
+
+    @property
+    def masks(self) -> list[Tensor]:
+        """N x [L] bool, the tokens that the policy generated."""
+        import torch
+
+        if self.generated is not None:
+            return self.generated
+        return [torch.ones(len(response), dtype=torch.bool) for response in self.responses]
+
+    @property
+    def correct(self) -> Tensor:
+        """[N] bool, whether each response is correct, whatever its reward is."""
+        return self.verdicts == CORRECT
+
+    @property
+    def is_stored(self) -> Tensor:
+        """[N] bool, responses that the algorithm's `stored_responses` has added."""
+        return self.truncated.new_zeros(len(self)) if self.stored_mask is None else self.stored_mask
+
+    @property
+    def sources(self) -> list[str | None]:
+        """[N] the source of each response's prompt."""
+        return [self.prompts[group].source for group in self.group_ids.tolist()]
+
+    @property
+    def judged(self) -> Tensor:
+        """[N] bool, responses whose reward calls them correct or wrong."""
+        import torch
+
+        without = self.sources_without_verdicts
+        flags = [self.has_verdicts and source not in without for source in self.sources]
+        return torch.tensor(flags, dtype=torch.bool)
+
+    @property
+    def excluded(self) -> Tensor:
+        """[N] bool, responses whose reward does not count. They influence no estimate, baseline or
+        normalization, as if they had not been generated."""
+        excluded = self.verdicts == UNVERIFIABLE
+        return excluded | self.truncated if self.drop_truncated else excluded
+
+    def included(self) -> Rollouts:
+        """The rollouts without the excluded ones."""
+        return self.at((~self.excluded).nonzero()[:, 0].tolist()) if self.excluded.any() else self
+
+    @property
+    def comparable(self) -> bool:
+        """Whether the engine's log-probs are of the weights that the rollouts train first."""
+        return not self.replayed and self.lag == 0
+
+    @property
+    def is_first(self) -> bool:
+        """Whether these are the first rollouts that the run trains on."""
+        return self.rollout_step == 0 or self.follows_empty_steps
+
+    @property
+    def has_old_tokens(self) -> bool:
+        """Whether older weights than `policy_version` have sampled a token."""
+        return any(ages.any() for ages in self.token_ages or ())
+
+    def num_tokens(self, i: int) -> int:
+        """Tokens of rollout i, prompt and response."""
+        return len(self.prompts[int(self.group_ids[i])].token_ids) + len(self.responses[i])
+
+    def store(self, i: int) -> StoredResponse:
+        """Response i for a later rollout step. Its tensors are copies, since a view would keep the
+        tokens of the whole step in memory and in checkpoints."""
+        stored: dict[str, Any] = {"prompt_id": self.prompts[int(self.group_ids[i])].id}
+        for name, declared in FIELDS.items():
+            if declared.key:
+                value = getattr(self, name)
+                stored[declared.key] = None if value is None else declared.item(value, i)
+        return cast(StoredResponse, stored)
+
+    def from_stored(self, responses: Sequence[StoredResponse]) -> Rollouts:
+        """Results of `store` as rollouts of this step, which must have their prompts."""
+        import torch
+
+        empty = self.at([]).without_totals()
+        if not responses:
+            return empty
+        sizes = [len(response["token_ids"]) for response in responses]
+        values: dict[str, Any] = {}
+        for name, declared in FIELDS.items():
+            if not isinstance(declared, PerStep):
+                items = [x.get(declared.key) if declared.key else None for x in responses]
+                values[name] = declared.from_items(items, sizes)
+        groups = {prompt.id: group for group, prompt in enumerate(self.prompts)}
+        values["group_ids"] = torch.tensor([groups[x["prompt_id"]] for x in responses])
+        return replace(empty, **values)
+
+    def at(self, indices: Sequence[int]) -> Rollouts:
+        """The rollouts at some indices, without weights, selection and advantages.
+
+        All prompts stay, also those without a rollout.
+        """
+        values: dict[str, Any] = {
+            name: None if FIELDS[name].temporary else FIELDS[name].at(value, indices)
+            for name, value in self.present_fields().items()
+        }
+        return replace(self, **values)
+
+    def without_totals(self) -> Rollouts:
+        """The rollouts without the counts and seconds of their generation, for responses that join
+        another rollout step than the one that has counted them."""
+        totals = (name for name, declared in FIELDS.items() if isinstance(declared, StepTotal))
+        return replace(self, **{name: type(getattr(self, name))() for name in totals})
+
+    def batch_values(self) -> dict[str, list[Tensor]]:
+        """name -> N x [L], the fields that a microbatch has under their names."""
+        return {
+            name: value
+            for name, declared in FIELDS.items()
+            if isinstance(declared, PerToken) and declared.in_batch
+            if (value := getattr(self, name)) is not None
+        }
+
+    def rows(self, indices: Iterable[int] | None = None) -> list[BatchRow]:
+        """Some rollouts, or all, as `collate` takes them, without their scores."""
+        per_token = self.batch_values()
+        rows = []
+        for i in range(len(self)) if indices is None else indices:
+            prompt = self.prompts[int(self.group_ids[i])]
+            tokens = {name: values[i] for name, values in per_token.items()}
+            generated = None if self.generated is None else self.generated[i]
+            rows.append(
+                BatchRow(prompt.token_ids, self.responses[i], tokens, generated, prompt.media_hash)
+            )
+        return rows
+
+
+FIELDS = read_declarations(Rollouts)
+
+
+def join_rollouts(parts: Sequence[Rollouts], prompts: list[Prompt], group_ids: Tensor) -> Rollouts:
+    """The responses of several `Rollouts`, one after the other.
+
+    Args:
+        group_ids: [N] index of each response's prompt in `prompts`.
+    """
+    sizes = [part.sizes for part in parts]
+    values = {
+        name: declared.join([getattr(part, name) for part in parts], sizes)
+        for name, declared in FIELDS.items()
+    }
+    return replace(parts[-1], **values | {"prompts": prompts, "group_ids": group_ids})
+
+
+def collect_per_token(
+    values: Sequence[Mapping[str, Tensor]], sizes: Sequence[int]
+) -> dict[str, Any]:
+    """name -> N x [L], from the values of each of N responses by the names of their fields.
+
+    Args:
+        sizes: [N] tokens of each response, for those that lack a value that others have.
+    """
+    names = dict.fromkeys(name for response in values for name in response)
+    return {name: FIELDS[name].from_items([x.get(name) for x in values], sizes) for name in names}
