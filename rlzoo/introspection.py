@@ -1,5 +1,6 @@
 """The arguments of a class: which it takes, whether their values fit, and which an object got."""
 
+import copy
 import dataclasses
 import inspect
 from collections.abc import Callable, Iterator, Mapping
@@ -10,7 +11,7 @@ from types import CodeType
 from typing import Any, TypeVar
 
 from rlzoo.errors import UserError
-from rlzoo.values import argument_error, described
+from rlzoo.values import WrongValueError, convert_argument, described
 
 Class = TypeVar("Class", bound=type)
 
@@ -108,48 +109,89 @@ class ClassSignature:
 
 
 def checked(cls: Class) -> Class:
-    """Has the constructor that a class defines call `check_arguments` and `record_arguments`."""
+    """Has the constructor that a class defines check, convert and record its arguments."""
+    wrap_constructor(cls, record_call)
+    return converting(cls)
+
+
+def converting(cls: Class) -> Class:
+    """Has a constructor of rlzoo get its arguments from `check_arguments`."""
+    if is_own(cls.__init__):  # type: ignore[misc]
+        wrap_constructor(cls, convert_call)
+    return cls
+
+
+def wrap_constructor(
+    cls: type, prepare: Callable[[object, Callable[..., None], inspect.BoundArguments], None]
+) -> None:
+    """Calls `prepare(instance, constructor, call)` before the constructor that a class defines."""
     constructor = vars(cls).get("__init__")
     if constructor is None:
-        return cls
+        return
     signature = inspect.signature(constructor)
 
     @wraps(constructor)
-    def checking(self: Any, /, *args: Any, **kwargs: Any) -> None:
+    def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
         try:
             call = signature.bind(self, *args, **kwargs)
-        except TypeError:  # the call below raises it, with the name of the class
-            pass
-        else:
-            check_arguments(type(self), constructor, call.arguments)
-            if is_own(constructor) and not dataclasses.is_dataclass(self):
-                unset = signature.parameters.keys() - call.arguments.keys()
-                vars(self).setdefault(DEFAULTS, sorted(unset))
-            call.apply_defaults()
-            record_arguments(self, named_arguments(call) | running_arguments(self))
-        constructor(self, *args, **kwargs)
+        except TypeError:
+            call = None
+        if call is None:
+            constructor(self, *args, **kwargs)  # raises the error, with the name of the class
+            return
+        prepare(self, constructor, call)
+        constructor(*call.args, **call.kwargs)
 
     # For `help`, and for `inspect.getfullargspec`, as in Lightning
-    vars(checking)["__signature__"] = readable(signature)
-    type.__setattr__(cls, "__init__", checking)
-    return cls
+    vars(construct)["__signature__"] = readable(signature)
+    type.__setattr__(cls, "__init__", construct)
+
+
+def convert_call(
+    instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
+) -> None:
+    call.arguments.update(check_arguments(type(instance), constructor, call.arguments))
+
+
+def record_call(
+    instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
+) -> None:
+    if is_own(constructor) and not dataclasses.is_dataclass(instance):
+        unset = call.signature.parameters.keys() - call.arguments.keys()
+        vars(instance).setdefault(DEFAULTS, sorted(unset))
+    complete = copy.copy(call)
+    complete.apply_defaults()
+    record_arguments(instance, named_arguments(complete) | running_arguments(instance))
 
 
 def check_arguments(
     owner: Callable[..., Any], constructor: Callable[..., Any], arguments: Mapping[str, Any]
-) -> None:
-    """Raises a UserError for a value that does not fit its annotation in a constructor of rlzoo.
+) -> dict[str, Any]:
+    """The arguments of a function or constructor of rlzoo, converted to their annotations.
 
     An argument of a user's constructor is the user's, whatever an ancestor means by its name.
 
     Args:
         owner: the class or function that was called, for the message.
+
+    Raises:
+        UserError: a value does not fit its annotation.
     """
-    if not is_own(constructor):
-        return
-    for name, annotation in annotations_of(constructor).items():
-        if name in arguments and (problem := argument_error(annotation, arguments[name])):
-            raise UserError(f"{owner.__name__}: {name} {problem}")
+    converted = dict(arguments)
+    annotations = annotations_of(constructor) if is_own(constructor) else {}
+    for name, annotation in annotations.items():
+        if name in arguments:
+            label = f"{owner.__name__}: {name}"
+            converted[name] = check_argument(label, annotation, arguments[name])
+    return converted
+
+
+def check_argument(label: str, annotation: Any, value: object) -> Any:
+    """`rlzoo.values.convert_argument`, with a UserError that begins with a label."""
+    try:
+        return convert_argument(annotation, value)
+    except WrongValueError as problem:
+        raise UserError(f"{label} {problem}") from None
 
 
 def is_own(constructor: Callable[..., None]) -> bool:

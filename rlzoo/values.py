@@ -1,7 +1,8 @@
 """Types of settings with bounds, for signatures, and messages for values that do not fit.
 
-Constructors compare their arguments with these annotations (`rlzoo.introspection.checked`), and
-`rlzoo.config.schema` compares a configuration with them before anything is built.
+`convert_value` is the one check of a value. Constructors apply it to their arguments
+(`rlzoo.introspection.checked`), and `rlzoo.config.schema` to a configuration before anything is
+built.
 """
 
 import json
@@ -9,7 +10,6 @@ import math
 import operator
 import os
 import re
-import sys
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, MutableSequence, Sequence
@@ -37,8 +37,14 @@ class InvalidValue:
     """Annotation of an argument that a configuration may not set."""
 
 
+class WrongValueError(ValueError):
+    """A value does not fit its annotation. The message lacks the name: "must be a number"."""
+
+
 ESCAPED = "$\N{WORD JOINER}{"  # stands for `${` in a text; see `rlzoo.config.texts`
 IS_PATH = "path"  # metadata of text that names a file or folder, where ~ is the home folder
+IS_LIMIT = "limit"  # metadata of an upper limit, which may be infinite
+IS_RATE = "rate"  # metadata of a learning rate, which may be text: YAML reads 1e-6 as text
 
 AtLeast0 = Annotated[int, Ge(0)]
 AtLeast1 = Annotated[int, Ge(1)]
@@ -47,6 +53,8 @@ Seed = Annotated[int, Ge(0), Lt(2**32)]  # numpy's range, which Lightning seeds 
 Threads = Annotated[int, Ge(1), Le(4096)]
 Positive = Annotated[float, Gt(0)]
 NonNegative = Annotated[float, Ge(0)]
+Limit = Annotated[float, Gt(0), IS_LIMIT]
+CountLimit = Annotated[int, Ge(0), IS_LIMIT]
 Share = Annotated[float, Ge(0), Le(1)]
 ShareAbove0 = Annotated[float, Gt(0), Le(1)]
 ShareBelow1 = Annotated[float, Ge(0), Lt(1)]
@@ -66,20 +74,21 @@ PathText = Annotated[str, MinLen(1), IS_PATH]
 STRICT = ConfigDict(strict=True, allow_inf_nan=False, arbitrary_types_allowed=True)
 
 # Settings that several algorithms share.
-LearningRate = NonNegative | Literal["auto"]  # see `rlzoo.learning.auto_lr`
+FixedRate = Annotated[float, Ge(0), IS_RATE]
+LearningRate = FixedRate | Literal["auto"]  # see `rlzoo.learning.auto_lr`
 Singleton = Literal["zero", "reward"]  # the advantage of a group of one
 ClipLow = Annotated[  # below 1, since 1 - clip_low has to stay positive
     Annotated[float, Gt(0), Lt(1)] | None, Hint("The ratio is clipped at 1 - it; PPO uses 0.2")
 ]
-ClipHigh = Annotated[Positive | None, Hint("The ratio is clipped at 1 + it; PPO uses 0.2")]
+ClipHigh = Annotated[Limit | None, Hint("The ratio is clipped at 1 + it; PPO uses 0.2")]
 DualClip = Annotated[
-    Annotated[float, Gt(1)] | None,
+    Annotated[float, Gt(1), IS_LIMIT] | None,
     Hint("It bounds a loss that is at least -A at ratio 1; released code uses 3"),
 ]
 GroupSize = Annotated[
     Annotated[int, Ge(2)] | None, Hint("A group of one has nothing to be compared with")
 ]
-TISCap = Annotated[float, Ge(1)] | None
+TISCap = Annotated[float, Ge(1), IS_LIMIT] | None
 OverlongBuffer = Annotated[ShareBelow1, Hint("It is a share of the length limit; DAPO uses 0.2")]
 Temperature = Annotated[Positive, Hint("Greedy decoding, at 0, is for evaluation")]
 
@@ -97,41 +106,68 @@ MAX_ITEMS = 16  # of a list that is a setting; a longer one has the rows of a da
 DESCRIPTION = re.compile(r"<\w+ \S+>")  # of an object; see `described`
 
 
-def validation_error(annotation: Any, value: object) -> str | None:
-    """The problem of a value, such as "must be a number, above 0, got nan"; None if it fits.
+def convert_value(annotation: Any, value: object) -> Any:
+    """A value, or an equal one that fits an annotation: 4 for 4.0, or True for 1.
 
     Args:
         annotation: of the argument. Any value fits an annotation that pydantic cannot read.
         value: of plain types: numbers, text, lists, mappings, null.
+
+    Raises:
+        WrongValueError: such as "must be a number, above 0, got nan".
     """
-    if fits(annotation, value):
-        return None
+    for candidate in equal_values(annotation, value):
+        if fits(annotation, candidate):
+            return candidate
     hints = [f" {item.text}." for item in metadata(annotation) if isinstance(item, Hint)]
     hint = "".join(hints) or suggest_value(annotation, value)
-    return f"must be {describe_type(annotation)}, got {value_text(value)}.{hint}"
+    raise WrongValueError(f"must be {describe_type(annotation)}, got {value_text(value)}.{hint}")
 
 
-def argument_error(annotation: Any, value: object) -> str | None:
-    """`validation_error` for a value of a program. Objects, and anything but a number for an
-    argument that takes objects, are left to the code that uses them."""
-    if annotation is Any or (takes_objects(annotation) and type(value) not in (int, float)):
-        return None
+def convert_argument(annotation: Any, value: object) -> Any:
+    """`convert_value` for a value of a program, such as a number of NumPy or a path.
+
+    Objects, and anything but a number for an argument that takes objects, are left to the code
+    that uses them.
+    """
+    if annotation is Any:
+        return value
     plain = described(value)
-    holds_objects = DESCRIPTION.search(repr(plain)) is not None
-    if holds_objects or any(fits(annotation, x) for x in equal_values(plain)):
-        return None
-    return validation_error(annotation, plain)
+    if takes_objects(annotation) and type(plain) not in (int, float):
+        return value
+    if DESCRIPTION.search(repr(plain)) and not takes_only_numbers(annotation):
+        return value
+    converted = convert_value(annotation, plain)
+    if converted is plain and (isinstance(value, Mapping) or mentions(annotation, Path)):
+        return value  # plain values have text for paths and for the keys of a mapping
+    return tuple(converted) if isinstance(value, tuple) else converted
 
 
-def equal_values(value: object) -> Iterator[object]:
-    """Values that work alike in Python: 1 and True, 1e3 and 1000, infinity and a huge number."""
+def equal_values(annotation: Any, value: object) -> Iterator[object]:
+    """A value, and those of other types that a user may mean by it."""
     yield value
+    yield with_integers(value)
     if type(value) is int and value in (0, 1):
         yield bool(value)
-    if isinstance(value, float) and value.is_integer():
-        yield int(value)
-    if value == math.inf:
-        yield from (sys.float_info.max, sys.maxsize)
+    if isinstance(value, str) and mentions(annotation, IS_RATE):
+        with suppress(ValueError):
+            yield float(value)
+
+
+def with_integers(value: object) -> object:
+    """A value in which whole numbers such as 1e3 are integers."""
+    if isinstance(value, list):
+        return [with_integers(item) for item in value]
+    if isinstance(value, dict):
+        return {key: with_integers(item) for key, item in value.items()}
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def takes_only_numbers(annotation: Any) -> bool:
+    """Whether an annotation is that of one number or boolean, besides null and words."""
+    has_numbers = any(mentions(annotation, kind) for kind in (int, float, bool))
+    others = (str, Any, Sequence, Mapping, list, tuple, dict)
+    return has_numbers and not any(mentions(annotation, kind) for kind in others)
 
 
 def takes_objects(annotation: Any) -> bool:
@@ -161,8 +197,13 @@ def fits(annotation: Any, value: object) -> bool:
         return any(type(part) is type(value) and part == value for part in parts)
     if typing.get_origin(plain) in (Union, types.UnionType):
         return any(fits(part, value) for part in parts)
+    is_list = typing.get_origin(plain) in (Sequence, list) or Ellipsis in parts
+    if is_list and parts and isinstance(value, list) and not all(fits(parts[0], x) for x in value):
+        return False  # pydantic takes 1.0 for a `Literal` of 1
     if plain is typing.SupportsFloat:
         return isinstance(value, typing.SupportsFloat)
+    if IS_LIMIT in metadata(plain) and value == math.inf:
+        return True
     try:
         if (adapter := adapter_of(annotation)) is not None:
             adapter.validate_json(json.dumps(value, default=str))
@@ -277,8 +318,6 @@ QUOTES = """ Text that looks like a number needs quotes for Hydra and the shell:
 
 def suggest_value(annotation: Any, value: object) -> str:
     """A sentence with a similar value that fits; empty if there is none."""
-    if isinstance(value, float) and value.is_integer() and fits(annotation, int(value)):
-        return f" Write {int(value)}."
     if isinstance(value, str):
         number = spelled_number(value)
         if number is not None and fits(annotation, number):
@@ -314,7 +353,14 @@ def parse_text(text: str) -> list[object]:
 
 def is_path(annotation: Any) -> bool:
     """Whether an argument is a path."""
-    return IS_PATH in metadata(annotation) or any(map(is_path, typing.get_args(annotation)))
+    return mentions(annotation, IS_PATH)
+
+
+def mentions(annotation: Any, item: object) -> bool:
+    """Whether an annotation has a type or an item of metadata, at any depth."""
+    if annotation is item or typing.get_origin(annotation) is item:
+        return True
+    return any(mentions(part, item) for part in typing.get_args(annotation))
 
 
 def refuses(annotation: Any) -> bool:

@@ -6,6 +6,7 @@ import math
 import pickle
 import pydoc
 import re
+import sys
 import weakref
 from functools import partial
 from pathlib import Path
@@ -18,16 +19,25 @@ from transformers import get_linear_schedule_with_warmup
 
 import rlzoo
 from rlzoo import GRPO, GVM, RolloutDataModule, Sampler
+from rlzoo.config.local import path_of
+from rlzoo.config.schema import check_settings
+from rlzoo.config.signatures import signature_of
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.introspection import VARIADIC, constructor_arguments, constructor_signature
+from rlzoo.introspection import VARIADIC, constructor_arguments, constructor_signature, is_own
 from rlzoo.logs.limits import Limits
+from rlzoo.models.lora import lora_settings
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.values import fits, mentions, takes_objects, takes_only_numbers
+from tests.config.composed import compose
 
 ROOT = Path(rlzoo.__file__).parent
 UNCHECKED = {
     "TrainedRun",  # a result
     "TensorBoard",  # has the arguments of Lightning's class
+}
+LIMITS = {  # may be infinite
+    *("clip_high", "dual_clip", "tis_cap", "value_clip", "max_logprob_gap", "max_skipped_updates"),
 }
 
 
@@ -53,6 +63,93 @@ def test_every_number_and_choice_is_checked(cls):
             continue
         with pytest.raises(UserError, match=rf"{cls.__name__}: {parameter.name} must be"):
             cls(**required, **{parameter.name: [[math.nan]]})
+
+
+class CheckedError(Exception):
+    """Ends a constructor whose arguments have passed the check."""
+
+
+def numeric_arguments(cls):
+    """(name, annotation, a valid whole number or None) of each argument that is one number."""
+    for name, annotation in signature_of({"_target_": path_of(cls)}).arguments.items():
+        if takes_only_numbers(annotation) and not takes_objects(annotation):
+            numbers = (4, 1, 0, 64, 4096)
+            yield name, annotation, next((x for x in numbers if fits(annotation, x)), None)
+
+
+def received(cls, name, value):
+    """The value of an argument in the body of the first constructor that names it."""
+    parameters = constructor_signature(cls).parameters.values()
+    is_required = [x for x in parameters if x.default is x.empty and x.kind not in VARIADIC]
+    arguments = {x.name: valid_value(x) for x in is_required} | {name: value}
+    if cls is RolloutDataModule:  # checks its attributes, which dotted settings may set
+        return getattr(cls(**{"allow_truncated_sampling": True} | arguments), name)
+    bodies = {inspect.unwrap(x.__init__).__code__ for x in cls.__mro__ if is_own(x.__init__)}
+
+    def stop_in_body(frame, event, _):
+        if frame.f_code in bodies and name in inspect.getargs(frame.f_code).args:
+            raise CheckedError(frame.f_locals[name])
+
+    previous = sys.gettrace()
+    sys.settrace(stop_in_body)
+    try:
+        cls(**arguments)
+    except CheckedError as error:
+        return error.args[0]
+    finally:
+        sys.settrace(previous)
+
+
+@pytest.mark.quick("GRPO", "GVM", "RolloutDataModule", "Limits")
+@pytest.mark.parametrize("cls", public_classes(), ids=lambda cls: cls.__name__)
+def test_every_number_is_converted_or_refused(cls):
+    for name, annotation, whole in numeric_arguments(cls):
+        takes_bool = mentions(annotation, bool)
+        valid = {np.True_: True, 0: False} if takes_bool and whole is None else {}
+        for value, expected in valid.items():
+            assert received(cls, name, value) is expected, name
+        types = () if whole is None else (float, np.int64, np.float32, np.float64, torch.tensor)
+        for kind in types:
+            value = received(cls, name, kind(whole))
+            assert value == whole, name
+            assert type(value) is int or (type(value) is float and fits(annotation, value)), name
+        if fits(annotation, 0.25):
+            assert type(received(cls, name, np.float32(0.25))) is float, name
+        wrong = [math.nan, np.float32("nan"), -math.inf, "many", object()]
+        wrong += [] if name in LIMITS else [math.inf]
+        wrong += [] if name == "lr" else ["4"]
+        wrong += [] if takes_bool else [True, np.True_]
+        wrong += [] if mentions(annotation, float) else [4.5]
+        for value in wrong:
+            with pytest.raises(UserError, match=rf"{cls.__name__}: {name} must be"):
+                received(cls, name, value)
+
+
+@pytest.mark.parametrize(
+    "override, expected",
+    [
+        ("limits.max_responses=1e3", 1000),
+        ("algo.group_size=4.0", 4),
+        ("algo.scale_by_std=0", False),
+        ("algo.clip_high=inf", math.inf),
+        ("data.levels=[1.0,2]", [1, 2]),
+        ("trainer.precision=32.0", 32),
+        ("lr='1e-6'", 1e-6),
+    ],
+)
+@pytest.mark.quick("limits", "data")
+def test_command_line_converts_as_constructors_do(override, expected):
+    cfg = compose(override)
+    check_settings(cfg)
+    assert repr(OmegaConf.select(cfg, override.partition("=")[0])) == repr(expected)
+
+
+def test_hyperparameters_and_inherited_arguments_are_converted():
+    algo = GRPO("tiny", group_size=4.0, updates=np.float32(2), lora={"r": 4.0})
+    values = algo.group_size, algo.updates, algo.hparams.group_size, algo.hparams.updates
+    assert repr(values) == "(4, 2, 4, 2)"
+    assert repr(lora_settings(algo.policy_source.lora)["r"]) == "4"
+    assert repr(Negated("tiny", kl_coef=np.float32(-0.5)).kl_coef) == "0.5"
 
 
 def valid_value(parameter):

@@ -3,8 +3,7 @@
 import difflib
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -14,16 +13,14 @@ from rlzoo import introspection
 from rlzoo.errors import UserError
 from rlzoo.introspection import (
     VARIADIC,
-    annotations_of,
+    check_argument,
     check_arguments,
     constructor_signature,
     constructors,
-    is_own,
 )
 from rlzoo.models.source import loading_options
-from rlzoo.values import FACTORY_ARGUMENTS, argument_error, described, plain_value, validation_error
+from rlzoo.values import FACTORY_ARGUMENTS, described, plain_value
 
-COUNTS = ("updates", "passes", "tokens_per_microbatch")  # for which 2.0 does not work
 NOT_SAVED = "<not saved>"  # stands for a function or an object in hyperparameters
 NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")  # a checkpoint loads without them
 
@@ -76,51 +73,36 @@ def given_arguments(
     positional = [p.name for p in parameters if p.kind <= p.POSITIONAL_OR_KEYWORD]
     given = dict(zip(positional, args, strict=False)) | kwargs
     require_saved({name: x for name, x in given.items() if name not in NEEDED_TO_TRAIN})
-    check_given(algorithm, given)
-    return given
+    return check_given(algorithm, given)
 
 
-def check_given(algorithm: type, given: Mapping[str, Any]) -> None:
-    """Checks each argument for the first constructor that names it, before any of them runs."""
+def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Each argument as the first constructor that names it gets it, before any of them runs."""
     left = dict(given)
+    converted = dict(given)
     for ancestor in algorithm.__mro__[:-1]:
         if constructor := vars(ancestor).get("__init__"):
             names = left.keys() & inspect.signature(constructor).parameters.keys()
-            check_call(algorithm, constructor, {name: left.pop(name) for name in names})
+            named = {name: left.pop(name) for name in names}
+            converted |= check_arguments(algorithm, constructor, named)
+    return converted
 
 
-def check_call(algorithm: type, constructor: Callable[..., None], given: Mapping[str, Any]) -> None:
-    """`check_arguments`, with what only holds for algorithms."""
-    if not is_own(constructor):
-        return
-    values = dict(given)
-    if isinstance(values.get("lr"), str):  # YAML reads 1e-6 as text
-        with suppress(ValueError):
-            values["lr"] = float(values["lr"])
-    check_arguments(algorithm, constructor, values)
-    for name in values.keys() & COUNTS:
-        if type(values[name]) is float:
-            problem = validation_error(annotations_of(constructor)[name], values[name])
-            raise UserError(f"{algorithm.__name__}: {name} {problem}")
-    for name in values.keys() & FACTORY_ARGUMENTS.keys():
-        if isinstance(values[name], partial):
-            check_factory(algorithm, name, values[name].keywords)
-
-
-def check_factory(algorithm: type, name: str, keywords: Mapping[str, Any]) -> None:
+def check_factory(algorithm: type, name: str, factory: object) -> None:
     """Raises a UserError for a number out of bounds in the `partial` of an optimizer or schedule.
 
     Other libraries take more than torch: Adafactor None for `lr` and a pair for `eps`, and the
     schedules of transformers any number for their steps.
     """
+    keywords = factory.keywords if isinstance(factory, partial) else {}
     for key in keywords.keys() & FACTORY_ARGUMENTS[name].keys():
         value = described(keywords[key])
         if not isinstance(value, int | float) and key != "betas":
             continue
         if name == "scheduler" and 0 < value < math.inf:
             value = math.ceil(value)
-        if problem := argument_error(FACTORY_ARGUMENTS[name][key], value):
-            raise UserError(f"{algorithm.__name__}: {key} of {name} {problem}")
+        label = f"{algorithm.__name__}: {key} of {name}"
+        check_argument(label, FACTORY_ARGUMENTS[name][key], value)
 
 
 def require_saved(arguments: Mapping[str, Any]) -> None:
@@ -139,13 +121,7 @@ def is_unsaved(value: object) -> bool:
 
 
 def running_arguments(algorithm: object) -> dict[str, Any]:
-    """The arguments of a class, defaults included, in the constructors that are building it.
-
-    Raises:
-        UserError: a subclass has passed on a value that rlzoo's constructor does not take.
-    """
-    for constructor, values in introspection.running_calls(algorithm):
-        check_call(type(algorithm), constructor, values)
+    """The arguments of a class, defaults included, in the constructors that are building it."""
     values = introspection.running_arguments(algorithm)
     introspection.record_arguments(algorithm, values)
     parameters = constructor_signature(type(algorithm)).parameters

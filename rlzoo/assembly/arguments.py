@@ -2,12 +2,11 @@
 
 import inspect
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
+from rlzoo import introspection
 from rlzoo.errors import UserError
-from rlzoo.introspection import record_arguments, running_calls
-from rlzoo.values import described, is_described, leaves, plain_value, validation_error
+from rlzoo.values import described, is_described, leaves
 
 GROUP = "datamodule"  # of conf/, whose keys are these arguments
 PIPELINES = {"none": False, "one_step": True}  # `prefetch` by the value of `pipeline=`
@@ -42,23 +41,16 @@ def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, A
 
 
 def check_arguments(data: Any, cls: type) -> None:
-    """Converts paths and NumPy's numbers to plain values, raises a UserError for a value that does
-    not fit the annotation of its argument, and keeps the arguments for `constructor_arguments`.
+    """Checks and converts the arguments, and keeps them for `constructor_arguments`.
 
     It reads the attributes, which `take_dotted_arguments` may have set.
     """
-    attributes = {}
-    for name, parameter in attribute_parameters(data, cls).items():
-        value = getattr(data, name)
-        with suppress(TypeError):
-            value = value if isinstance(value, tuple) else plain_value(value)
-        setattr(data, name, value)
-        attributes[name] = value
-        if problem := validation_error(parameter.annotation, value):
-            raise UserError(f"RolloutDataModule: {name} {problem}")
-    for constructor, arguments in reversed([*running_calls(data)]):
+    given = {name: getattr(data, name) for name in attribute_parameters(data, cls)}
+    attributes = introspection.check_arguments(cls, vars(cls)["__init__"], given)
+    vars(data).update(attributes)
+    for constructor, arguments in reversed([*introspection.running_calls(data)]):
         is_own = constructor is vars(cls)["__init__"]
-        record_arguments(data, arguments | attributes if is_own else arguments)
+        introspection.record_arguments(data, arguments | attributes if is_own else arguments)
 
 
 def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str, Any]:

@@ -33,9 +33,10 @@ from rlzoo.values import (
     Positive,
     Seed,
     Threads,
+    WrongValueError,
+    convert_value,
     is_path,
     refuses,
-    validation_error,
     value_text,
     without_null,
 )
@@ -124,7 +125,7 @@ class Value(NamedTuple):
 
 
 def check_settings(cfg: DictConfig) -> None:
-    """Compares every value with its type. Expands `~` and `$NAME` in paths, and the sources of a
+    """Converts every value to its type. Expands `~` and `$NAME` in paths, and the sources of a
     mixture, in place.
 
     Raises:
@@ -178,7 +179,7 @@ def raise_problems(problems: Mapping[str, str]) -> None:
 def check_values(
     cfg: DictConfig, types: Iterable[tuple[str, Any]], problems: dict[str, str]
 ) -> None:
-    """Adds a problem for each value that does not have its type."""
+    """Converts each value to its type, or adds a problem for it."""
     referenced: dict[str, str] = {}  # reported first: other keys read these values
     for key, annotation in types:
         setting = value_at(cfg, key, problems)
@@ -186,23 +187,33 @@ def check_values(
             continue
         if is_node(setting.value) and not (setting.is_direct and refuses(annotation)):
             continue
-        problem = validation_error(annotation, setting.value)
-        if problem is None and holds_nan(setting.value):
-            problem = f"is {setting.value}, which is not a number."
-        if problem is None:
-            value = setting.value
-            if isinstance(value, str) and re.search(r"^~|\$", value) and is_path(annotation):
-                if (path := expandvars(expanduser(value))).startswith("$"):
-                    name = path.partition("/")[0]
-                    problems[setting.key] = f"={value}: {name} is not set in the environment."
-                OmegaConf.update(cfg, setting.key, path)
-        elif setting.is_direct:
-            problems.setdefault(key, problem)
-        else:
-            referenced.setdefault(setting.key, f"{problem.rstrip('.')}: {key} reads it.")
+        try:
+            value = convert_setting(annotation, setting.value)
+        except WrongValueError as error:
+            problem = str(error)
+            if setting.is_direct:
+                problems.setdefault(key, problem)
+            else:
+                referenced.setdefault(setting.key, f"{problem.rstrip('.')}: {key} reads it.")
+            continue
+        if isinstance(value, str) and re.search(r"^~|\$", value) and is_path(annotation):
+            if (path := expandvars(expanduser(value))).startswith("$"):
+                name = path.partition("/")[0]
+                problems[setting.key] = f"={value}: {name} is not set in the environment."
+            OmegaConf.update(cfg, setting.key, path)
+        elif value is not setting.value:
+            OmegaConf.update(cfg, setting.key, value, merge=False)
     merged = {**referenced, **problems}
     problems.clear()
     problems.update(merged)
+
+
+def convert_setting(annotation: Any, value: object) -> Any:
+    """`convert_value`, which refuses NaN for an argument without an annotation too."""
+    converted = convert_value(annotation, value)
+    if holds_nan(converted):
+        raise WrongValueError(f"is {value}, which is not a number.")
+    return converted
 
 
 def expected_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[str, Any]]:

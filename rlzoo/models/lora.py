@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
 from rlzoo.errors import UserError, import_optional
+from rlzoo.introspection import check_argument
 from rlzoo.models.adapted_linear import adapted_forward, linear_plus, rounds_once
 from rlzoo.models.gather import (
     collect_on_cpu,
@@ -32,7 +33,7 @@ from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
 from rlzoo.ranks import world
-from rlzoo.values import AtLeast1, Positive, ShareBelow1, Text, validation_error
+from rlzoo.values import AtLeast1, Positive, ShareBelow1, Text
 
 ADAPTER = "default"  # peft's name for the only adapter of a model
 DEFAULTS = {"r": 16, "alpha": 32, "dropout": 0.0, "target_modules": "all-linear"}
@@ -57,8 +58,7 @@ def lora_settings(lora: object) -> dict[str, Any]:
     if isinstance(names, Sequence) and names != "all-linear":
         settings["target_modules"] = [names] if isinstance(names, str) else list(names)
     for key, kind in KINDS.items():
-        if (problem := validation_error(kind, settings[key])) is not None:
-            raise UserError(f"model.lora.{key} {problem}")
+        settings[key] = check_argument(f"model.lora.{key}", kind, settings[key])
     return settings
 
 

@@ -16,6 +16,7 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
+from rlzoo.introspection import check_arguments
 from rlzoo.models import loaded
 from rlzoo.models.checks import AUTO
 from rlzoo.models.from_peft import (
@@ -43,7 +44,6 @@ from rlzoo.models.quantization import (
     quantization_of,
 )
 from rlzoo.types import PolicyFactory
-from rlzoo.values import argument_error
 
 Policy = str | os.PathLike[str] | nn.Module | PolicyFactory
 
@@ -89,8 +89,7 @@ class PolicySource:
                 " loaded model, or a function that returns one."
             )
         self.factory: PolicyFactory | None = None if isinstance(policy, nn.Module) else policy
-        self.options = loading_options(self.factory)
-        check_options(self.options)
+        self.options = check_arguments(load_policy, load_policy, loading_options(self.factory))
         self.path: str | None = self.options.pop("path", None)
         self.name = self.path
         self.loads_by_name = self.path is not None
@@ -243,14 +242,6 @@ class PolicySource:
             "lora": adapter_settings(model) if has_adapters(model) else self.lora,
             "quantization": quantization_of(model),
         }
-
-
-def check_options(options: Mapping[str, Any]) -> None:
-    """Raises a UserError for an argument of `load_policy` that does not fit its annotation."""
-    parameters = inspect.signature(load_policy).parameters
-    for name, value in options.items():
-        if problem := argument_error(parameters[name].annotation, value):
-            raise UserError(f"load_policy: {name} {problem}")
 
 
 def loading_options(policy: PolicyFactory | None) -> dict[str, Any]:

@@ -32,7 +32,7 @@ def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
     Args:
         timeout: seconds that a process waits for the others in a collective call.
     """
-    check_arguments(ddp, ddp, {"timeout": timeout})
+    timeout = check_arguments(ddp, ddp, {"timeout": timeout})["timeout"]
     return DDPStrategy(timeout=timedelta(seconds=timeout), gradient_as_bucket_view=True)
 
 
