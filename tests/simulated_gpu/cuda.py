@@ -90,6 +90,12 @@ def set_total_memory(total: int) -> None:
     H100.total_memory = memory.total = total
 
 
+def set_capacity(capacity: float) -> None:
+    """Lets tensors take only so many bytes, as if other processes held the rest. The GPU still
+    reports its total, which the forecast reads, and raises `torch.OutOfMemoryError` beyond them."""
+    memory.total = int(capacity)
+
+
 class NoStream:
     """A class, since libraries name it in annotations."""
 
