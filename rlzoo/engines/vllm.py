@@ -354,7 +354,8 @@ class VLLMEngine(VLLMBase):
                 **shared | limit, seed=request.seeds[k], output_kind=kind
             )
             request_id = str(next(self._llm.request_counter))
-            prompt = tokens_input(list(request.token_ids))
+            # Without the salt, the prefix cache would match all equal tokens.
+            prompt = tokens_input(list(request.token_ids), cache_salt=request.media_hash or None)
             self._llm.llm_engine.add_request(request_id, prompt, sampling)
             indices[request_id] = start + i, k
         return indices

@@ -294,7 +294,7 @@ def microbatch(
                 )
         tokens = {**row.tokens, **row_scores, "weights": weight, "advantages": credit.advantages[i]}
         rows.append(row._replace(tokens=tokens))
-    batch = collate(rows, pad_token_id, assignment.divisor, scores)
+    batch = collate(rows, pad_token_id, assignment.divisor, [*scores, *rollouts.batch_values()])
     if not len(rollouts):
         batch = EmptyStepBatch(batch.tensors(), batch.divisor)
     return batch if "correct" in credit.targets else batch.replaced(correct=batch.correct.bool())

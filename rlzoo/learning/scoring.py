@@ -54,8 +54,9 @@ def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[int]]])
     """Tokens of a pass that computes each prompt of a microbatch once."""
     tokens = 0
     for batch in itertools.chain(*batches):
-        prompts = {rollouts.prompts[int(rollouts.group_ids[i])].token_ids for i in batch}
-        tokens += sum(len(rollouts.responses[i]) for i in batch) + sum(map(len, prompts))
+        prompts = {rollouts.prompts[int(rollouts.group_ids[i])].input_key for i in batch}
+        tokens += sum(len(prompt.token_ids) for prompt in prompts)
+        tokens += sum(len(rollouts.responses[i]) for i in batch)
     return tokens
 
 

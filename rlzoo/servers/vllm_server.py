@@ -292,6 +292,8 @@ class VLLMServerEngine(VLLMBase):
             limit = request.max_tokens or params.max_response_tokens
             sampling = shared | {"seed": request.seeds[k], "max_tokens": limit}
             body = {"token_ids": list(request.token_ids), "sampling_params": sampling}
+            if request.media_hash:  # else the prefix cache would match all equal tokens
+                body["cache_salt"] = request.media_hash
             return body if params.stop is None else body | {"stream": True}
 
         def take_follow_ups() -> list[dict[str, Any]] | None:

@@ -104,8 +104,8 @@ class Prompt:
         completion: the solution as messages, if `solution` does not have all of them: thoughts,
             calls of tools, several turns.
         template_arguments: what the row passes to the chat template, such as `tools`.
-        media_hash: of what the model reads that the tokens do not determine, as the pixels behind
-            the placeholders of an image; empty for text.
+        media_hash: a hexadecimal digest of what the model reads that the tokens do not determine,
+            as the pixels behind the placeholders of an image; empty for text.
     """
 
     id: str

@@ -168,10 +168,10 @@ class Rollouts:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         sizes = state.pop("sizes")
-        for name, value in state.items():
-            is_packed = name in FIELDS and value is not None
-            setattr(self, name, FIELDS[name].unpack(value, sizes) if is_packed else value)
-        self.__post_init__()  # an older pickle may lack a field
+        present = (name for name in FIELDS if state.get(name) is not None)
+        values = {name: FIELDS[name].unpack(state[name], sizes) for name in present}
+        vars(self).update(state)
+        vars(self).update(vars(Rollouts(**values)))  # with defaults for what an older pickle lacks
 
     def __len__(self) -> int:
         return len(self.responses)

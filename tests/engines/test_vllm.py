@@ -101,6 +101,14 @@ def test_it_serves_with_the_threads_that_it_was_compiled_with(engine, monkeypatc
     assert seen == {before + 2} and torch.get_num_threads() == before
 
 
+def test_media_hash_is_the_salt_of_the_prefix_cache(engine, monkeypatch):
+    scheduler = engine._llm.llm_engine.engine_core.engine_core.scheduler
+    add, salts = scheduler.add_request, []
+    monkeypatch.setattr(scheduler, "add_request", lambda x: [salts.append(x.cache_salt), add(x)])
+    engine.generate([Request(PROMPTS[0], (0,), media_hash=x) for x in ("", "ab")], PARAMS, 5)
+    assert salts == [None, "ab"]
+
+
 def test_banners_go_to_the_log_file(started):
     assert "non-default args" in started.log_file.read_text()
 

@@ -7,6 +7,7 @@ import re
 import runpy
 import signal
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,6 +96,13 @@ def with_calculator(text: str) -> str:
     if result := re.search(r"<tool_response>\n(\d+)", text):
         return rf"\boxed{{{result[1]}}}"
     return call("calculator", expression="557 + 583")
+
+
+def test_every_turn_is_requested_with_the_prompts_media(monkeypatch):
+    monkeypatch.setattr(f"{__name__}.Prompt", partial(Prompt, media_hash="ab"))
+    engine = Scripted(with_calculator)
+    generate(engine, Environment(tools=[calculator]))
+    assert [request.media_hash for request in engine.requests] == ["ab"] * 3
 
 
 def test_only_generated_tokens_train_and_none_is_encoded_again():

@@ -1,5 +1,6 @@
 """Responses are generated once, however often the process is killed and started again."""
 
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -91,6 +92,19 @@ def test_other_settings_or_prompts_are_refused_without_loss(tmp_path):
     with pytest.raises(UserError, match="'p0' with other prompt tokens"):
         ask(tmp_path, about={"model": "a"}, prompts=other)
     assert contents(tmp_path) == before
+
+
+def test_prompt_with_equal_tokens_and_other_media_is_refused(tmp_path):
+    prompts = [*PROMPTS[:2], replace(PROMPTS[2], media_hash="aa")]  # only the last file has any
+    assert ask(tmp_path, prompts=prompts, k=3) == 9
+    assert ask(tmp_path, prompts=prompts, k=3) == 0
+    for other in (
+        replace(PROMPTS[2], media_hash="bb"),
+        PROMPTS[2],
+        replace(PROMPTS[0], media_hash="aa"),
+    ):
+        with pytest.raises(UserError, match=f"'{other.id}' with other prompt tokens"):
+            ask(tmp_path, prompts=[other])
 
 
 def test_damaged_file_is_named_and_generated_again(tmp_path):

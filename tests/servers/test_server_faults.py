@@ -73,6 +73,15 @@ def numbers(responses: list[list[Response]]) -> list[int]:
     return [int(response.token_ids[0]) for group in responses for response in group]
 
 
+def test_media_hash_is_the_salt_of_the_prefix_cache(tmp_path):
+    requests = [Request((3, 4), (0,)), Request((3, 4), (1,), media_hash="ab")]
+    with recorder(Server(1).answer) as server:
+        synced([server.address], tmp_path).generate(requests, SamplingParams(), 0)
+    bodies = [body for path, body in server.heard if path.endswith("/generate")]
+    salts = {body["sampling_params"]["seed"]: body.get("cache_salt") for body in bodies}
+    assert salts == {0: None, 1: "ab"}
+
+
 def test_a_request_that_fails_for_a_moment_is_repeated(servers, tmp_path):
     for server in servers.values():
         server.failures = 2
