@@ -16,7 +16,7 @@ from rlzoo.values import WrongValueError, convert_argument, described
 Class = TypeVar("Class", bound=type)
 
 RECORD = "_constructor_arguments"  # the attribute that `constructor_arguments` reads
-DEFAULTS = "_default_arguments"  # the attribute that `unset_arguments` reads
+DEFAULTS = "_default_arguments"  # the attribute that `defaulted_arguments` reads
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -151,14 +151,15 @@ def convert_call(
     instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
 ) -> None:
     call.arguments.update(check_arguments(type(instance), constructor, call.arguments))
+    if not dataclasses.is_dataclass(instance):  # its attributes are its fields
+        is_unset = vars(instance).setdefault(DEFAULTS, {})
+        for name in call.signature.parameters:
+            is_unset.setdefault(name, name not in call.arguments)
 
 
 def record_call(
     instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
 ) -> None:
-    if is_own(constructor) and not dataclasses.is_dataclass(instance):
-        unset = call.signature.parameters.keys() - call.arguments.keys()
-        vars(instance).setdefault(DEFAULTS, sorted(unset))
     complete = copy.copy(call)
     complete.apply_defaults()
     record_arguments(instance, named_arguments(complete) | running_arguments(instance))
@@ -274,9 +275,15 @@ def constructor_arguments(instance: object) -> dict[str, Any]:
     return {name: value for name, value in record.items() if is_open or name in parameters}
 
 
+def defaulted_arguments(instance: object) -> set[str]:
+    """The arguments that neither the caller nor a subclass has passed to the first constructor of
+    rlzoo that names them."""
+    return {name for name, is_unset in vars(instance).get(DEFAULTS, {}).items() if is_unset}
+
+
 def unset_arguments(instance: object, cls: type) -> list[str]:
     """The arguments that nobody passed to the constructor of a `checked` class of rlzoo, and whose
     attributes still have their defaults."""
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
-    names = vars(instance).get(DEFAULTS, ()) if isinstance(instance, cls) else ()
+    names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()
     return [name for name in names if getattr(instance, name, None) == parameters[name].default]

@@ -1,10 +1,8 @@
 """Forecasts the memory of a run, and gives the settings that depend on it their values."""
 
-import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
+from rlzoo.assembly.algorithm import build_algorithm
 from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.assembly.protocols import Algorithm, AssembledData
 from rlzoo.config.names import to_container
@@ -26,7 +24,6 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.inputs import memory_inputs
 from rlzoo.memory.workload import Generation, Workload, configured_hardware
 from rlzoo.models.loading import load_config
-from rlzoo.targets import build
 from rlzoo.values import value_at
 
 
@@ -106,10 +103,7 @@ def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Fo
 def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
     """What the memory of a run depends on. The algorithm is constructed unless it is given, since
     only it knows what a subclass has changed."""
-    algo = given.algo
-    if algo is None:
-        with without_warnings():
-            algo = build(cfg.algo)
+    algo = build_algorithm(cfg) if given.algo is None else given.algo
     return Workload(
         algo=algo,
         policy_options=algo.policy_source.options or to_container(cfg.model, resolve=True),
@@ -135,14 +129,3 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         partial_rollout_tokens=data.get("partial_rollout_tokens"),
         offload_trainer=data.get("offload_trainer", "auto"),
     )
-
-
-@contextmanager
-def without_warnings() -> Iterator[None]:
-    """Context in which nothing is logged; the run constructs its algorithm again, and logs then."""
-    level = logging.root.manager.disable
-    logging.disable(logging.WARNING)
-    try:
-        yield
-    finally:
-        logging.disable(level)

@@ -51,6 +51,9 @@ class Algorithm(Trainable, Protocol):
     teachers: Any  # `Teachers`, which is an optional part; or None
 
     @property
+    def updates_per_step(self) -> int: ...
+
+    @property
     def kl_in_reward(self) -> bool: ...
 
     @property

@@ -1,25 +1,27 @@
 """The record of a run: all its settings as plain values, with every argument of its algorithm."""
 
 import copy
-import re
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from rlzoo.assembly.given import Given
-from rlzoo.assembly.memory import without_warnings
 from rlzoo.assembly.protocols import Algorithm
+from rlzoo.config.changes import FIXED_ARGUMENTS, with_fixed_arguments
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
-from rlzoo.introspection import RECORD, constructor_arguments, constructor_signature
-from rlzoo.targets import build
+from rlzoo.introspection import (
+    RECORD,
+    constructor_arguments,
+    constructor_signature,
+    constructors,
+    defaulted_arguments,
+)
 from rlzoo.values import LearningRate, described, is_described, value_at
 
-FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself passes to its parent
 # Arguments of an algorithm that are the model, or that it takes from tokenizer and reward
 NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
 OF_DATA_MODULE = ("temperature", "max_response_tokens")  # None stands for its value
-GIVEN_TWICE = re.compile(r"multiple values for (?:keyword )?argument '(\w+)'")
 
 
 class Record(Mapping[str, Any]):
@@ -73,7 +75,7 @@ def headline(record: Mapping[str, Any]) -> str:
 
 def recorded_lr(record: Mapping[str, Any]) -> LearningRate | None:
     """The rate of a run's algorithm; None if the record does not have it."""
-    algo = {**record.get(FIXED_ARGUMENTS, {}), **record["algo"]}
+    algo = with_fixed_arguments(record)["algo"]
     optimizer = algo.get("optimizer")
     lr: LearningRate | None = algo.get("lr", value_at(optimizer, "lr"))
     return lr
@@ -86,8 +88,8 @@ def class_name(node: Mapping[str, Any]) -> str:
 def add_unlisted_arguments(record: dict[str, Any], node: Settings, algo: Algorithm) -> None:
     """Adds the arguments that an algorithm has from its class, and not from its node.
 
-    Those that its constructor does not take go to `FIXED_ARGUMENTS`, so that `record["algo"]`
-    builds the same algorithm.
+    Those that its constructor does not take, or passes to its parent itself, go to
+    `FIXED_ARGUMENTS`, so that `record["algo"]` builds the same algorithm.
     """
     arguments = plain_items(algorithm_arguments(algo))
     unlisted = {name: value for name, value in arguments.items() if name not in node}
@@ -98,7 +100,8 @@ def add_unlisted_arguments(record: dict[str, Any], node: Settings, algo: Algorit
             unlisted.pop(name, None)  # the group `model` has it
     if "lr" in unlisted:
         record.setdefault("lr", unlisted["lr"])
-    accepted = accepted_arguments(node, type(algo), unlisted)
+    names = open_arguments(algo)
+    accepted = {name: value for name, value in unlisted.items() if name in names}
     if algo.has_default_lr and algo.configured_lr == "auto":
         accepted.pop("lr", None)  # a subclass's argument may be for numbers only
     record["algo"] |= accepted
@@ -111,26 +114,12 @@ def is_own_class(algorithm: type) -> bool:
     return algorithm.__module__.startswith("rlzoo.")
 
 
-def accepted_arguments(
-    node: Settings, algorithm: type, arguments: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Those of some arguments that the class of a node takes besides the node's own.
-
-    Only a call shows that a constructor passes one to its parent itself, beside `**kwargs`.
-    """
-    parameters = constructor_signature(algorithm).parameters
-    accepted = {name: value for name, value in arguments.items() if name in parameters}
-    while accepted:
-        try:
-            with without_warnings():
-                build(node, **accepted)
-            break
-        except Exception as error:  # of a constructor of the user
-            twice = GIVEN_TWICE.search(str(error.__cause__))
-            if twice is None or twice[1] not in accepted:
-                return {}
-            del accepted[twice[1]]
-    return accepted
+def open_arguments(algo: Algorithm) -> set[str]:
+    """The arguments that a call of an algorithm's class can add without giving one twice: those
+    that its constructor names, and inherited ones that it has left to their defaults."""
+    named = {parameter.name for parameter in next(constructors(type(algo)))}
+    inherited = constructor_signature(type(algo)).parameters.keys()
+    return named | (inherited & defaulted_arguments(algo))
 
 
 def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:

@@ -5,10 +5,15 @@ import copy
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from transformers import PretrainedConfig
+
+from rlzoo.assembly.algorithm import build_algorithm, build_policy_factory, update_policy_factory
 from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.assembly.learning_rate import resolve_lr
-from rlzoo.assembly.memory import estimate_memory, fit_memory, without_warnings
+from rlzoo.assembly.memory import estimate_memory, fit_memory
+from rlzoo.assembly.parts import build_tokenizer
 from rlzoo.assembly.precision import resolve_precision
+from rlzoo.assembly.protocols import Algorithm
 from rlzoo.assembly.record import Record, make_record
 from rlzoo.assembly.sizes import find_data_size, resolve_num_validated, resolve_sizes
 from rlzoo.assembly.templates import choose_template
@@ -16,7 +21,6 @@ from rlzoo.config.settings import Settings, freeze
 from rlzoo.data.sizes import DataSize
 from rlzoo.memory.forecast import Forecast
 from rlzoo.models.loading import load_config
-from rlzoo.targets import build
 
 
 class Resolved(NamedTuple):
@@ -27,6 +31,7 @@ class Resolved(NamedTuple):
     with_references: Settings  # the same values, showing which follow another one
     forecast: Forecast
     data_size: DataSize | None
+    algo: Algorithm  # the program's, or the one that `resolve` has constructed
 
 
 def resolve(
@@ -36,7 +41,7 @@ def resolve(
     assumptions: Assumptions | None = None,
 ) -> Resolved:
     """Replaces the settings that depend on the model, the data and the machine by their values, in
-    place, and makes them read-only.
+    place, and makes them read-only. Constructs the algorithm, unless it is given.
 
     Args:
         cfg: checked settings.
@@ -46,6 +51,36 @@ def resolve(
     Raises:
         UserError: the run does not fit into memory.
     """
+    model, size = resolve_data(cfg, given, resumed, assumptions)
+    algo = given.algo
+    policy = None
+    if algo is None:
+        policy = build_policy_factory(cfg)
+        pad_token_id = build_tokenizer(cfg, given).pad_token_id if assumptions is None else None
+        algo = build_algorithm(cfg, policy, pad_token_id)
+    if assumptions is None:
+        forecast = fit_memory(cfg, given, size, algo)
+    else:
+        forecast = estimate_memory(cfg, given._replace(algo=algo), assumptions)
+    if given.algo is None:
+        update_policy_factory(policy, cfg)
+        resolve_lr(cfg, algo, model, forecast.inputs.shape.parameters)
+    with_references = copy.deepcopy(cfg)
+    freeze(cfg)
+    return Resolved(cfg, make_record(cfg, given, algo), with_references, forecast, size, algo)
+
+
+def resolve_data(
+    cfg: Settings,
+    given: Given = SETTINGS_ONLY,
+    resumed: Mapping[str, Any] | None = None,
+    assumptions: Assumptions | None = None,
+) -> tuple[PretrainedConfig, DataSize | None]:
+    """The part of `resolve` that needs no algorithm: template, precision and sizes.
+
+    Returns:
+        The model's configuration, and as much of the data's size as the run needs.
+    """
     read_config = load_config if assumptions is None else assumptions.read_config
     reads_prompts = assumptions is None and cfg.data is not None
     if reads_prompts:
@@ -54,18 +89,6 @@ def resolve(
     resolve_precision(cfg, resumed, model)
     size = find_data_size(cfg, given) if assumptions is None else assumptions.data_size
     resolve_sizes(cfg, model, size, resumed)
-    algo = given.algo
-    if algo is None:
-        with without_warnings():
-            algo = build(cfg.algo)
-    if assumptions is None:
-        forecast = fit_memory(cfg, given, size, algo)
-    else:
-        forecast = estimate_memory(cfg, given._replace(algo=algo), assumptions)
-    if given.algo is None:
-        resolve_lr(cfg, algo, model, forecast.inputs.shape.parameters, resumed)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)
-    with_references = copy.deepcopy(cfg)
-    freeze(cfg)
-    return Resolved(cfg, make_record(cfg, given, algo), with_references, forecast, size)
+    return model, size

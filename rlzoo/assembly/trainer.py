@@ -104,8 +104,9 @@ def resolve_again(resolved: Resolved, given: Given) -> Resolved:
     """The run of a data module whose parts are built, with another algorithm or Trainer."""
     cfg = editable_copy(resolved.settings)
     forecast = fit_memory(cfg, given, resolved.data_size)
-    record = make_record(resolved.settings, given, cast(Algorithm, given.algo))
-    return resolved._replace(record=record, forecast=forecast)
+    algo = cast(Algorithm, given.algo)
+    record = make_record(resolved.settings, given, algo)
+    return resolved._replace(record=record, forecast=forecast, algo=algo)
 
 
 @contextmanager

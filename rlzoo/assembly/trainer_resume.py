@@ -7,13 +7,12 @@ from typing import Any, cast
 from lightning import Trainer
 
 from rlzoo.assembly.protocols import Algorithm
-from rlzoo.assembly.record import describe_algorithm, recorded_lr
+from rlzoo.assembly.record import class_name, describe_algorithm, recorded_lr
 from rlzoo.compatibility.checkpoints import settings_from_hyperparameters
 from rlzoo.compatibility.defaults import released_lr
-from rlzoo.config.changes import ABSENT, describe_changes
+from rlzoo.config.changes import changed_settings, describe_changes
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import run_state
-from rlzoo.values import leaves, value_at
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +60,8 @@ def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
     Raises:
         UserError: a changed setting would be overwritten by the checkpoint, or contradicts it.
     """
-    changed = changed_settings(saved_settings(checkpoint), trainer_record(trainer))
+    before = by_class_names(saved_settings(checkpoint))
+    changed = changed_settings(before, by_class_names(trainer_record(trainer)))
     texts = describe_changes(changed, vars(trainer)["datamodule"])
     if refused := texts["fixed"] + texts["optimizer"]:
         lines = "".join(f"\n  {text}" for text in refused)
@@ -78,18 +78,9 @@ def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
         )
 
 
-def changed_settings(
-    before: Mapping[str, Any], after: Mapping[str, Any]
-) -> dict[str, tuple[Any, Any]]:
-    """Old and new value of each key that both records have. A class is compared by its name, since
-    a program may move it to another module."""
-    changed = {}
-    for key, new in leaves(after):
-        old = value_at(before, key, ABSENT)
-        if old == ABSENT or (isinstance(old, Mapping) and isinstance(new, str)):
-            continue  # conf/ has a node where a constructor takes an import path
-        if key.endswith("_target_"):
-            old, new = (str(path).rpartition(".")[2] for path in (old, new))
-        if old != new:
-            changed[key] = old, new
-    return changed
+def by_class_names(node: Mapping[str, Any]) -> dict[str, Any]:
+    """A record that names classes without their modules, since a program may move them."""
+    named = {key: by_class_names(x) if isinstance(x, Mapping) else x for key, x in node.items()}
+    if "_target_" in node:
+        named["_target_"] = class_name(node)
+    return named

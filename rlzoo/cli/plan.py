@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedModel
 
+from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.iterative_dpo import IterativeDPO
 from rlzoo.assembly.given import Assumptions
 from rlzoo.assembly.resolve import resolve
@@ -99,6 +99,7 @@ class Plan(NamedTuple):
     hours: list[dict[str, float]]  # of each, by phase; empty on a CPU
     passes: int = 0  # that end the run, if the size of the data is unknown
     speedups: Sequence[float] = ()  # of a rollout step with partial rollouts, at each mean length
+    segment_tokens: int | None = None  # of those partial rollouts
 
 
 def plan_run(cfg: DictConfig) -> Plan:
@@ -117,19 +118,22 @@ def plan_run(cfg: DictConfig) -> Plan:
         vllm = why_not_vllm(cfg.trainer.accelerator) is None
     else:
         vllm = gpu.peak is not None  # engine=auto is transformers on a GPU without bfloat16
-    forecast = resolve(cfg, assumptions=Assumptions(total, vllm, read_config, size)).forecast
+    resolved = resolve(cfg, assumptions=Assumptions(total, vllm, read_config, size))
+    forecast = resolved.forecast
+    algo = cast(PolicyAlgorithm, resolved.algo)
     shares = () if is_supervised(cfg) else MEAN_LENGTHS
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated
-    work = [count_work(cfg, share * longest, validated) for share in shares]
+    work = [count_work(cfg, share * longest, validated, algo.updates_per_step) for share in shares]
+    tokens = None if exceeding_phase(forecast) else segment_tokens_of(cfg)
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
-        return Plan(forecast, gpu, work, [{} for _ in work], passes)
-    hours_of = partial(phase_hours, cfg, forecast, model, gpu)
+        return Plan(forecast, gpu, work, [{} for _ in work], passes, segment_tokens=tokens)
+    hours_of = partial(phase_hours, cfg, algo, forecast, model, gpu)
     hours = [hours_of(w, cfg.datamodule.partial_rollout_tokens) for w in work]
     speedups = []
-    if (tokens := segment_tokens_of(cfg)) and "generation" in hours[0]:
+    if tokens and "generation" in hours[0]:
         speedups = [step_hours(hours_of(w, None)) / step_hours(hours_of(w, tokens)) for w in work]
-    return Plan(forecast, gpu, work, hours, passes, speedups)
+    return Plan(forecast, gpu, work, hours, passes, speedups, tokens)
 
 
 def step_hours(hours: dict[str, float]) -> float:
@@ -167,14 +171,17 @@ def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
     return flops.GPUS[DEFAULT_GPU if cfg.plan is True else cfg.plan]
 
 
-def count_work(cfg: DictConfig, mean: float, num_validated: int | None = None) -> Work:
+def count_work(
+    cfg: DictConfig, mean: float, num_validated: int | None = None, updates: int | None = None
+) -> Work:
     """The work of a run until its first limit.
 
     Args:
         mean: tokens of a response.
         num_validated: questions of the validation set, if they were counted.
+        updates: of a rollout step; None reads the settings.
     """
-    costs, length = expected_length(cfg, mean)
+    costs, length = expected_length(cfg, mean, updates)
     steps, ended_by = length or (costs.steps_per_epoch, None)
     plans = math.ceil(steps / costs.steps_per_epoch)
     times, validated = validations(cfg, steps, costs.mean_responses, num_validated)
@@ -235,6 +242,7 @@ def questions(name: str, suite: DictConfig) -> int | None:
 
 def phase_hours(
     cfg: DictConfig,
+    algo: PolicyAlgorithm,
     forecast: Forecast,
     model: PreTrainedModel,
     gpu: flops.Gpu,
@@ -275,16 +283,20 @@ def phase_hours(
             tokens = work.responses * reread_tokens(prompt, work.mean, segment_tokens)
             operations = 2 * forecast.inputs.shape.parameters * tokens
             seconds["generation"] += passing_seconds(operations, gpu, ranks)
-    for name, operations in trainer_flops(cfg, forecast, model, work, prompt).items():
+    for name, operations in trainer_flops(cfg, algo, forecast, model, work, prompt).items():
         seconds[name] = passing_seconds(operations, gpu, ranks)
     return {name: value / 3600 for name, value in seconds.items() if value}
 
 
 def trainer_flops(
-    cfg: DictConfig, forecast: Forecast, model: PreTrainedModel, work: Work, prompt: float
+    cfg: DictConfig,
+    algo: PolicyAlgorithm,
+    forecast: Forecast,
+    model: PreTrainedModel,
+    work: Work,
+    prompt: float,
 ) -> dict[str, float]:
     """Operations of the trainer by phase, if all responses are trained on."""
-    algo = instantiate(cfg.algo)
     setting = forecast.inputs.setting
     lengths = torch.tensor([prompt + work.mean]), torch.tensor([work.mean])
     training = flops.policy_flops(model, *lengths)  # as much as three forward passes
@@ -348,8 +360,8 @@ def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
         yield f"The sampler may generate up to {rounds} times as many responses in a step."
     if phase is None:
         yield hours_note(plan)
-        if tokens := segment_tokens_of(cfg):
-            yield plan_note(cfg, tokens, plan.speedups)
+        if plan.segment_tokens:
+            yield plan_note(cfg, plan.segment_tokens, plan.speedups)
 
 
 def memory_notes(forecast: Forecast) -> Iterator[str]:

@@ -12,7 +12,8 @@ import yaml
 from lightning import Callback
 from omegaconf import DictConfig
 
-from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.memory import fit_memory
+from rlzoo.assembly.resolve import resolve_data
 from rlzoo.assembly.sizes import count_prompts
 from rlzoo.callbacks.source_metrics import accept_rate
 from rlzoo.callbacks.state import Run
@@ -31,6 +32,7 @@ from rlzoo.config.placeholders import is_supervised
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.rollout_files import readable
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
@@ -106,11 +108,13 @@ class Trial(Callback):
         self.seconds: dict[str, float] = {}
         self.before: dict[str, float] = {}  # spent up to the last step
         self.example = ""
+        self.updates_per_step: int | None = None
 
     def on_boundary(self, run: Run, algo: Any) -> None:
         rollouts = run.rollouts
         data = algo.trainer.datamodule
         assert rollouts is not None
+        self.updates_per_step = algo.updates_per_step
         spent = run.ledger.spent()
         self.seconds = {name: s - self.before.get(name, 0.0) for name, s in spent.items()}
         if run.ended_by and self.segment_tokens:
@@ -190,13 +194,14 @@ def try_run(cfg: DictConfig) -> None:
             " trial=true, and replay= or ckpt_path= if they are set."
         )
     whole = copy.deepcopy(cfg)
-    parameters = resolve(whole).forecast.inputs.shape.parameters
+    model, size = resolve_data(whole)
+    parameters = empty_model(model, cfg.model.trust_remote_code).num_parameters()
     step = one_step(cfg, whole, parameters)
     is_whole = step.datamodule.responses_per_step == whole.datamodule.responses_per_step
     if is_reduced(cfg, parameters):
         is_whole &= whole.datamodule.max_response_tokens <= MAX_TOKENS
     trial = Trial(segment_tokens_of(whole), is_whole)
-    train(step, [trial])
+    train(step, [trial], check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # so that the next trial may replace this one
@@ -263,7 +268,7 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
         f"A policy learns from prompts whose responses have different rewards: {signal.teaching}"
         f" of {signal.prompts} here."
     )
-    steps = count_work(cfg, signal.tokens).steps
+    steps = count_work(cfg, signal.tokens, updates=trial.updates_per_step).steps
     length = "1 rollout step" if steps == 1 else f"{steps:,} rollout steps"
     yield f"The run has {length} and takes {duration(hours)} on this machine."
     if trial.gain and (note := trial_note(cfg, trial.gain)):
@@ -286,7 +291,7 @@ def run_hours(cfg: DictConfig, trial: Trial) -> float:
     """Hours of the whole run on this machine, from the seconds of one rollout step."""
     signal = trial.signals[YOURS]
     seconds = dict(trial.seconds)
-    work = count_work(cfg, signal.tokens, count_prompts(cfg).validated)
+    work = count_work(cfg, signal.tokens, count_prompts(cfg).validated, trial.updates_per_step)
     if not on_gpu(cfg) and not cfg.algo.get("kl_coef"):
         seconds.pop("scoring", 0.0)  # the first step alone compares all log-probs
     per_step = seconds.pop("weight_sync", 0.0) + seconds.pop("offload", 0.0)

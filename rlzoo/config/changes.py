@@ -6,19 +6,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-import yaml
-from omegaconf import DictConfig
-
 from rlzoo.compatibility import present_name
-from rlzoo.compatibility.defaults import released_gvm_settings
-from rlzoo.config.composition import overrides_given
-from rlzoo.config.folder import conf_dir
-from rlzoo.config.names import to_container
-from rlzoo.config.placeholders import parse_placeholder
-from rlzoo.config.program import names_given
-from rlzoo.errors import UserError
-from rlzoo.logs.run_settings import read_settings
-from rlzoo.targets import ancestors, target_of
 from rlzoo.values import leaves, value_at
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts. A data
@@ -52,53 +40,7 @@ RULES = (
     ("free", "engine*|strategy._target_|strategy.stage|strategy.timeout"),
 )
 ABSENT = "absent"  # stands for the value of a missing key
-
-
-def check_saved_config(cfg: DictConfig) -> None:
-    """Raises a UserError if the run directory shows that a run cannot be resumed with these
-    settings.
-
-    `rlzoo.launch.resume.check_changes` compares the others later: those that depend on the model,
-    the data or the machine.
-    """
-    path = Path(cfg.run_dir if cfg.ckpt_path in ("last", "auto") else cfg.ckpt_path).expanduser()
-    folder = path if (path / "checkpoints").is_dir() else path.parent.parent
-    if not any(folder.glob("checkpoints/*.ckpt")):
-        return
-    messages = []
-    for file in sorted(folder.glob("config*.yaml")):  # of the start and of each resume
-        before = read_settings(file)
-        changed = differences(before, cfg, [], overrides_given())
-        for name in released_sampler_settings(cfg, before):
-            changed.pop(f"sampler.{name}", None)
-        known = {key: pair for key, pair in changed.items() if not is_automatic(cfg, key, pair[1])}
-        texts = describe_changes(known, target_of(cfg.datamodule))
-        messages.append(refusal(texts, folder, cfg.resume == "exact"))
-    if messages and all(messages):
-        raise UserError(messages[-1])
-
-
-def released_sampler_settings(cfg: DictConfig, before: Mapping[str, Any]) -> dict[str, Any]:
-    """The values that a run of a released version keeps for the keys of GVM that nobody sets.
-
-    Args:
-        before: the configuration of that run.
-    """
-    if not cfg.get("sampler") or "GVM" not in ancestors(cfg.sampler._target_):
-        return {}
-    defaults = yaml.safe_load((conf_dir() / "sampler" / "gvm.yaml").read_text("utf-8"))
-    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
-    unchanged = {name for name, x in defaults.items() if cfg.sampler.get(name, ABSENT) == x}
-    return released_gvm_settings(unchanged - given, before.get("sampler") or {})
-
-
-def is_automatic(cfg: DictConfig, key: str, value: Any) -> bool:
-    """Whether a value is replaced by one that fits the model, the data or the machine."""
-    raw = to_container(cfg, resolve=False)
-    source = key
-    while following := source_of(source, raw):
-        source = following
-    return value == "auto" or parse_placeholder(value_at(raw, source)) is not None
+FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself passes to its parent
 
 
 def describe_changes(
@@ -153,25 +95,21 @@ def change_rule(key: str, datamodule: object) -> str:
     return "weights"
 
 
-def differences(
-    before: dict[str, Any],
-    cfg: DictConfig,
-    old_overrides: Sequence[str],
-    overrides: Sequence[str],
-    record: dict[str, Any] | None = None,
+def changed_settings(
+    before: Mapping[str, Any],
+    after: Mapping[str, Any],
+    old_overrides: Sequence[str] = (),
+    overrides: Sequence[str] = (),
 ) -> dict[str, tuple[Any, Any]]:
-    """Old and new values of the keys that differ, without keys that follow another (`${...}`).
+    """Old and new values of the keys that differ between the records of two runs.
 
-    A key that only one configuration has counts if an override names it. Otherwise only the version
-    of rlzoo differs.
-
-    Args:
-        record: the values of `cfg`, with all arguments of the algorithm; None: `cfg` alone.
+    A key that only one record has counts if an override of the command line names it. Otherwise
+    only the version of rlzoo differs, or one record is of a Trainer.
     """
+    before = with_fixed_arguments(before)
+    after = with_fixed_arguments(after)
     both = (old_overrides, overrides)
     old_deleted, deleted = ([x for x in each if x.startswith("~")] for each in both)
-    after = record or to_container(cfg, resolve=True)
-    raw = to_container(cfg, resolve=False)
     changed = {}
     for key in dict.fromkeys([*dict(leaves(before)), *dict(leaves(after))]):
         old = value_at(before, key, ABSENT)
@@ -184,8 +122,30 @@ def differences(
             continue
         if new == ABSENT and not is_overridden(key, [*old_overrides, *deleted]):
             continue
+        if isinstance(old, Mapping) and isinstance(new, str) and new != ABSENT:
+            continue  # conf/ has a node where a constructor takes an import path
         changed[key] = old, new
-    return {key: pair for key, pair in changed.items() if changed.get(source_of(key, raw)) != pair}
+    return changed
+
+
+def with_fixed_arguments(record: Mapping[str, Any]) -> dict[str, Any]:
+    """A record whose node `algo` has all arguments of the algorithm, whoever has passed them."""
+    merged = dict(record)
+    merged["algo"] = {**merged.pop(FIXED_ARGUMENTS, {}), **record.get("algo", {})}
+    return merged
+
+
+def without_followers(
+    changed: Mapping[str, tuple[Any, Any]], written: dict[str, Any]
+) -> dict[str, tuple[Any, Any]]:
+    """The changes, without those of keys that follow another one.
+
+    Args:
+        written: the settings with their `${...}`.
+    """
+    return {
+        key: pair for key, pair in changed.items() if changed.get(source_of(key, written)) != pair
+    }
 
 
 def source_of(key: str, raw: dict[str, Any]) -> str:

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from os.path import expanduser, expandvars
 from typing import Any, NamedTuple
 
-from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cluster.processes import job_name, run_name
@@ -89,24 +88,21 @@ def is_supervised(cfg: DictConfig) -> bool:
     return "responses_per_step" not in cfg.datamodule
 
 
-def expected_length(cfg: DictConfig, tokens: float) -> tuple[StepCosts, tuple[int, str] | None]:
+def expected_length(
+    cfg: DictConfig, tokens: float, updates: int | None = None
+) -> tuple[StepCosts, tuple[int, str] | None]:
     """The costs of a run that generates responses, and its `run_length`.
 
     Args:
         tokens: of a mean response.
+        updates: the algorithm's `updates_per_step`; None reads the settings, which lack the
+            defaults of a user's class.
     """
     data = cfg.datamodule
-    updates = updates_per_step(cfg.algo)
+    updates = updates or cfg.algo.updates * cfg.algo.passes
     costs = step_costs(cfg.get("sampler"), data, updates, data.prompts_per_epoch)
     costs = costs._replace(tokens=tokens)
     return costs, run_length(Limits(**cfg.limits), costs, cfg.trainer.get("max_epochs"))
-
-
-def updates_per_step(algo: DictConfig) -> int:
-    """Optimizer steps of a rollout step. A subclass knows them itself if the settings do not."""
-    if "updates" in algo and "passes" in algo:
-        return int(algo.updates * algo.passes)
-    return int(instantiate(algo).updates_per_step)
 
 
 def register() -> None:

@@ -6,7 +6,7 @@ replace those of the subclass, so the ones that nobody has set are taken out aga
 """
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from omegaconf import DictConfig, open_dict
@@ -111,20 +111,3 @@ def is_set(cfg: DictConfig, rate: str, names: set[str]) -> bool:
         return rate in names
     default = getattr(model_defaults(model_path(cfg)), rate)
     return rate in names or cfg.get(rate, default) != default
-
-
-def restore_omitted_settings(cfg: DictConfig, resumed: Mapping[str, Any]) -> None:
-    """Gives a resumed run the values that `leave_defaults_to_class` removed, if its checkpoint has
-    them: released versions passed the ancestor's values.
-
-    Args:
-        resumed: the node `algo` of the checkpoint.
-    """
-    algorithm = class_with_constructor(cfg.algo)
-    if algorithm is None:
-        return
-    parameters = constructor_signature(algorithm).parameters
-    with open_dict(cfg):
-        for key, value in resumed.items():
-            if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
-                cfg.algo[key] = value

@@ -8,7 +8,6 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.answers import adapt_to_rewards
-from rlzoo.config.changes import check_saved_config
 from rlzoo.config.environment_class import check_environment_class, import_path
 from rlzoo.config.placeholders import automatic_sizes, is_supervised
 from rlzoo.config.schema import check_settings
@@ -44,8 +43,6 @@ def check_start(cfg: DictConfig) -> None:
         return
     if cfg.ckpt_path is None:
         check_unused(Path(cfg.run_dir), run_inputs(cfg))
-    else:
-        check_saved_config(cfg)
     check_inputs(cfg)
 
 

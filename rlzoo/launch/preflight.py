@@ -1,4 +1,4 @@
-"""Checks the optimizer, its schedule and unused settings of a run, before anything is built."""
+"""Checks the optimizer, its schedule and unused settings of a run, before it loads a model."""
 
 import logging
 import warnings
@@ -9,7 +9,6 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.assembly.memory import without_warnings
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
@@ -19,19 +18,21 @@ from rlzoo.config.signatures import HYDRA, is_known
 from rlzoo.errors import UserError, first_line
 from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
-from rlzoo.targets import build
 
 log = logging.getLogger(__name__)
 
 
-def warn_unused(cfg: DictConfig) -> None:
-    """Logs the settings of the command line that no component of this run reads."""
+def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
+    """Logs the settings of the command line that no component of this run reads.
+
+    Args:
+        algorithm_takes_lr: whether the algorithm gets `lr` although no setting refers to it.
+    """
     references = str(to_container(cfg, resolve=False))
     rollout_settings = ("engine", "sampler", "reward", "eval", "val_every", "replay", "pipeline")
     supervised = is_supervised(cfg)
-    if cfg.algo.get("optimizer") is None:
-        with without_warnings():
-            references += "${lr}" if build(cfg.algo).has_default_lr else ""  # see `share_lr`
+    if algorithm_takes_lr:
+        references += "${lr}"
     unused = []
     for override in overrides_given():
         key = override.lstrip("+").partition("=")[0]
@@ -85,12 +86,21 @@ def describe_settings(node: DictConfig) -> str:
     return ", ".join(f"{name}={value}" for name, value in settings.items())
 
 
-def check_schedule(cfg: DictConfig) -> None:
-    """Raises a UserError if the optimizer or the learning-rate schedule cannot be built, or if the
-    schedule ends before the run, by its limits."""
+def check_optimizer(cfg: DictConfig) -> Any:
+    """The schedule of `build_trial`; a UserError if it or the optimizer cannot be built."""
     schedule, problems = build_trial(cfg)
     raise_problems(problems)
-    updates = max_updates(cfg)
+    return schedule
+
+
+def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None:
+    """Raises a UserError if the learning-rate schedule ends before the run, by its limits.
+
+    Args:
+        updates_per_step: of the algorithm; None reads the settings.
+    """
+    schedule = check_optimizer(cfg)
+    updates = max_updates(cfg, updates_per_step)
     if updates is None or schedule is None:
         return
     settings = describe_settings(cfg.algo.scheduler)
@@ -109,10 +119,10 @@ def check_schedule(cfg: DictConfig) -> None:
         )
 
 
-def max_updates(cfg: DictConfig) -> int | None:
+def max_updates(cfg: DictConfig, updates_per_step: int | None) -> int | None:
     """The number of updates until the first limit; None without one."""
     if cfg.replay is None and not is_supervised(cfg):
-        costs, length = expected_length(cfg, cfg.datamodule.max_response_tokens)
+        costs, length = expected_length(cfg, cfg.datamodule.max_response_tokens, updates_per_step)
         return length and length[0] * costs.updates
     limit: int | None = OmegaConf.select(cfg, "limits.max_updates")
     return limit

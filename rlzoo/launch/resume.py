@@ -9,10 +9,12 @@ from typing import Any
 
 from omegaconf import DictConfig
 
+from rlzoo.assembly.given import Given
 from rlzoo.assembly.memory import describe_workload
 from rlzoo.assembly.resolve import Resolved
-from rlzoo.config.changes import describe_changes, differences, refusal
+from rlzoo.config.changes import changed_settings, describe_changes, refusal, without_followers
 from rlzoo.config.composition import overrides_given
+from rlzoo.config.names import to_container
 from rlzoo.data.rollout_files import hash_file, rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -51,7 +53,8 @@ def check_resume(resolved: Resolved, checkpoint: Path, state: dict[str, Any], ex
             " data, counts and outputs go on from there, the optimizer starts anew."
         )
     check_model(cfg, checkpoint, saved)
-    check_same_lora(cfg, checkpoint, state.get("lora"))
+    options = describe_workload(cfg, Given(resolved.algo)).policy_options  # a subclass may set them
+    check_same_lora(options.get("lora"), checkpoint, state.get("lora"))
     if exact:
         check_strategy(cfg, checkpoint, saved)
     for message in check_changes(cfg, checkpoint, state, exact, resolved.record.to_dict()):
@@ -87,16 +90,15 @@ def check_strategy(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> 
     )
 
 
-def check_same_lora(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any] | None) -> None:
+def check_same_lora(lora: object, checkpoint: Path, saved: dict[str, Any] | None) -> None:
     """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
-    lora = describe_workload(cfg).policy_options.get("lora")  # a subclass may set it
-    lora = None if lora is None else lora_settings(lora)
-    current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (lora, saved))
+    settings = None if lora is None else lora_settings(lora)
+    current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (settings, saved))
     if current != previous:
         raise UserError(
-            f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has {lora}."
-            " Resume with the same adapters, or start a new run_dir from the weights with"
-            " init_from=CHECKPOINT."
+            f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has"
+            f" {settings}. Resume with the same adapters, or start a new run_dir from the weights"
+            " with init_from=CHECKPOINT."
         )
 
 
@@ -163,7 +165,9 @@ def check_changes(
     before = saved_record(checkpoint, state)
     if before is None:
         return []
-    changed = differences(before["config"], cfg, before["overrides"], overrides_given(), record)
+    after = record or to_container(cfg, resolve=True)
+    changed = changed_settings(before["config"], after, before["overrides"], overrides_given())
+    changed = without_followers(changed, to_container(cfg, resolve=False))
     texts = describe_changes(changed, target_of(cfg.datamodule))
     model = model_fingerprint(cfg.model.path)
     if model and before["model"] and model != before["model"]:

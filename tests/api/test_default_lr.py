@@ -17,7 +17,6 @@ from rlzoo.cli.plan import plan_run
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
-from rlzoo.launch.training import build
 from rlzoo.models.defaults import default_lr
 from rlzoo.supervised import SFT
 from tests import warm
@@ -89,8 +88,9 @@ def rate_in_run(algo, *overrides, **settings):
     settings = algorithm_choice(algo) | {"run_dir": "unused"} | DATA | settings
     with configured_by(overrides, settings) as cfg:
         check_settings(cfg)
-        record = resolve(cfg).record
-        assert build(cfg)[0].configured_lr in (record["lr"], None)
+        resolved = resolve(cfg)
+        record = resolved.record
+        assert resolved.algo.configured_lr in (record["lr"], None)
     assert recorded_lr(record) == record["lr"]
     return record["lr"]
 

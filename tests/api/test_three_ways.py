@@ -11,11 +11,11 @@ from safetensors.torch import load_file
 
 import rlzoo
 from rlzoo import GSPO, PPO, RolloutDataModule
+from rlzoo.assembly.released import restore_omitted_settings
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import algorithm_file, compose_config, compose_node
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.program import configured_by
-from rlzoo.config.subclasses import restore_omitted_settings
 from rlzoo.launch import training
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer

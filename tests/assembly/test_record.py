@@ -17,6 +17,7 @@ from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.introspection import constructor_signature
+from rlzoo.targets import build
 from tests import warm
 
 DATA = {
@@ -94,6 +95,27 @@ def test_arguments_that_a_class_sets_are_recorded_apart():
     record = record_of(Narrow)
     assert record["algo_fixed"] == {"clip_low": 0.125, "lr": 3e-5}
     assert "clip_low" not in record["algo"] and record["algo"]["clip_high"] == 0.2
+
+
+class Merged(GRPO):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **({"clip_low": 0.125} | kwargs))
+
+
+class SameAsDefault(Penalized):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, strength=0.25, clip_high=0.2, **kwargs)
+
+
+@pytest.mark.quick("SameAsDefault")
+@pytest.mark.parametrize("cls", [Penalized, Narrow, Merged, SameAsDefault])
+def test_recorded_node_builds_the_same_algorithm(cls):
+    record = record_of(cls).to_dict()
+    arguments = algorithm_arguments(build(record["algo"]))
+    recorded = record.get("algo_fixed", {}) | record["algo"]
+    for name in ("clip_low", "clip_high", "updates", "strength"):
+        assert arguments.get(name) == recorded.get(name)
+    assert "updates" in record["algo"]
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 import torch
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config.changes import check_saved_config, differences
+from rlzoo.config.changes import changed_settings
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import hash_prompts, prompt_changes
 from rlzoo.data.rollout_files import hash_file, replay_changes
@@ -125,38 +125,20 @@ def test_what_may_change_does(saved):
     assert "num_threads: null -> 2" in line and "up to rounding" in line
 
 
-def test_saved_config_refuses_changes_before_the_checkpoint_is_read(tmp_path):
-    (tmp_path / "checkpoints").mkdir()
-    (tmp_path / "checkpoints" / "step_000001.ckpt").touch()
-    before = compose(*BEGUN)
-    before.algo.tokens_per_microbatch = 4096  # was auto
-    OmegaConf.save(before, tmp_path / "config.yaml", resolve=True)
-    place = (f"run_dir={tmp_path}", "ckpt_path=last")
-    check_saved_config(compose(*BEGUN, *place, "limits.max_responses=99999"))
-    changed = compose(*BEGUN, *place, "lr=1", "sampler=uniform", "algo.tokens_per_microbatch=auto")
-    with pytest.raises(UserError) as error:
-        check_saved_config(changed)
-    lines = str(error.value).splitlines()[1:-1]
-    assert {line.split(":")[0] for line in lines} == {"  lr", "  sampler._target_"}
-    changed.resume = "weights"
-    changed.sampler = before.sampler
-    check_saved_config(changed)
-    changed.resume = "exact"
-    OmegaConf.save(changed, tmp_path / "config.resume-1.yaml", resolve=True)
-    check_saved_config(changed)  # the settings of the last resume
-
-
 def test_default_of_a_new_key_is_no_difference():
+    after = OmegaConf.to_container(compose(), resolve=True)
     before = OmegaConf.to_container(compose(), resolve=True)
     before["algo"]["an_old_key"] = 3
     del before["algo"]["entropy_coef"]
-    assert differences(before, compose(), [], []) == {}
-    assert differences(
-        before, compose(), ["+algo.an_old_key=3"], ["algo.entropy_coef=0.0"]
-    ).keys() == {
-        "algo.an_old_key",
-        "algo.entropy_coef",
-    }
+    assert changed_settings(before, after) == {}
+    changed = changed_settings(before, after, ["+algo.an_old_key=3"], ["algo.entropy_coef=0.0"])
+    assert changed.keys() == {"algo.an_old_key", "algo.entropy_coef"}
+
+
+def test_argument_is_compared_whoever_has_passed_it():
+    before = {"algo": {}, "algo_fixed": {"clip_low": 0.125}}
+    assert changed_settings(before, {"algo": {"clip_low": 0.125}}, [], ["algo.clip_low=1"]) == {}
+    assert changed_settings(before, {"algo": {"clip_low": 0.5}}) == {"algo.clip_low": (0.125, 0.5)}
 
 
 def test_other_weights_are_a_difference_and_a_moved_model_is_not(saved, tmp_path):

@@ -319,10 +319,10 @@ def test_a_model_without_linear_layers_is_refused():
 
 def test_a_resume_under_other_adapters_is_refused():
     saved = adapters.lora_settings({"r": 8})
-    check_same_lora(compose("model.lora={r: 8, dropout: 0.1}"), Path("x.ckpt"), saved)
+    check_same_lora({"r": 8, "dropout": 0.1}, Path("x.ckpt"), saved)
     for override, state in (("{r: 4}", saved), ("null", saved), ("{r: 8}", None)):
         with pytest.raises(UserError, match="model.lora.*init_from"):
-            check_same_lora(compose(f"model.lora={override}"), Path("x.ckpt"), state)
+            check_same_lora(compose(f"model.lora={override}").model.lora, Path("x.ckpt"), state)
 
 
 # --- whole runs ---------------------------------------------------------------------------------

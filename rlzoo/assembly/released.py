@@ -1,0 +1,79 @@
+"""Gives a resumed run the defaults that it was started with, when its checkpoint is read.
+
+`rlzoo.compatibility.defaults` has their values.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import yaml
+
+from rlzoo.assembly.learning_rate import is_lr_unset, keys_reading_lr
+from rlzoo.assembly.record import recorded_lr
+from rlzoo.compatibility.defaults import keep_released_defaults, released_gvm_settings, released_lr
+from rlzoo.config.changes import ABSENT
+from rlzoo.config.folder import conf_dir
+from rlzoo.config.placeholders import declared_lr
+from rlzoo.config.program import names_given
+from rlzoo.config.settings import Settings, add_settings
+from rlzoo.config.subclasses import class_with_constructor
+from rlzoo.introspection import constructor_signature
+from rlzoo.models.defaults import defaults_of_config
+from rlzoo.models.loading import load_config
+from rlzoo.targets import ancestors
+
+
+def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
+    """Sets the keys that nobody sets and whose defaults have changed since a run was started.
+    Afterwards the run is resolved and compared with its checkpoint as any other.
+
+    Args:
+        resumed: the configuration in the checkpoint.
+        exact: False with `resume=weights`.
+    """
+    if exact:
+        restore_omitted_settings(cfg, resumed["algo"])
+    keep_released_defaults(cfg, resumed)
+    restore_sampler_settings(cfg, resumed.get("sampler") or {})
+    restore_lr(cfg, resumed)
+
+
+def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Gives a resumed run the values that `leave_defaults_to_class` removed, if its checkpoint has
+    them: released versions passed the ancestor's values.
+
+    Args:
+        resumed: the node `algo` of the checkpoint.
+    """
+    algorithm = class_with_constructor(cfg.algo)
+    if algorithm is None:
+        return
+    parameters = constructor_signature(algorithm).parameters
+    for key, value in resumed.items():
+        if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
+            add_settings(cfg.algo, {key: value})
+
+
+def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Gives GVM its released defaults.
+
+    Args:
+        resumed: the node `sampler` of the checkpoint.
+    """
+    if not cfg.get("sampler") or "GVM" not in ancestors(cfg.sampler._target_):
+        return
+    defaults = yaml.safe_load((conf_dir() / "sampler" / "gvm.yaml").read_text("utf-8"))
+    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
+    unchanged = {name for name, x in defaults.items() if cfg.sampler.get(name, ABSENT) == x}
+    add_settings(cfg.sampler, released_gvm_settings(unchanged - given, resumed))
+
+
+def restore_lr(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Gives `lr` the released default, unless the optimizer has a rate of its own."""
+    has_own_rate = cfg.algo.get("optimizer") is not None and not keys_reading_lr(cfg)
+    if has_own_rate or not is_lr_unset(cfg):
+        return
+    model = load_config(cfg.model.path, cfg.model.trust_remote_code)
+    if lr := released_lr(recorded_lr(resumed), declared_lr(cfg, defaults_of_config(model))):
+        add_settings(cfg, {"lr": lr})
