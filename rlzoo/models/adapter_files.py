@@ -74,7 +74,10 @@ def base_difference(
     try:
         with without_partitioning(), torch.random.fork_rng(devices=[]):
             stored = AutoModelForCausalLM.from_pretrained(
-                name, local_files_only=True, trust_remote_code=has_remote_code(policy)
+                name,
+                local_files_only=True,
+                trust_remote_code=has_remote_code(policy),
+                use_kernels=False,
             )
     except Exception as error:  # whatever is wrong with these files, the policy must be saved
         return f"cannot be loaded ({first_line(error)})"

@@ -189,6 +189,7 @@ def read_model(directory: str | Path, source: str, **options: Any) -> PreTrained
             directory,
             output_loading_info=True,
             ignore_mismatched_sizes=True,  # reported below by name
+            use_kernels=False,  # code from the hub, which would replace layers
             **options,
         ),
     )

@@ -60,7 +60,7 @@ class Classifier:
             loaded: Any = explain_errors(
                 source,
                 lambda: AutoModelForSequenceClassification.from_pretrained(
-                    model, dtype=dtype, output_loading_info=True
+                    model, dtype=dtype, output_loading_info=True, use_kernels=False
                 ),
             )
         classifier, info = loaded
