@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from huggingface_hub import hf_hub_download
 from hydra.utils import instantiate
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
@@ -49,8 +50,9 @@ class ModelSource(NamedTuple):
         weights everywhere."""
         source = Path(self.init_from or model_directory(self.path)).resolve()
         if not source.exists():
-            commit = getattr(load_config(self.path, trust_remote_code), "_commit_hash", None)
-            return f"{self.path}@{commit}"
+            load_config(self.path, trust_remote_code)  # which explains why a model is missing
+            snapshot = Path(hf_hub_download(self.path, "config.json")).parent
+            return f"{self.path}@{snapshot.name}"
         files = [source]
         if source.is_dir():
             files = [file for file in source.rglob("*") if file.suffix in WEIGHT_FILES]

@@ -241,6 +241,8 @@ def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
         with atomic_write(path) as temporary:
             temporary.write_text(json.dumps(new, indent=2) + "\n")
     old = json.loads(path.read_text())
+    if old.get("weights") == f"{str(new.get('weights')).partition('@')[0]}@None":
+        old["weights"] = new["weights"]  # rlzoo 0.3.0 stored no commit of a model on the hub
     changed = [name for name in {**old, **new} if old.get(name) != new.get(name)]
     if changed:
         changes = "; ".join(f"{name}={old.get(name)}, now {new.get(name)}" for name in changed)

@@ -120,7 +120,10 @@ def set_peak_lr(optimizer: Optimizer, schedules: Iterable[Any], lr: float) -> No
 
 
 def set_base_lr(schedule: Any, index: int, lr: float) -> None:
+    from torch.optim.lr_scheduler import ChainedScheduler, SequentialLR
+
     if hasattr(schedule, "base_lrs"):
         schedule.base_lrs[index] = lr
-    for part in getattr(schedule, "_schedulers", ()):  # of SequentialLR and ChainedScheduler
-        set_base_lr(part, index, lr)
+    if isinstance(schedule, SequentialLR | ChainedScheduler):
+        for part in schedule._schedulers:
+            set_base_lr(part, index, lr)

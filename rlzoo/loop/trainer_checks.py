@@ -152,7 +152,7 @@ def check_strategy(strategy: strategies.Strategy) -> None:
     is_xla = isinstance(strategy, XLAStrategy | SingleDeviceXLAStrategy)
     if is_xla or not is_replicated:
         refuse(name, 'Use strategy="auto", "ddp", rlzoo.FSDP() or rlzoo.DeepSpeed().')
-    if vars(strategy).get("_ddp_kwargs", {}).get("static_graph"):
+    if isinstance(strategy, strategies.DDPStrategy) and strategy._ddp_kwargs.get("static_graph"):
         refuse(
             "DDPStrategy(static_graph=True)",
             'Updates differ in their number of backward passes. Use strategy="ddp".',

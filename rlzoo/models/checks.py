@@ -226,8 +226,7 @@ def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> N
 @torch.no_grad()
 def packing_obstacle(policy: PreTrainedModel) -> str | None:
     """Switches a model to packed rows; returns the reason if that is not possible."""
-    flash = getattr(policy, "_supports_flash_attn", False)
-    if not (flash and getattr(policy, "_supports_attention_backend", False)):
+    if not (policy._supports_flash_attn and policy._supports_attention_backend):
         return "transformers has no flash attention for it"
     previous = policy.config._attn_implementation
     use_flash_attention(policy, False)  # a fault of the kernel is no property of the family

@@ -156,7 +156,7 @@ def adapter_settings(policy: PreTrainedModel) -> dict[str, Any]:
 
 def adopt_adapters(policy: PreTrainedModel) -> None:
     """Prepares the adapters that a model has for training, as if `add_lora` had added them."""
-    if getattr(policy, "_hf_peft_config_loaded", False):  # by transformers' `load_adapter`
+    if policy._hf_peft_config_loaded:  # by transformers' `load_adapter`
         # Otherwise `save_pretrained` writes the adapters alone, or all weights under their prefix.
         vars(policy).update(_hf_peft_config_loaded=False, _weight_conversions=None)
     prepare_adapters(policy, adapter_settings(policy))

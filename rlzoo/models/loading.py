@@ -227,7 +227,7 @@ def check_tied(policy: PreTrainedModel, source: str) -> None:
 
     transformers would load them as two weights; an engine or a reload of the export would not.
     """
-    tied = getattr(policy, "_tied_weights_keys", None)
+    tied = policy._tied_weights_keys
     if not getattr(policy.config, "tie_word_embeddings", False) or not isinstance(tied, dict):
         return
     expected = policy.get_expanded_tied_weights_keys(all_submodels=True)

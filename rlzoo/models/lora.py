@@ -32,6 +32,7 @@ from rlzoo.models.gather import (
 from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
+from rlzoo.private_names import changed_library, set_private
 from rlzoo.ranks import world
 from rlzoo.values import AtLeast1, Positive, ShareBelow1, Text
 
@@ -206,12 +207,14 @@ def adapters_off(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
     """
     layers = lora_layers(policy)
     for layer in layers:
-        layer._disable_adapters = True
+        set_private(layer, "_disable_adapters", True, "peft")
+        if not layer.disable_adapters:
+            raise changed_library("peft", "_disable_adapters does not turn adapters off")
     try:
         yield policy
     finally:
         for layer in layers:
-            layer._disable_adapters = False
+            set_private(layer, "_disable_adapters", False, "peft")
 
 
 def is_adapter(name: str) -> bool:

@@ -15,6 +15,7 @@ from rlzoo.errors import one_line
 from rlzoo.models.defaults import DECLARED, defaults_of_config
 from rlzoo.models.gather import collect_on_cpu
 from rlzoo.models.quantization import plain_config
+from rlzoo.private_names import set_private
 
 SHARD_BYTES = 4 * 10**9  # after which a file of weights ends; host memory holds one at a time
 WEIGHTS = "model.safetensors"
@@ -28,7 +29,7 @@ def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
     vars(view).pop("save_pretrained", None)
     vars(view).pop("hf_device_map", None)
     if vars(view).pop("hf_quantizer", None) is not None:
-        vars(view)["_weight_conversions"] = None
+        set_private(view, "_weight_conversions", None, "transformers")
     first = nn.Parameter(torch.empty(0, dtype=dtype))  # transformers writes its dtype to the config
     view._parameters = {"first": first, **model._parameters}
     return view

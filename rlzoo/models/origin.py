@@ -12,6 +12,7 @@ from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerB
 from rlzoo.errors import UserError
 from rlzoo.models.paths import LOADED_MODEL
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.private_names import set_private
 
 ORIGIN = "policy_origin"  # key of a checkpoint
 
@@ -86,7 +87,8 @@ def trained_generation_config(
     own_ids = as_list(config.eos_token_id)
     if added := {*as_list(tokenizer.eos_token_id), *origin.get("end_ids", ())} - {*own_ids}:
         config.eos_token_id = [*own_ids, *sorted(added)]
-        config._from_model_config = False  # or transformers 4 takes those of config.json
+        # Otherwise transformers 4 takes those of config.json.
+        set_private(config, "_from_model_config", False, "transformers")
     if (stop := origin.get("stop")) is not None:
         config.stop_strings = stop or None
     return config

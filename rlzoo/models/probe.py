@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.utils.checkpoint import checkpoint
-from transformers import PreTrainedModel
+from transformers import GradientCheckpointingLayer, PreTrainedModel
 
 from rlzoo.models.checks import random_tokens, replaced_attribute, short_window
 from rlzoo.models.gather import gather_parameters, is_partitioned, run_as_forward
@@ -31,6 +31,7 @@ from rlzoo.models.logprobs import (
 )
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
 from rlzoo.models.vocabulary import transform_of
+from rlzoo.private_names import require_private
 from rlzoo.types import BatchRow, RolloutBatch, collate
 
 # Tokens of the longest row. On a GPU it spans several blocks of an attention kernel, and positions
@@ -214,11 +215,13 @@ def repeatable(model: PreTrainedModel) -> Iterator[None]:
     """Context without the dropout of adapters, and with the kind of gradient checkpointing that
     `torch.autograd.grad` supports."""
     recompute = partial(checkpoint, use_reentrant=False)
+    name = "_gradient_checkpointing_func"
     with ExitStack() as stack:
         for module in model.modules():
             if isinstance(module, nn.Dropout):
                 stack.enter_context(replaced_attribute(module, "training", False))
-            if "_gradient_checkpointing_func" in vars(module):
-                name = "_gradient_checkpointing_func"
+            if isinstance(module, GradientCheckpointingLayer) and module.gradient_checkpointing:
+                require_private(module, name, "transformers")
+            if name in vars(module):
                 stack.enter_context(replaced_attribute(module, name, recompute))
         yield

@@ -104,8 +104,7 @@ def original_config(config: PretrainedConfig) -> Json:
     source = config.name_or_path or ""
     file: Any = Path(source) / "config.json"
     if not file.is_file():
-        revision = getattr(config, "_commit_hash", None)
         file = None
         with suppress(ValueError):  # no name on the hub
-            file = try_to_load_from_cache(source, "config.json", revision=revision)
+            file = try_to_load_from_cache(source, "config.json")
     return json.loads(Path(file).read_text("utf-8")) if isinstance(file, str | Path) else {}

@@ -9,9 +9,11 @@ from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from transformers import PreTrainedModel
 
 from rlzoo.introspection import check_arguments, checked
 from rlzoo.models.gather import local_shard
+from rlzoo.private_names import set_private
 from rlzoo.values import AtLeast1, Positive
 
 
@@ -51,7 +53,7 @@ class FSDP(ModelParallelStrategy):
         super().__init__(tensor_parallel_size=1, timeout=timedelta(seconds=timeout))
 
     def setup_environment(self) -> None:
-        self._data_parallel_size = self.num_nodes * self.num_processes
+        set_private(self, "_data_parallel_size", self.num_nodes * self.num_processes, "Lightning")
         super().setup_environment()
 
     def setup(self, trainer: Trainer) -> None:
@@ -76,7 +78,7 @@ def shard(
     """
     if isinstance(model, FSDPModule) or not any(True for _ in model.parameters()):
         return  # the first for a Trainer that runs several times
-    lists = (getattr(module, "_no_split_modules", None) for module in model.modules())
+    lists = (x._no_split_modules for x in model.modules() if isinstance(x, PreTrainedModel))
     names = {name for names in lists for name in names or ()}  # of transformers' blocks
     blocks = [module for module in model.modules() if type(module).__name__ in names]
     weights = take_weights(model)
