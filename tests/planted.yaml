@@ -184,9 +184,9 @@
 - ["avg@k is always avg@8", validated_ks, "[int(end) for end in ends if end.isdecimal()]", "[8]", tests/logs/test_progress.py]
 
 # Ranks and strategies
-- [one clip for all groups under DeepSpeed, group_updates.checked_norms, norm + 1e-06, max(norms.values()) + 1e-06, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,parts=2,clip=0.05]"]
-- [an empty update is made under DeepSpeed, group_updates.checked_norms, "subgroup_norms = [math.inf]", pass, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=raft,rights=0,decay=True,rejected=drop]"]
-- [the actor moves in the warm-up under DeepSpeed, group_updates.clipped_step, module.frozen_groups, (), "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,critic_warmup=99]"]
+- [one clip for all groups under DeepSpeed, GroupUpdates.checked_norms, norm + 1e-06, max(norms.values()) + 1e-06, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,parts=2,clip=0.05]"]
+- [an empty update is made under DeepSpeed, GroupUpdates.checked_norms, "subgroup_norms = [math.inf]", pass, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=raft,rights=0,decay=True,rejected=drop]"]
+- [the actor moves in the warm-up under DeepSpeed, GroupUpdates.clipped_step, name in self.module.frozen_groups, "False", "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,critic_warmup=99]"]
 - [ranks have as many microbatches as each needs, microbatching.pack, '[[]] * (count - len(parts))', '[]', tests/learning/test_microbatching.py]
 - [a state that crosses rows is packed in bfloat16, checks.with_nan_first, "embeddings[:, 0] = torch.nan", pass, tests/models/test_packed.py]
 - [the checks never reach a sliding window, checks.short_window, tokens < window and is_reached, "False", tests/models/test_packed.py]
@@ -453,7 +453,8 @@
 - [a killed run is shown as running, status.start_time, 'state == "Z"', "False", tests/logs/test_status.py]
 - [pilots count twice in the steps left, Pace.measure, spent.responses - spent.pilots, spent.responses, tests/logs/test_status.py]
 - [vLLM's usage statistics stay on, turn_off_usage_stats, 'not os.environ.get("VLLM_NO_USAGE_STATS")', "False", tests/engines/test_usage_stats.py]
-- [an empty update is called an overflow, group_updates, 'module.update_watch.skipped != "empty"', "True", tests/strategies/test_skipped_updates.py]
+- [prefetches of ZeRO-3 stay in flight, gathered_in_place, finish_prefetches(parameter), pass, "tests/strategies/test_prefetch.py::test_prefetching_changes_no_weight[step_kl]"]
+- [an empty update is called an overflow, GroupUpdates.report_overflow, 'module.update_watch.skipped != "empty"', "True", tests/strategies/test_skipped_updates.py]
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - [float32 on a GPU gets no warning, warn_of_float32, has_bfloat16(), "False", tests/simulated_gpu/test_defaults.py]
 - [an install from git has no commit, installed_commit, '"rlzoo-llm"', '"rlzoo"', tests/launch/test_run_description.py]

@@ -89,10 +89,32 @@ def gathered_in_place(
         return nullcontext()
     import deepspeed
 
+    for parameter in partitioned:
+        finish_prefetches(parameter)
     context: AbstractContextManager[None] = deepspeed.zero.GatheredParameters(
         partitioned, 0 if modify else None
     )
     return context
+
+
+def track_prefetches(module: nn.Module) -> None:
+    """Lets each parameter of a module in a ZeRO-3 engine find that engine's running prefetches."""
+    prefetches = module.ds_inflight_param_registry
+    for parameter in module.parameters():
+        vars(parameter)["prefetches"] = prefetches
+
+
+def finish_prefetches(parameter: Tensor) -> None:
+    """Waits for all parameters that the ZeRO-3 engine of this one is still fetching.
+
+    ZeRO-3 prefetches by the order of modules that it has recorded, which includes passes outside
+    its engine. After such a pass it may be fetching for one that does not come, and it can neither
+    gather nor shard these parameters.
+    """
+    prefetches = vars(parameter).get("prefetches")  # None before training is set up
+    while prefetches:
+        _, handle = prefetches.popitem()
+        handle.wait()
 
 
 def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str, Tensor]:

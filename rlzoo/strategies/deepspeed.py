@@ -3,11 +3,9 @@
 import math
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
-from types import MethodType
 from typing import Any, Literal
 
 import torch
@@ -21,8 +19,17 @@ from torch.optim import Optimizer
 from rlzoo.errors import import_optional
 from rlzoo.introspection import checked
 from rlzoo.learning.optimization import clip_limit
+from rlzoo.models.gather import track_prefetches
+from rlzoo.private_names import changed_library, require_private
 from rlzoo.types import Update
 from rlzoo.values import AtLeast0, Positive
+
+BYPASS = "its step bypasses the clipping of gradients"
+OVERRIDDEN = (  # private methods of Lightning's strategy
+    "_setup_model_and_optimizer",
+    "_initialize_deepspeed_train",
+    "_initialize_deepspeed_inference",
+)
 
 
 @checked
@@ -45,6 +52,8 @@ class DeepSpeed(DeepSpeedStrategy):
         options: dict[str, Any] | None = None,
     ) -> None:
         import_optional("deepspeed", "deepspeed", f"strategy=deepspeed_zero{stage}")
+        for name in OVERRIDDEN:
+            require_private(DeepSpeedStrategy, name, "Lightning")
         zero: dict[str, Any] = {"contiguous_gradients": True, "overlap_comm": False}
         if stage == 3:
             zero["stage3_param_persistence_threshold"] = persistence_threshold
@@ -123,6 +132,7 @@ class DeepSpeed(DeepSpeedStrategy):
             return
         import deepspeed
 
+        track_prefetches(model)
         config = dict(self.config or {})
         config.pop("gradient_accumulation_steps", None)
         zero = dict(config["zero_optimization"])
@@ -135,6 +145,7 @@ class DeepSpeed(DeepSpeedStrategy):
                 model=side_model,
                 dist_init_required=False,
             )[0]
+            track_prefetches(side_model)
             self._side_engines.append(engine.eval())
 
     def _initialize_deepspeed_inference(self, model: nn.Module) -> None:
@@ -147,6 +158,8 @@ class DeepSpeed(DeepSpeedStrategy):
             super()._initialize_deepspeed_inference(model)
         finally:
             self.parallel_devices = devices
+        if self.zero_stage_3:
+            track_prefetches(model)
 
     def training_step(self, update: Update, batch_idx: int) -> STEP_OUTPUT:
         """Runs DeepSpeed's forward and backward pass for each microbatch; Lightning runs the last
@@ -178,55 +191,99 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
 
     ZeRO computes the norms of its partitioned gradients, then steps group by group (in stage 3 by
     subgroups). The module gets the norms and decides whether to skip. ZeRO is told that a skipped
-    update overflowed, so it keeps weights and Adam's state. Both need private methods of
-    deepspeed 0.19.
+    update overflowed, so it keeps weights and Adam's state. Both replace private methods of
+    DeepSpeed, so each step checks that it has called them.
 
     Args:
         optimizer: a DeepSpeedZeroOptimizer or DeepSpeedZeroOptimizer_Stage3.
         strategy: of a PolicyAlgorithm.
     """
-    module: Any = strategy.lightning_module  # a PolicyModule
-    stage_3 = hasattr(optimizer, "_get_norm_groups")
-    method = "_get_norm_groups" if stage_3 else "scaled_global_norm"
-    compute_norms = getattr(optimizer, method) if stage_3 else partial(partition_norms, optimizer)
-    step = optimizer._optimizer_step
-    update_scale = optimizer._update_scale
-    scales: dict[str, float] = {}  # of the update in progress, by parameter group
+    updates = GroupUpdates(optimizer, strategy)
+    replacements = {
+        "step": updates.checked_step,
+        "_get_norm_groups" if updates.stage_3 else "scaled_global_norm": updates.checked_norms,
+        "_update_scale": updates.report_overflow,
+        "_optimizer_step": updates.clipped_step,
+    }
+    for name, method in replacements.items():
+        require_private(optimizer, name, "DeepSpeed")
+        updates.originals[name] = getattr(optimizer, name)
+        setattr(optimizer, name, method)
+    # From 0.20 on, stage 3 has a shortcut past `_optimizer_step` for DeepSpeedCPUAdam.
+    optimizer._grad_scale_for_cpu_adam = lambda *_: None
+    optimizer.clips_and_skips = True
 
-    def group_name(subgroup: int) -> str:
-        group = optimizer.sub_group_to_group_id[subgroup] if stage_3 else subgroup
-        return str(optimizer.param_groups[group].get("name", "policy"))
 
-    def checked_norms(*_: Any) -> Any:
-        """Norms for ZeRO's own check; infinite if the update is to be skipped."""
-        limit = clip_limit(module.trainer.gradient_clip_val)
+class GroupUpdates:
+    """The methods that `group_updates` gives a ZeRO optimizer."""
+
+    def __init__(self, optimizer: Any, strategy: DeepSpeed) -> None:
+        self.optimizer = optimizer
+        self.module: Any = strategy.lightning_module  # a PolicyModule
+        self.device = strategy.root_device
+        self.stage_3 = strategy.zero_stage_3
+        self.originals: dict[str, Callable[..., Any]] = {}  # the replaced methods by name
+        self.scales: dict[str, float] = {}  # of the update in progress, by parameter group
+        self.calls: list[str | int] = []  # in that update: "skip", or "step" and each subgroup
+
+    @property
+    def shards(self) -> list[Any]:
+        """This rank's float32 weights of each subgroup."""
+        name = "fp32_partitioned_groups_flat" if self.stage_3 else "single_partition_of_fp32_groups"
+        return list(getattr(self.optimizer, name))
+
+    def group_name(self, subgroup: int) -> str:
+        group = self.optimizer.sub_group_to_group_id[subgroup] if self.stage_3 else subgroup
+        return str(self.optimizer.param_groups[group].get("name", "policy"))
+
+    def checked_step(self, *arguments: Any) -> None:
+        self.calls.clear()
+        self.originals["step"](*arguments)
+        if self.calls not in (["skip"], ["step", *range(len(self.shards))]):
+            raise changed_library("DeepSpeed", BYPASS)
+
+    def subgroup_norms(self) -> list[float]:
+        if self.stage_3:
+            norms = self.originals["_get_norm_groups"]()
+        else:
+            norms = partition_norms(self.optimizer)
         # DeepSpeed reports a non-finite norm as -1.
-        subgroup_norms = [float(norm) if norm >= 0 else math.inf for norm in compute_norms()]
+        return [float(norm) if norm >= 0 else math.inf for norm in norms]
+
+    def checked_norms(self, *_: Any) -> Any:
+        """Norms for ZeRO's own check; infinite if the update is to be skipped."""
+        module = self.module
+        limit = clip_limit(module.trainer.gradient_clip_val)
+        subgroup_norms = self.subgroup_norms()
         squares: dict[str, float] = defaultdict(float)
         for subgroup, norm in enumerate(subgroup_norms):
-            if group_name(subgroup) not in module.frozen_groups:
-                squares[group_name(subgroup)] += norm**2
+            if self.group_name(subgroup) not in module.frozen_groups:
+                squares[self.group_name(subgroup)] += norm**2
         norms = {name: math.sqrt(square) for name, square in squares.items()}
-        scales.update({name: min(1.0, limit / (norm + 1e-6)) for name, norm in norms.items()})
-        if module.check_update(norms):
+        self.scales = {name: min(1.0, limit / (norm + 1e-6)) for name, norm in norms.items()}
+        is_skipped = module.check_update(norms)
+        self.calls.append("skip" if is_skipped else "step")
+        if is_skipped:
             subgroup_norms = [math.inf]
         elif module.frozen_groups:
             subgroup_norms = list(norms.values())
-        reported = torch.tensor(subgroup_norms, device=strategy.root_device)
-        return list(reported) if stage_3 else reported.norm()
+        reported = torch.tensor(subgroup_norms, device=self.device)
+        return list(reported) if self.stage_3 else reported.norm()
 
-    def clipped_step(_: Any, subgroup: int) -> None:
-        if group_name(subgroup) in module.frozen_groups:
-            return
-        shards = "fp32_partitioned_groups_flat" if stage_3 else "single_partition_of_fp32_groups"
-        getattr(optimizer, shards)[subgroup].grad.mul_(scales[group_name(subgroup)])
-        step(subgroup)
-
-    def report_overflow(has_overflow: bool = False) -> None:
+    def report_overflow(self, has_overflow: bool = False) -> None:
         """DeepSpeed would print that the gradients of an empty update are not finite."""
-        update_scale(has_overflow and module.update_watch.skipped != "empty")
+        module = self.module
+        if has_overflow and not self.calls:  # in bfloat16, stages 1 and 2 see it before any norm
+            module.check_update({"policy": math.inf})
+            self.calls.append("skip")
+        self.originals["_update_scale"](has_overflow and module.update_watch.skipped != "empty")
 
-    optimizer.clips_and_skips = True
-    optimizer._update_scale = report_overflow
-    setattr(optimizer, method, checked_norms)
-    optimizer._optimizer_step = MethodType(clipped_step, optimizer)
+    def clipped_step(self, subgroup: int) -> None:
+        if self.calls[:1] != ["step"]:
+            raise changed_library("DeepSpeed", BYPASS)
+        self.calls.append(subgroup)
+        name = self.group_name(subgroup)
+        if name in self.module.frozen_groups:
+            return
+        self.shards[subgroup].grad.mul_(self.scales[name])
+        self.originals["_optimizer_step"](subgroup)

@@ -19,12 +19,14 @@ class EmptyThenInfinite(GRPO):
         return (batch.advantages * logprobs).sum() * (torch.inf if self.rollout_step else 1)
 
 
-def count_overflows(rank, stage):
+def count_overflows(rank, stage, precision):
     sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 2}
     data = RolloutDataModule(reward=by_parity, max_response_tokens=2, num_val=1, **sizes)
     algo = EmptyThenInfinite("tiny", updates=1)
     quiet = {"logger": False, "enable_checkpointing": False, "limit_val_batches": 0}
-    trainer = Trainer(accelerator="cpu", strategy=DeepSpeed(stage), max_epochs=1, **quiet)
+    trainer = Trainer(
+        accelerator="cpu", strategy=DeepSpeed(stage), precision=precision, max_epochs=1, **quiet
+    )
     with mock.patch("deepspeed.runtime.fp16.loss_scaler.log_dist") as log:
         trainer.fit(algo, datamodule=data)
     assert algo.ledger.counts["skipped/empty"] == algo.ledger.counts["skipped/non_finite"] == 1
@@ -33,6 +35,6 @@ def count_overflows(rank, stage):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-@pytest.mark.parametrize("stage", [2, 3])
-def test_empty_update_is_no_overflow(stage):
-    forked.on_ranks(count_overflows, (stage,), 1)
+@pytest.mark.parametrize("stage, precision", [(2, "32-true"), (2, "bf16-mixed"), (3, "32-true")])
+def test_empty_update_is_no_overflow(stage, precision):
+    forked.on_ranks(count_overflows, (stage, precision), 1)
