@@ -23,8 +23,8 @@ JOINT_INPUTS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
 def code_of(function: Any) -> Any:
     """What a function computes, without docstrings and names of variables; None if that is not
     Python code."""
-    if isinstance(function, nn.Module):  # the package `kernels` wraps functions in modules
-        function = inspect.getclosurevars(function.forward).nonlocals.get("func")
+    while isinstance(function, nn.Module):  # the package `kernels` wraps functions in modules
+        function = inspect.getclosurevars(type(function).forward).nonlocals.get("func")
     code = getattr(function, "__code__", None)
     if code is None:
         return None
@@ -56,7 +56,9 @@ def fuse_layers(model: nn.Module) -> None:
                 module.register_forward_pre_hook(cast_input, with_kwargs=True)
     for family in families_of(model):
         if all(has_code(getattr(family, name, None), code) for name, code in ROTARY.items()):
-            family.apply_rotary_pos_emb = partial(rotary, family.apply_rotary_pos_emb)
+            owner, name = place_of_rotation(family)
+            if not is_partial_of(original := getattr(owner, name), rotary):
+                setattr(owner, name, partial(rotary, original))
 
 
 def unfuse_layers(model: nn.Module) -> None:
@@ -69,8 +71,18 @@ def unfuse_layers(model: nn.Module) -> None:
                 del module._forward_pre_hooks[key]
                 del module._forward_pre_hooks_with_kwargs[key]
     for family in families_of(model):
-        if is_partial_of(getattr(family, "apply_rotary_pos_emb", None), rotary):
-            family.apply_rotary_pos_emb = family.apply_rotary_pos_emb.args[0]
+        owner, name = place_of_rotation(family)
+        if is_partial_of(getattr(owner, name, None), rotary):
+            setattr(owner, name, getattr(owner, name).args[0])
+
+
+def place_of_rotation(family: Any) -> tuple[Any, str]:
+    """The object and its attribute that hold a family's rotary embedding. A module of the package
+    `kernels` must stay in the family: pickled models refer to it."""
+    function = getattr(family, "apply_rotary_pos_emb", None)
+    if isinstance(function, nn.Module):
+        return function, "forward"
+    return family, "apply_rotary_pos_emb"
 
 
 def families_of(model: nn.Module) -> set[Any]:

@@ -17,7 +17,12 @@ from torch.autograd.function import once_differentiable
 from torch.nn.attention.varlen import varlen_attn
 from torch.nn.functional import linear, pad
 from torch.utils.checkpoint import checkpoint
-from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
+from transformers import (
+    AttentionInterface,
+    AttentionMaskInterface,
+    PretrainedConfig,
+    PreTrainedModel,
+)
 from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
 from transformers.masking_utils import sdpa_mask
 
@@ -332,15 +337,17 @@ def flash_attention(
 
 
 def causal_mask(query: Tensor, key: Tensor, window: int) -> Tensor | None:
-    """[queries, keys] bool: the last `window` keys up to each query, which is one of the last keys.
-    0 is all. None if sdpa's own mask is the same."""
+    """[1, 1, queries, keys] bool: the last `window` keys up to each query, which is one of the
+    last keys. 0 is all. None if sdpa's own mask is the same."""
     queries = query.shape[2]
     keys = key.shape[2]
     has_window = 0 < window < keys
     if queries == keys and not has_window:
         return None
     mask = query.new_ones(queries, keys, dtype=torch.bool).tril(keys - queries)
-    return mask.triu(1 + keys - queries - window) if has_window else mask
+    if has_window:
+        mask = mask.triu(1 + keys - queries - window)
+    return mask[None, None]
 
 
 for name in (PACKED, SHARED_PROMPTS):
@@ -350,7 +357,7 @@ for name in (PACKED, SHARED_PROMPTS):
 
 def attention_of(policy: PreTrainedModel) -> str | None:
     config = getattr(policy, "config", None)  # a plain module has none
-    return getattr(config, "_attn_implementation", None)
+    return config._attn_implementation if isinstance(config, PretrainedConfig) else None
 
 
 def is_packed(policy: PreTrainedModel) -> bool:

@@ -100,7 +100,7 @@ def load_frozen(
     policy = load_model(
         path,
         dtype=getattr(torch, dtype),
-        attention={AUTO: None, PACKED: "sdpa"}.get(attention, attention),  # None: the default
+        attention=None if attention in (AUTO, PACKED) else attention,  # None: the default
         trust_remote_code=trust_remote_code,
         init_from=None if from_checkpoint else init_from,
         quantization=quantization,

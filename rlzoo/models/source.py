@@ -217,6 +217,7 @@ class PolicySource:
 
     def prepare(self, model: PreTrainedModel) -> None:
         """Does in place what `load_policy` does to a model that it loads."""
+        model.use_kernels = False  # from the hub; newer transformers loads them by default
         loaded.unshare_weights(model)
         prepare_quantized(model)
         loaded.disable_module_noise(model)

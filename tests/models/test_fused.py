@@ -114,10 +114,11 @@ def test_rotation_in_a_module_is_replaced_at_most_once(family, is_llamas, monkey
     monkeypatch.setitem(ROTARY, "apply_rotary_pos_emb", llamas)
     for _ in range(2):
         fuse_layers(policy)
+    assert source.apply_rotary_pos_emb is original
     if is_llamas:
-        assert source.apply_rotary_pos_emb.args == (original,)
+        assert original.forward.args[0].__self__ is original
     else:
-        assert source.apply_rotary_pos_emb is original
+        assert "forward" not in vars(original)
 
 
 def test_rotation_without_python_code_stays(monkeypatch):

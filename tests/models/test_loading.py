@@ -160,7 +160,9 @@ def encoder_decoder(folder: Path) -> Path:
     return folder
 
 
-def test_an_unsupported_attention_names_the_setting(folder, tmp_path):
+def test_an_unsupported_attention_names_the_setting(folder, tmp_path, monkeypatch):
+    # With the package `kernels`, transformers would ask the hub for flash attention.
+    monkeypatch.setattr("transformers.modeling_utils.is_kernels_available", lambda: False)
     message = refusal(saved(tmp_path, "gpt_oss"), attention="sdpa")
     assert 'model.attention="eager"' in message and "attn_implementation" not in message
     assert "FlashAttention2" in refusal(folder, attention="flash_attention_2")

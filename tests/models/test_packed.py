@@ -77,9 +77,8 @@ def test_other_families_are_padded_and_logged(tmp_path, family, reason, caplog):
     with caplog.at_level(logging.INFO):
         assert not is_packed(load_policy(folder))
     assert reason in caplog.text
-    if family != "mpt":  # which has no sdpa either
-        with pytest.raises(UserError, match="model.attention=packed.*Set model.attention=auto"):
-            load_policy(folder, attention="packed")
+    with pytest.raises(UserError, match="model.attention=packed.*Set model.attention=auto"):
+        load_policy(folder, attention="packed")
 
 
 @pytest.mark.quick("lfm2")
