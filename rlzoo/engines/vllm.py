@@ -4,6 +4,7 @@ Each response is a vLLM request with its own seed; prefix caching computes the p
 once. vLLM is imported at the first weight sync, after Lightning has set up its processes.
 """
 
+import itertools
 import logging
 import os
 from collections import defaultdict
@@ -35,10 +36,13 @@ from rlzoo.engines.vllm_base import (
     make_response,
     read_prompt_logprobs,
     torch_threads,
+    vllm_release,
 )
 from rlzoo.errors import UserError, first_line
 from rlzoo.introspection import checked
+from rlzoo.logs.ledger import vllm_bytes
 from rlzoo.models.allocator import without_expandable_segments
+from rlzoo.private_names import set_private
 from rlzoo.ranks import all_gather, world
 from rlzoo.values import AtLeast1, Positive, ShareAbove0, Text
 
@@ -65,6 +69,10 @@ REFUSED_OPTIONS = (  # of vllm.LLM: with them it may sample from another policy
     "worker_extension_cls",
     "override_generation_config",
 )
+NEWER_ARGUMENTS = {  # of vllm.LLM, by the release that has them first
+    # An extensible cache caps PyTorch's allocator for the whole process, and so for the trainer.
+    (0, 34): {"enable_extensible_kv_cache": False},
+}
 AUTO_SHARE = 0.4  # of a GPU, without a memory forecast; enough for a 1.5B model and its trainer
 
 
@@ -122,7 +130,9 @@ class VLLMEngine(VLLMBase):
         self._shares_ranks = False  # whether it uses the trainer's process group
         self._threads: int | None = None  # torch's threads at the start, on a GPU
         self._stream: Any = None  # the CUDA stream at the start, which vLLM expects
+        self._request_numbers = itertools.count()
         self.options = dict(options or {})
+        own_options = set(self._arguments()).union(*NEWER_ARGUMENTS.values())
         for name in self.options:
             if name.replace("-", "_") == "speculative_config":
                 raise UserError(
@@ -130,7 +140,7 @@ class VLLMEngine(VLLMBase):
                     " engine loses the weights of a draft model, and the log-prob check would not"
                     " notice a biased choice of tokens. Remove it."
                 )
-            if name.replace("-", "_") in {*self._arguments(), *REFUSED_OPTIONS} - {"block_size"}:
+            if name.replace("-", "_") in {*own_options, *REFUSED_OPTIONS} - {"block_size"}:
                 raise UserError(
                     f"engine.options.{name}: rlzoo sets it (see conf/engine/vllm.yaml), or vLLM"
                     " would sample from another policy than the one in training. Remove it."
@@ -146,6 +156,11 @@ class VLLMEngine(VLLMBase):
                     # which are guarded by this number (vLLM 0.32.0).
                     self._threads = torch.get_num_threads()
                     self._stream = torch.cuda.current_stream()
+            if self.cuda and self.sleep_level and not vllm_bytes(asleep=False):
+                log.warning(
+                    "rlzoo does not find the memory of this version of vLLM, so measured"
+                    " peaks count it also while the engine sleeps."
+                )
 
     def unsupported(self) -> str | None:
         """Why vLLM does not support this model's architecture; None if it does."""
@@ -171,6 +186,7 @@ class VLLMEngine(VLLMBase):
         os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
         self._shares_ranks = dist.is_initialized()
         forget_groups()
+        arguments = self._arguments() | newer_arguments(vllm_release())
         if self._shares_ranks and dist.get_world_size() > 1:
             self.options.setdefault("distributed_executor_backend", "external_launcher")
             rank = dist.get_rank()  # vLLM's external launcher reads these two variables
@@ -179,7 +195,7 @@ class VLLMEngine(VLLMBase):
             os.environ.setdefault("LOCAL_RANK", str(local_rank))
         try:
             with nullcontext() if self.cuda or self.tensor_parallel == 1 else own_shared_memory():
-                return vllm.LLM(**self._arguments() | self.options)
+                return vllm.LLM(**arguments | self.options)
         except AssertionError as error:
             if "one instance per process" not in str(error):
                 raise
@@ -353,12 +369,18 @@ class VLLMEngine(VLLMBase):
             sampling = vllm.SamplingParams(
                 **shared | limit, seed=request.seeds[k], output_kind=kind
             )
-            request_id = str(next(self._llm.request_counter))
+            request_id = f"rlzoo-{next(self._request_numbers)}"
             # Without the salt, the prefix cache would match all equal tokens.
             prompt = tokens_input(list(request.token_ids), cache_salt=request.media_hash or None)
             self._llm.llm_engine.add_request(request_id, prompt, sampling)
             indices[request_id] = start + i, k
         return indices
+
+
+def newer_arguments(release: tuple[int, int]) -> dict[str, Any]:
+    """Those of `NEWER_ARGUMENTS` that a release of vLLM takes."""
+    known = (arguments for first, arguments in NEWER_ARGUMENTS.items() if first <= release)
+    return {name: value for arguments in known for name, value in arguments.items()}
 
 
 def gather_requests(requests: Sequence[Request], size: int) -> tuple[list[Request], slice]:
@@ -396,8 +418,8 @@ def own_shared_memory() -> Iterator[None]:
     from vllm.distributed.device_communicators import cpu_communicator
 
     run = all_gather(f"rlzoo_{os.urandom(8).hex()}")[0]
-    shared: Any = cpu_communicator._CPUSHMDistributed
-    shared.make_group_name = staticmethod(lambda c: f"{run}_{c.unique_name}_{c.ranks[0]}")
+    name = staticmethod(lambda c: f"{run}_{c.unique_name}_{c.ranks[0]}")
+    set_private(cpu_communicator._CPUSHMDistributed, "make_group_name", name, "vLLM")
     try:
         yield
     finally:

@@ -27,6 +27,7 @@ from rlzoo.models.loading import (
 )
 from rlzoo.values import AtLeast1, PathText
 
+VLLM_VERSIONS = ">=0.32,<0.37"  # as in setup.cfg
 MAX_TEMPERATURE = 2  # of vllm.SamplingParams
 
 
@@ -156,6 +157,14 @@ def import_vllm(log_file: Path) -> Any:
             f" {install_command('vllm')}. Or set engine=transformers."
         ) from error
     return vllm
+
+
+def vllm_release() -> tuple[int, int]:
+    """Such as (0, 32); after `import_vllm`."""
+    import vllm
+
+    major, minor, *_ = vllm.__version_tuple__
+    return major, minor
 
 
 @contextmanager

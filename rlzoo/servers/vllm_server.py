@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import torch
 from annotated_types import MinLen
+from packaging.specifiers import SpecifierSet
 from pydantic import StringConstraints
 from safetensors import SafetensorError
 from safetensors.torch import save_file
@@ -39,7 +40,15 @@ from rlzoo.engines.base import (
     longest_first,
 )
 from rlzoo.engines.stop_strings import StopStrings
-from rlzoo.engines.vllm_base import StreamedResponse, VLLMBase, make_response, read_prompt_logprobs
+from rlzoo.engines.vllm_base import (
+    VLLM_VERSIONS,
+    StreamedResponse,
+    VLLMBase,
+    import_vllm,
+    isolated,
+    make_response,
+    read_prompt_logprobs,
+)
 from rlzoo.errors import UserError, write_error
 from rlzoo.introspection import checked
 from rlzoo.ranks import all_gather, world
@@ -49,7 +58,6 @@ from rlzoo.values import AtLeast1, Hint, PathText, Positive, Text
 
 log = logging.getLogger(__name__)
 
-VLLM_VERSION = "0.32.0"
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 Addresses = Annotated[
     Sequence[Annotated[str, StringConstraints(min_length=1)]],
@@ -147,7 +155,20 @@ class VLLMServerEngine(VLLMBase):
             has_nccl = torch.cuda.is_available() and all(r.backend == "nccl" for r in replicas)
             self.transfer = "nccl" if has_nccl else "folder"
             log.info("engine.transfer=auto selects %s", self.transfer)
+        if self.transfer == "nccl":
+            self._check_same_version(descriptions)
         self._has_checked = True
+
+    def _check_same_version(self, descriptions: dict[str, dict[str, Any]]) -> None:
+        """Both ends of a transfer by NCCL are vLLM's code, and its messages change."""
+        with isolated(self.log_file):
+            own = import_vllm(self.log_file).__version__.partition("+")[0]
+        for address, description in descriptions.items():
+            if description["vllm"] != own:
+                raise UserError(
+                    f"engine.transfer=nccl: {address} has vLLM {description['vllm']}, and the"
+                    f" trainer has {own}. Install the same version, or set engine.transfer=folder."
+                )
 
     async def _describe(self, session: Any, address: str) -> dict[str, Any]:
         version = await self.replicas.request(session, f"{address}/version")
@@ -178,13 +199,15 @@ class VLLMServerEngine(VLLMBase):
         text = self.config.get_text_config()  # the language model, if the model also takes images
         names = ("hidden_size", "num_hidden_layers", "vocab_size")
         expected = {name: getattr(text, name, None) for name in names}
-        expected |= {"architectures": self.architectures, "vllm": VLLM_VERSION}
+        expected["architectures"] = self.architectures
         expected["logprobs_mode"] = "processed_logprobs"
         different = [
             f"{name} is {description.get(name)}, not {value}"
             for name, value in expected.items()
             if description.get(name) != value
         ]
+        if not SpecifierSet(VLLM_VERSIONS).contains(description["vllm"], prereleases=True):
+            different.append(f"vllm is {description['vllm']}, not {VLLM_VERSIONS}")
         if description["max_model_len"] < self.max_model_len:
             different.append(f"max_model_len is below {self.max_model_len}")
         if different:

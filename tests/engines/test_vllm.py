@@ -236,3 +236,16 @@ def test_stop_strings_end_responses_and_abort_requests(engine):
     check_stop_strings(engine, 5)
     assert not engine._llm.llm_engine.has_unfinished_requests()
     engine.load_weights(make_policy(3).named_parameters(), version=6)  # needs an unused cache
+
+
+@pytest.mark.parametrize("release, expected", [((0, 33), None), ((0, 34), False)])
+def test_an_extensible_cache_is_turned_off(release, expected, folder, tmp_path, monkeypatch):
+    settings = {"max_prompt_tokens": 8, "max_response_tokens": 8, "log_file": tmp_path / "log"}
+    monkeypatch.setattr("rlzoo.engines.vllm.vllm_release", lambda: release)
+    monkeypatch.setattr("rlzoo.engines.vllm.forget_groups", lambda: None)  # another engine's
+    monkeypatch.setattr("vllm.LLM", dict)
+    engine = VLLMEngine(str(folder), [EOS], **settings)
+    engine.wake()
+    assert engine._llm.get("enable_extensible_kv_cache") is expected
+    with pytest.raises(UserError, match="enable_extensible_kv_cache: rlzoo sets it"):
+        VLLMEngine(str(folder), [EOS], options={"enable_extensible_kv_cache": True}, **settings)

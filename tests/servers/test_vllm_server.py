@@ -204,7 +204,8 @@ GOOD = {
 @pytest.mark.parametrize(
     "other, words",
     [
-        ({"vllm": "0.31.1"}, "vllm is 0.31.1, not 0.32.0"),
+        ({"vllm": "0.31.1"}, "vllm is 0.31.1, not >=0.32,<0.37"),
+        ({"vllm": "0.37.0"}, "vllm is 0.37.0, not"),
         ({"hidden_size": 99}, "hidden_size is 99, not"),
         ({"max_model_len": 64}, "max_model_len is below 128.*--max-model-len 128"),
         ({"logprobs_mode": "raw_logprobs"}, "--logprobs-mode processed_logprobs"),
@@ -215,5 +216,6 @@ def test_a_server_of_another_kind_is_named_with_its_fix(policy_path, other, word
     names = ("hidden_size", "num_hidden_layers", "vocab_size")
     described = GOOD | {name: getattr(engine.config, name) for name in names}
     engine._check_replica("http://localhost:1", described)
+    engine._check_replica("http://localhost:1", described | {"vllm": "0.36.0"})
     with pytest.raises(UserError, match=words):
         engine._check_replica("http://localhost:1", described | other)

@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo.servers.vllm_server import VLLMServerEngine
 from rlzoo.servers.weight_transfer import (
@@ -112,6 +113,15 @@ def test_prefixes_that_a_server_keeps_stop_a_sync(tmp_path):
     assert [path for path, _ in server.heard] == ["/collective_rpc", "/reset_prefix_cache"]
     engine.close()
     assert not list(tmp_path.iterdir())
+
+
+def test_nccl_needs_the_same_version_at_both_ends(tmp_path):
+    import vllm
+
+    engine = make("http://localhost:1", tmp_path, log_file=str(tmp_path / "vllm.log"))
+    engine._check_same_version({"first": {"vllm": vllm.__version__}})
+    with pytest.raises(UserError, match="second has vLLM 0.31.0.* engine.transfer=folder"):
+        engine._check_same_version({"second": {"vllm": "0.31.0"}})
 
 
 def make(address: str, folder: Path, **options: object) -> VLLMServerEngine:
