@@ -35,6 +35,7 @@ UV := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/uv pip install --quiet --python .venv -
 install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
 
 .PHONY: help venv run lint docs test test-slow test-all test-browser gpu-check lock lock-cuda oracles trl clean
+.PHONY: newest test-newest test-newest-short
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -43,6 +44,8 @@ help:
 	@echo "make test                        set up .venv and try every feature: 5 minutes on 2 cores"
 	@echo "make test-slow                   set up .venv and run the tests that make test leaves out"
 	@echo "make test-all                    both"
+	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
+	@echo "make test-newest-short           the part of that which CI runs"
 	@echo "make test-browser                test the pages of rlzoo.report in Chromium"
 	@echo "make gpu-check [ARGS=...]        set up .venv and test what needs a GPU; docs/scale.md"
 	@echo "make venv [PIP_ARGS=...]         set up .venv with all that the tests need"
@@ -106,6 +109,30 @@ test-slow: venv
 
 test-all: venv
 	.venv/bin/python -m pytest -m "not browser"
+
+# A second environment: rlzoo's wheel beside the newest versions that setup.cfg admits, 7 GB with
+# PyPI's build of torch. vLLM needs a GPU and an older torch, so its wheel is only downloaded.
+NEWEST := build/newest
+UV_NEWEST := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/uv pip install --quiet --python $(NEWEST) --upgrade
+range = '$(shell grep -o '^ *$(1)>=.*' setup.cfg | tr -d ' ')'
+
+# Packages that come as source are built with the environment's setuptools and torch.
+newest: .venv/.created
+	.venv/bin/uv venv --quiet --allow-existing --python .venv/bin/python $(NEWEST)
+	$(UV_NEWEST) pip setuptools $(call range,torch) $(PIP_ARGS)
+	.venv/bin/uv build --quiet --clear --python $(NEWEST) --no-build-isolation --out-dir $(NEWEST)/dist
+	$(UV_NEWEST) --no-build-isolation --reinstall-package rlzoo-llm $(PIP_ARGS) \
+		"$$(echo $(NEWEST)/dist/*.whl)[test,deepspeed,peft,qlora,curate,tasks,gguf]"
+	.venv/bin/python -m pip download --quiet --no-deps --only-binary :all: --dest $(NEWEST)/vllm \
+		$(call range,vllm) $(PIP_ARGS)
+
+test-newest: $(RUN_STAMP) newest
+	$(NEWEST)/bin/python -m pytest -m "not slow and not browser and not vllm and not locked"
+	$(NEWEST)/bin/python -m pytest -n 0 -m "" --capture=no tests/newest
+
+test-newest-short: newest
+	$(NEWEST)/bin/python -m pytest -n 2 tests/newest tests/test_private_names.py \
+		tests/models/test_fused.py tests/models/test_packed.py
 
 # The pages of rlzoo.report in a real browser: Chromium has to be on PATH.
 test-browser: venv

@@ -22,6 +22,7 @@ from tests.offline import guard_sockets, offline
 if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
     from transformers import Qwen2ForCausalLM
 
+collect_ignore = ["newest"]  # `make test-newest` names them, in another environment
 VOCABULARY = 40
 LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE")
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too

@@ -137,6 +137,7 @@ def test_lock_meets_all_requirements() -> None:
     assert [line for line in lines if unmet(Requirement(line), locked)] == []
 
 
+@pytest.mark.locked
 @pytest.mark.parametrize("python", PYTHONS)
 def test_the_lock_is_complete(python: str) -> None:
     """It is installed with --no-deps, so that whatever it leaves out is missing."""
@@ -154,6 +155,7 @@ def test_the_lock_is_complete(python: str) -> None:
     assert missing == []
 
 
+@pytest.mark.locked
 def test_every_locked_package_allows_every_supported_python() -> None:
     """Debian 12 has Python 3.11.2."""
     refusing = {
