@@ -307,7 +307,7 @@ def test_bad_settings_fail_at_start_up(override, words):
 def test_missing_peft_is_an_error_with_the_install_command(monkeypatch):
     importlib.import_module("transformers.trainer_utils")  # imports peft if it is installed
     monkeypatch.setitem(sys.modules, "peft", None)
-    with pytest.raises(UserError, match="pip install 'peft>="):
+    with pytest.raises(UserError, match="pip install 'peft[<>]"):
         start("model.lora={r: 8}")
 
 
