@@ -187,6 +187,8 @@ def explain(error: BaseException, cfg: DictConfig) -> str | None:
                 f"The run directory can no longer be written to: {cause}. {saved_state(cfg)} Make"
                 f" it writable and go on with run_dir={cfg.run_dir} ckpt_path=last."
             )
+        if type(cause).__name__ == "OutOfMemoryError" and hasattr(cause, "__notes__"):
+            return cause.__notes__[-1]  # of the loop
         if "EADDRINUSE" in str(cause):
             return port_in_use(os.environ.get("MASTER_PORT", "chosen by Lightning"))
         if type(cause).__name__ == "MisconfigurationException":

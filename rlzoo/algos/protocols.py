@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from rlzoo.diagnosis.causes import TrainedModule
 
@@ -30,6 +30,8 @@ class TrainingLoop(Protocol):
     update_loss: Tensor | None
 
     def attach(self, trainer: Trainer) -> None: ...
+
+    def run_update(self, closure: Callable[[], Any]) -> Any: ...
 
     def release_offload(self) -> None: ...
 

@@ -77,6 +77,7 @@ def fit_memory(
 
 def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> None:
     """Gives the objects of a run the forecast's values for their arguments that are "auto"."""
+    data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens
     data.needs_offload = forecast.offloaded > 0
     if algo.has_auto_microbatches:

@@ -6,6 +6,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
+from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import Trainable
 from rlzoo.models.origin import Origin
 from rlzoo.models.source import PolicySource
@@ -33,6 +34,7 @@ class AssembledData(Protocol):
     replay: str | None
     tokens_per_microbatch: int
     needs_offload: bool
+    forecast: Forecast | None
 
 
 class Algorithm(Trainable, Protocol):

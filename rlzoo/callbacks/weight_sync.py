@@ -75,6 +75,10 @@ class WeightSync(Callback):
             run.engine.wake()
         self.sync(run, data, algo)
 
+    def restart_checks(self) -> None:
+        """Makes the next syncs count as the first ones, after a sleep before the first update."""
+        self.num_syncs = 0
+
     def sync(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
         """Wakes the engine and copies the weights; an offloaded trainer leaves the GPU first.
 

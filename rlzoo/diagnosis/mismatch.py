@@ -54,6 +54,11 @@ class MismatchMonitor:
         self.logprobs.append(torch.stack([trainer_logprobs, engine_logprobs]).float().cpu())
         self._figures = None
 
+    def truncate(self, count: int) -> None:
+        """Keeps the tokens of the first calls of `add` alone."""
+        del self.logprobs[count:]
+        self._figures = None
+
     def compare_scores(self, module: TrainedModule, indices: Iterable[int]) -> None:
         """Compares the step's rollouts at some indices, whose `old_logprobs` were computed.
 

@@ -27,6 +27,7 @@ FILES = (
     "config.yaml",
     "environment.json",
     "forecast.json",
+    "out_of_memory.json",
     "metrics.csv",
     "ledger.csv",
     "ranks.csv",

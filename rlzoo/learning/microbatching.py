@@ -300,6 +300,12 @@ def microbatch(
     return batch if "correct" in credit.targets else batch.replaced(correct=batch.correct.bool())
 
 
+def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
+    """Tokens of a microbatch, as `pack` counts them against its budget."""
+    lengths = batch.prompt_lengths + batch.response_lengths
+    return batch.input_ids.numel() if padded else int(lengths.sum())
+
+
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
     """Tokens of each rollout in the training passes, prompt and response, and of its response
     alone."""

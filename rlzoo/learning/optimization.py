@@ -286,5 +286,10 @@ class WeightedMeans:
             means[name] = float(total / weight)
         return means
 
+    def copy(self) -> "WeightedMeans":
+        means = WeightedMeans()
+        means._sums = dict(self._sums)  # `update` replaces tensors, and changes none
+        return means
+
     def reset(self) -> None:
         self._sums = {name: torch.zeros_like(sums) for name, sums in self._sums.items()}

@@ -266,6 +266,8 @@ sections:
       meaning: updates
     - names: [time/policy_change]
       meaning: the passes for `step_kl`
+    - names: [time/rehearsal]
+      meaning: on a GPU, the [rehearsal](scale.md#running-out-of-memory) of the largest update
     - names: [time/planning]
       meaning: the sampler's choice of budgets, with GVM's gradient norms
     - names: [time/weight_sync, time/engine_start]
@@ -318,6 +320,10 @@ sections:
       meaning: >-
         with partial rollouts: tokens of groups that have not ended. At the end of a run, these have
         never trained
+    - names: [out_of_memory]
+      meaning: >-
+        how often the trainer [ran out of memory](scale.md#running-out-of-memory) and repeated its
+        work. The tokens of the dropped work count in full
     - names: [hints/too_long]
       meaning: responses that are too long to learn from a [hint](distillation.md)
     - names: [forward/PHASE, backward/PHASE]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from numbers import Real
@@ -100,6 +100,11 @@ class StepMetrics:
         )
         if not self.discards:
             self.calls[name].append(call)
+
+    def truncate(self, counts: Mapping[str, int]) -> None:
+        """Keeps so many of the first calls of each name, and no other name."""
+        kept = {name: self.calls[name][:count] for name, count in counts.items()}
+        self.calls = defaultdict(list, kept)
 
     def take(self) -> dict[str, Logged]:
         """The value of each name over the calls of all ranks since the last time; collective."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.learning.scoring import scoring_batches
+from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.gradnorms import backward_norms, head_gradient_norms
 from rlzoo.models.logprobs import is_packed, response_hidden
@@ -22,9 +24,15 @@ if TYPE_CHECKING:
     from rlzoo.callbacks.state import Run
     from rlzoo.rollouts.datamodule import RolloutDataModule
 
+NORMS = "the sampler's gradient norms"
+
 
 def generate_pilots(
-    run: Run, data: RolloutDataModule, sampler: Sampler, algo: PolicyAlgorithm
+    run: Run,
+    data: RolloutDataModule,
+    sampler: Sampler,
+    algo: PolicyAlgorithm,
+    repeat: Repeat = run_once,
 ) -> Rollouts:
     """Generates pilots for every prompt of the next plan and passes them to the sampler.
 
@@ -34,7 +42,9 @@ def generate_pilots(
     budgets = [sampler.pilots] * len(prompts)
     rollouts = run.generator.generate(prompts, budgets, "pilot", data.rollout_step)
     run.sleep_engine()
-    norms = response_norms(run, sampler, algo, rollouts) if sampler.needs == "norms" else None
+    norms = None
+    if sampler.needs == "norms":
+        norms = repeat(NORMS, partial(response_norms, run, sampler, algo, rollouts))
     sampler.observe(Observation.from_rollouts(rollouts, norms, pilots=True))
     correct = rollouts.correct[rollouts.judged] if rollouts.judged.any() else rollouts.correct
     run.row["pilot/accept_rate"] = float(correct.double().mean())

@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.learning.auto_lr import AutoLR, PolicyChange, peak_lr, set_peak_lr, target_share
 from rlzoo.learning.scoring import count_tokens, scoring_batches
+from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.logprobs import response_hidden, shares_prompts
 from rlzoo.models.rounding import number_format, rounding_errors
@@ -21,11 +22,12 @@ from rlzoo.ranks import all_gather, world
 from rlzoo.types import RolloutBatch, Rollouts, collate
 
 MAX_RESPONSES = 16
-MAX_POSITIONS = 512  # of all of them: 0.3 GB of host memory with 152,000 tokens in the vocabulary
+MAX_POSITIONS = 512  # of all of them: 0.3 GB with 152,000 tokens in the vocabulary
 TOKENS_PER_MEASURED = 32  # that a run reads or generates for each one that it measures at
 MAX_INTERVAL = 16  # rollout steps between two measurements
 MEASUREMENTS_PER_DOUBLING = 4  # of the steps so far, at least, with an automatic rate
 HEAD_ROWS = 8192  # that are converted to float32 at once
+MEASURING = "the measurement of step_kl"
 
 
 def measured_indices(rollouts: Rollouts) -> list[int]:
@@ -63,23 +65,31 @@ def apply_auto_lr(algo: PolicyAlgorithm) -> None:
 
 
 class ChangeMeter:
-    """The measurement of one rollout step, constructed before its updates; collective."""
+    """The measurement of one rollout step, constructed before its updates; collective.
 
-    def __init__(self, algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
+    It computes on the policy's device. The first distributions wait in host memory meanwhile.
+    """
+
+    def __init__(
+        self, algo: PolicyAlgorithm, rollouts: Rollouts, repeat: Repeat = run_once
+    ) -> None:
         self.algo = algo
+        self.rollouts = rollouts
+        self.repeat = repeat
         length = float(rollouts.lengths.double().mean())
         self.share = target_share(rollouts.rollout_step + 1, length)
         indices = measured_indices(rollouts)
         by_rank = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, algo.pads)
-        self.batches = [collate(rollouts.rows(x), algo.pad_token_id) for x in by_rank[world()[0]]]
+        self.microbatches = by_rank[world()[0]]
+        self.packed_tokens = algo.tokens_per_microbatch
         self.stride = math.ceil(int(rollouts.lengths[indices].sum()) / MAX_POSITIONS)
         self.num_tokens = sum(map(rollouts.num_tokens, indices))
         if shares_prompts(algo.policy):
             self.num_tokens = count_tokens(rollouts, by_rank)
         self.schedule = 0.0  # see `lr_correction`; a skipped update has the rate 0
         self.factor = 0.0  # of the schedule, in the update that began last
-        self.before = self.distributions()
-        self.rounding = self.measure_rounding()
+        self.before, self.entropy = repeat(MEASURING, self.measure_start)
+        self.rounding = repeat(MEASURING, self.measure_rounding)
 
     def before_update(self) -> None:
         self.count_last_update()
@@ -96,12 +106,16 @@ class ChangeMeter:
         self.count_last_update()
         if self.schedule == 0:
             return {}
-        kl = max(self.divergence() - self.rounding, 0.0)
-        entropy = mean_over_ranks(torch.special.entr(self.before.exp()).sum(-1))
+        kl = max(self.repeat(MEASURING, self.divergence) - self.rounding, 0.0)
         if self.algo.auto_lr is not None:
-            change = PolicyChange(kl, entropy, self.rounding)
+            change = PolicyChange(kl, self.entropy, self.rounding)
             self.algo.auto_lr.update(change, self.share, self.schedule)
-        return {"step_kl": kl, "step_entropy": entropy}
+        return {"step_kl": kl, "step_entropy": self.entropy}
+
+    def measure_start(self) -> tuple[Tensor, float]:
+        """The distributions in host memory, and their mean entropy."""
+        logprobs = self.distributions()
+        return logprobs.cpu(), mean_over_ranks(torch.special.entr(logprobs.exp()).sum(-1))
 
     def measure_rounding(self) -> float:
         """The KL between two passes of the unchanged policy that round differently."""
@@ -113,21 +127,30 @@ class ChangeMeter:
 
     def divergence(self) -> float:
         """KL(policy at the start || policy now) per token."""
-        log_ratios = self.distributions().sub_(self.before)  # [M, V]
-        return mean_over_ranks(-log_ratios.mul_(self.before.exp()).sum(-1))
+        now = self.distributions()  # [M, V]
+        before = self.before.to(now.device)
+        return mean_over_ranks(-now.sub_(before).mul_(before.exp()).sum(-1))
 
     @torch.no_grad()
     def distributions(self) -> Tensor:
-        """[M, V] log-probs of all tokens at the M positions of this rank, on the CPU."""
+        """[M, V] log-probs of all tokens at the M positions of this rank."""
         algo = self.algo
         algo.ledger.record_passes("policy_change", self.num_tokens)
         logprobs = []
         with algo.ledger.phase("policy_change"), algo.in_training():
-            for batch in self.batches:
+            for indices in self.fitting_microbatches():
+                batch = collate(self.rollouts.rows(indices), algo.pad_token_id)
                 arguments = algo.policy, batch.to(algo.device), self.stride
                 logits = run_as_forward(algo.policy, strided_logits, *arguments)
-                logprobs.append((logits / algo.temperature).log_softmax(-1).cpu())
+                logprobs.append((logits / algo.temperature).log_softmax(-1))
         return torch.cat(logprobs)
+
+    def fitting_microbatches(self) -> list[list[int]]:
+        """The responses of each pass, always in the same order: one by one if a single process has
+        lowered the size of microbatches since the first pass."""
+        if self.algo.tokens_per_microbatch >= self.packed_tokens or world()[1] > 1:
+            return self.microbatches
+        return [[i] for indices in self.microbatches for i in indices]
 
 
 def strided_logits(policy: PreTrainedModel, batch: RolloutBatch, stride: int) -> Tensor:

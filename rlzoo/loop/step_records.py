@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import torch
@@ -13,7 +14,7 @@ from rlzoo.ranks import all_gather
 
 if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
-    from rlzoo.types import Rollouts, Update
+    from rlzoo.types import RolloutBatch, Rollouts, Update
 
 
 def record_results(
@@ -82,6 +83,17 @@ def record_passes(
     algo.ledger.record_passes("training", tokens, backward=True)
     if saved := algo.passes * sum(map(rollouts.num_tokens, trained)) - tokens:
         algo.ledger.counts["saved/training"] += saved
+
+
+def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> int:
+    """Tokens of the passes over some microbatches of this rank, with a shared prompt once."""
+    tokens = 0
+    for batch in microbatches:
+        lengths = batch.prompt_lengths + batch.response_lengths
+        if shares_prompts(algo.policy):
+            lengths = lengths - shared_lengths(batch)
+        tokens += int(lengths[batch.response_lengths > 0].sum())
+    return tokens
 
 
 def record_means(

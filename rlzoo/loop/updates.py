@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -15,13 +16,16 @@ from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning import microbatching
 from rlzoo.learning.advantages import as_credit, group_stats, response_advantages
 from rlzoo.learning.selection import add_unselected, kept_indices, selected_groups, warn_if_single
+from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.step_records import at_indices, record_costs, record_results
 from rlzoo.loop.stored_responses import add_stored_responses
 from rlzoo.samplers.base import Sampler
-from rlzoo.types import Credit, DeclaredScores, Rollouts, Update
+from rlzoo.types import Credit, DeclaredScores, RolloutBatch, Rollouts, Update
 
 if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
+
+SCORING = "a scoring pass"
 
 
 def ignore_progress(n: int) -> None:
@@ -33,9 +37,10 @@ def prepare_updates(
     algo: PolicyAlgorithm,
     on_progress: Callable[[int], None] = ignore_progress,
     sampler: Sampler | None = None,
+    repeat: Repeat = run_once,
 ) -> list[Update]:
     """This rank's microbatches of each update of a rollout step. The sampler may exclude responses
-    from training and weight the others."""
+    from training and weight the others; `repeat` runs the scoring passes."""
     sampler = sampler or Sampler()
     passes = algo.logprob_passes
 
@@ -50,18 +55,22 @@ def prepare_updates(
 
     # Scores, such as old log-probs, and advantages.
     if passes.advantages_need_scores:
-        compute_scores(algo, batch, groups, on_progress)
+        repeat(SCORING, partial(compute_scores, algo, batch, groups, on_progress))
         credit = compute_advantages(algo, batch)
     else:  # responses without an advantage may need no score
         credit = compute_advantages(algo, batch)
-        compute_scores(algo, batch, passes.groups_to_score(batch, groups, credit), on_progress)
+        to_score = passes.groups_to_score(batch, groups, credit)
+        repeat(SCORING, partial(compute_scores, algo, batch, to_score, on_progress))
 
     # Microbatches of the responses that have a gradient.
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
     batch.needs_forward[sorted(passes.with_gradient(groups, credit))] = True
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    updates = make_updates(algo, batch, groups, credit, rank=rank, world_size=world_size)
+    make = partial(make_updates, algo, batch, groups, credit, rank=rank, world_size=world_size)
+    updates = make()
+    for update in updates:
+        update.repack = partial(microbatches_of, make, update.index)
 
     # For logs and ledger.
     advantages = response_advantages(batch, credit if algo.uses_advantages else None)
@@ -195,6 +204,10 @@ def make_updates(
         ]
         updates.append(Update(batches, index, last=index == len(steps) - 1))
     return updates
+
+
+def microbatches_of(make: Callable[[], list[Update]], index: int) -> list[RolloutBatch]:
+    return make()[index].microbatches
 
 
 def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:

@@ -67,6 +67,7 @@ from rlzoo.errors import UserError
 from rlzoo.introspection import ClassSignature, unset_arguments
 from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import Limits, check_epoch
+from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.ranks import world
@@ -162,6 +163,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         "partial_rollout_tokens",  # open groups go on with the new number
     )
     tokens_per_microbatch = AUTO_TOKENS  # that fit into memory beside the engine
+    forecast: Forecast | None = None  # of the run's memory
     needs_offload = False  # whether the memory forecast has the trainer offloaded
     released_defaults: dict[str, Any] | None = None  # of the sampler, in a released version's run
     source: PromptSource

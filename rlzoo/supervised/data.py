@@ -155,6 +155,7 @@ class SFTDataModule(lightning.LightningDataModule):
         self._mixed_order: MixedCorpusOrder | None = None  # in their place, if sources have weights
         self.val_pairs: Sequence[Pair] = ()
         self._validation: list[RolloutBatch] = []
+        self._validation_budget = 0
         self.rollout_step = 0
         self._fingerprint: dict[str, Any] = {}
 
@@ -323,7 +324,9 @@ class SFTDataModule(lightning.LightningDataModule):
 
     def validation(self, budget: int, padded: bool) -> list[RolloutBatch]:
         """This rank's microbatches of the validation examples."""
-        if not self._validation:
+        if not self._validation or budget != self._validation_budget:
+            self._validation = []
+            self._validation_budget = budget
             for start in range(0, len(self.val_pairs), self.batch_size):
                 pairs = self.val_pairs[start : start + self.batch_size]
                 self._validation += self.update(pairs, budget, padded, *world()).microbatches

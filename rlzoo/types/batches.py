@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from rlzoo.compatibility import renamed_attribute
@@ -141,7 +141,10 @@ class Update:
         last: whether the update is the last one of its rollout step.
         first_microbatch: index of the first microbatch here, if `split` has divided the update.
         is_last_part: False for a part of a divided update that others follow.
+        repack: makes the microbatches again, for the algorithm's present `tokens_per_microbatch`.
     """
+
+    repack: Callable[[], list[RolloutBatch]] | None = None
 
     def __init__(
         self,

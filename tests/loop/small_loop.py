@@ -32,6 +32,7 @@ def set_up(loop: LoopCallback, run: Run, algo: torch.nn.Module) -> None:
     loop.run = run
     loop.data = Data()
     loop.algo = algo
+    loop.memory = SimpleNamespace(repeat=lambda name, work, *_: work(), offloading=None)
 
 
 def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, SimpleNamespace]:

@@ -1,0 +1,285 @@
+"""Goes on with less memory when a pass of the trainer runs out of it.
+
+On a single device, the pass is dropped and repeated. Under a distributed strategy it cannot be,
+since the other ranks wait in its collectives: the run ends, and its next start has the reductions.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+import torch
+from lightning.pytorch.strategies import SingleDeviceStrategy
+from torch import nn
+from transformers import PreTrainedModel
+
+from rlzoo.errors import UserError, first_line
+from rlzoo.memory.offload import Offload, check_supported
+from rlzoo.memory.reductions import (
+    Leeway,
+    Reductions,
+    combine,
+    leeway_of,
+    read_reductions,
+    write_reductions,
+)
+from rlzoo.models.policy import set_checkpointing
+from rlzoo.ranks import all_gather, world
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base import PolicyAlgorithm
+    from rlzoo.callbacks.state import Run
+    from rlzoo.logs.step_metrics import StepMetrics
+    from rlzoo.memory.forecast import Forecast
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+SMALLER_RUN = (
+    "Lower datamodule.max_response_tokens, or use model.lora, model.quantization=nf4 or more GPUs."
+)
+
+
+class Failure(NamedTuple):
+    """Work that ran out of memory and could not be repeated."""
+
+    name: str
+    reductions: Reductions | None  # with which it may fit; None if there are none left
+
+
+class Repeat(Protocol):
+    """`MemoryGuard.repeat`."""
+
+    def __call__(self, name: str, work: Callable[[], T]) -> T: ...
+
+
+def run_once(name: str, work: Callable[[], T]) -> T:
+    """In place of `MemoryGuard.repeat`, outside of a run."""
+    return work()
+
+
+class MemoryGuard:
+    """Holds the reductions of a run, applies them, and repeats work that did not fit.
+
+    Args:
+        forecast: of the run; None if a program has built all its parts.
+
+    Attributes:
+        leeway: what may be reduced.
+        reductions: what is.
+    """
+
+    def __init__(
+        self,
+        algo: PolicyAlgorithm,
+        run: Run,
+        step_metrics: StepMetrics,
+        forecast: Forecast | None = None,
+    ) -> None:
+        self.algo = algo
+        self.run = run
+        self.step_metrics = step_metrics
+        self.leeway = leeway_of(forecast) if forecast else Leeway(algo.has_auto_microbatches)
+        self.reductions = Reductions()
+        self.failure: Failure | None = None
+        self.initial_rows = self.engine_rows
+        run_dir = run.record.get("config", {}).get("run_dir")
+        self.run_dir = None if run_dir is None else Path(run_dir)
+
+    # --- reductions -------------------------------------------------------------------------
+
+    def resume(self) -> None:
+        """Applies the reductions of the checkpoint, and of a start that ran out of memory after it;
+        collective."""
+        left = Reductions() if self.run_dir is None else read_reductions(self.run_dir)
+        reductions = self.leeway.allowed(combine(all_gather(combine([self.reductions, left]))))
+        self.reductions = Reductions()
+        if reductions != Reductions():
+            self.reduce(reductions, "This run has run out of GPU memory before")
+
+    def reduce(self, reductions: Reductions, reason: str) -> None:
+        """Changes the settings, and says so."""
+        algo = self.algo
+        if tokens := reductions.tokens_per_microbatch:
+            algo.tokens_per_microbatch = min(tokens, algo.tokens_per_microbatch)
+        if reductions.gradient_checkpointing:
+            for model in trained_models(algo):
+                set_checkpointing(model, True, "The policy")
+        if reductions.offload_trainer and self.can_offload:
+            self.run.offload = Offload(algo, self.run.engine, self.run.prefetches)
+        if reductions.max_rows and self.engine_rows:
+            vars(self.run.engine)["max_rows"] = min(reductions.max_rows, self.engine_rows)
+        self.reductions = combine([self.reductions, reductions])
+        if algo.trainer.is_global_zero:
+            log.warning(f"{reason}, so it goes on with {reductions}.")
+
+    def next_reduction(self, failed_tokens: float = math.inf) -> Reductions | None:
+        """The next one for the trainer's passes; None if there is none left.
+
+        Args:
+            failed_tokens: of the microbatch that did not fit; larger sizes would not split it.
+        """
+        _, *smaller = self.leeway.microbatch_sizes(self.algo.tokens_per_microbatch)
+        if smaller and self.leeway.auto_tokens:
+            splitting = (tokens for tokens in smaller if tokens < failed_tokens)
+            return Reductions(tokens_per_microbatch=next(splitting, smaller[-1]))
+        if self.can_checkpoint:
+            return Reductions(gradient_checkpointing=True)
+        return None
+
+    def offloading(self) -> Reductions | None:
+        """The reduction for a weight sync; None if there is none left."""
+        return Reductions(offload_trainer=True) if self.can_offload else None
+
+    @property
+    def lacks_checkpointing(self) -> bool:
+        policy = self.algo.policy
+        return policy.supports_gradient_checkpointing and not policy.is_gradient_checkpointing
+
+    @property
+    def can_checkpoint(self) -> bool:
+        return self.leeway.auto_checkpointing and self.lacks_checkpointing
+
+    @property
+    def can_offload(self) -> bool:
+        run = self.run
+        if not self.leeway.auto_offload or isinstance(run.offload, Offload):
+            return False
+        try:
+            check_supported(self.algo.trainer, run.engine, run.prefetches)
+        except UserError:
+            return False
+        return hasattr(run.engine, "asleep")
+
+    @property
+    def engine_rows(self) -> int | None:
+        """`max_rows` of engine=transformers, which lowers it by itself; None for other engines."""
+        return getattr(self.run.engine, "max_rows", None) if self.run.engine_name else None
+
+    # --- work that runs out of memory -------------------------------------------------------
+
+    def repeat(
+        self,
+        name: str,
+        work: Callable[[], T],
+        reduction: Callable[[], Reductions | None] | None = None,
+    ) -> T:
+        """Does some work; again and with less memory, each time that it runs out of it.
+
+        Args:
+            name: of the work, for messages: "an update".
+            work: reads `algo.tokens_per_microbatch` when it is called.
+            reduction: finds the next one; None is `next_reduction`.
+        """
+        while True:
+            drop_partial_work = self.mark_progress()
+            try:
+                return work()
+            except torch.OutOfMemoryError:
+                reductions = (reduction or self.next_reduction)()
+                is_alone = isinstance(self.algo.trainer.strategy, SingleDeviceStrategy)
+                if reductions is None or not is_alone:
+                    self.failure = Failure(name, reductions)
+                    raise
+            # Only here are the tensors of the work free, since the traceback refers to them.
+            drop_partial_work()
+            free_cached_memory()
+            self.run.ledger.counts["out_of_memory"] += 1
+            self.reduce(reductions, f"The run is out of GPU memory in {name}")
+
+    def mark_progress(self) -> Callable[[], None]:
+        """A function that removes the gradients and metrics that passes add from now on. Their
+        tokens and seconds stay counted."""
+        algo = self.algo
+        means = algo.means.copy()
+        num_compared = len(algo.mismatch.logprobs)
+        logged = {name: len(calls) for name, calls in self.step_metrics.calls.items()}
+
+        def drop() -> None:
+            algo.zero_grad()
+            algo.means = means
+            algo.mismatch.truncate(num_compared)
+            self.step_metrics.truncate(logged)
+
+        return drop
+
+    def give_up(self, error: BaseException, is_training: bool) -> str:
+        """Leaves the next reduction for the next start, and returns the message to end with.
+
+        Args:
+            is_training: whether the error is from an update, also if `repeat` has not seen it.
+        """
+        failure = self.failure
+        if failure is None and is_training:
+            failure = Failure("an update", self.next_reduction())
+        rank, ranks = world()
+        gpu = f"The GPU of rank {rank}" if ranks > 1 else "The GPU"
+        if failure is None:
+            return f"{gpu} is out of memory: {first_line(error)} {SMALLER_RUN}"
+        name, reductions = failure
+        problem = f"{gpu} is out of memory in {name}, with {self.describe_microbatches()}."
+        if reductions is None:
+            return f"{problem} {self.advice()}"
+        if self.run_dir is None:
+            return f"{problem} Resume the last checkpoint with {reductions}."
+        write_reductions(self.run_dir, combine([self.reductions, reductions]))
+        return (
+            f"{problem} Add run_dir={self.run_dir} ckpt_path=auto to the same command: it goes on"
+            f" from the last checkpoint with {reductions}."
+        )
+
+    def describe_microbatches(self) -> str:
+        largest, *_ = self.leeway.microbatch_sizes(self.algo.tokens_per_microbatch)
+        return f"microbatches of up to {largest:,} tokens"
+
+    def advice(self, tokens: int | None = None) -> str:
+        """What the user can change when the run itself can reduce nothing.
+
+        Args:
+            tokens: of the largest microbatch that fits, if that is measured.
+        """
+        configured = self.algo.tokens_per_microbatch
+        _, *smaller = self.leeway.microbatch_sizes(configured)
+        candidates = [size for size in smaller if tokens is None or size <= tokens]
+        if candidates:
+            return (
+                f"algo.tokens_per_microbatch={configured} is set, so it stays. Set"
+                f" algo.tokens_per_microbatch={candidates[0]}, or auto."
+            )
+        if self.lacks_checkpointing:
+            return "Set model.gradient_checkpointing=true."
+        return SMALLER_RUN
+
+    # --- checkpoints ------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.engine_rows != self.initial_rows:
+            return asdict(replace(self.reductions, max_rows=self.engine_rows))
+        return asdict(self.reductions)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """`resume` applies it."""
+        self.reductions = Reductions(**state)
+
+
+def trained_models(module: nn.Module) -> Iterator[PreTrainedModel]:
+    """The outermost transformers models in a module, such as policy and critic."""
+    for child in module.children():
+        if isinstance(child, PreTrainedModel):
+            yield child
+        else:
+            yield from trained_models(child)
+
+
+def free_cached_memory() -> None:
+    """Returns to the device what dropped work has left in cycles and caches."""
+    gc.collect()
+    torch.clear_autocast_cache()
+    torch.cuda.empty_cache()

@@ -1,0 +1,205 @@
+"""Runs the largest microbatch on the GPU before the first response is generated, and reduces the
+run until it fits. The gradient of these passes is 0, and no optimizer steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+from lightning.pytorch.strategies import DeepSpeedStrategy
+from torch import Tensor, nn
+
+from rlzoo.errors import UserError
+from rlzoo.loop.out_of_memory import Failure, MemoryGuard, free_cached_memory
+from rlzoo.memory.inputs import MOMENTS
+from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.workload import trainer_hardware
+from rlzoo.models.gather import full_shape
+from rlzoo.models.loading import longest_sequence
+from rlzoo.ranks import all_gather
+from rlzoo.types import BatchRow, EmptyStepBatch, RolloutBatch, collate
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base import PolicyAlgorithm
+
+MARGIN = 0.02  # of the memory, for the loss and for microbatches of other shapes
+NUM_TOKEN_IDS = 256  # that the sequences are made of; every vocabulary has the first ones
+
+
+def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
+    """Reduces the run until its largest update fits on all ranks, and its engine beside the
+    optimizer's states; collective.
+
+    Args:
+        engine_bytes: that the engine takes when it wakes.
+
+    Raises:
+        UserError: the update does not fit with what is `auto`.
+    """
+    algo = guard.algo
+    with (
+        algo.ledger.phase("rehearsal"),
+        guard.step_metrics.recording(discard=True),
+        torch.random.fork_rng([algo.device]),
+    ):
+        reserved = reserve_states(algo)
+        fit_update(guard)
+        algo.zero_grad()
+        free_cached_memory()
+        has_room = all(all_gather(engine_bytes <= free_bytes()))
+        del reserved
+        free_cached_memory()
+    if not has_room and (offloading := guard.offloading()):
+        guard.reduce(offloading, "The run's engine does not fit beside the optimizer's states")
+
+
+def fit_update(guard: MemoryGuard) -> None:
+    sizes = guard.leeway.microbatch_sizes(guard.algo.tokens_per_microbatch)
+    tokens = largest_fitting(guard, sizes[::-1])
+    if tokens == sizes[0]:
+        return
+    problem = f"The run's largest update does not fit the GPU with {guard.describe_microbatches()}"
+    if tokens and guard.leeway.auto_tokens:
+        guard.reduce(Reductions(tokens_per_microbatch=tokens), problem)
+    elif guard.can_checkpoint:
+        guard.reduce(Reductions(gradient_checkpointing=True), problem)
+        fit_update(guard)
+    else:
+        raise UserError(f"{problem}. {guard.advice(tokens)}")
+
+
+def largest_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
+    """The largest of some ascending sizes whose pass fits on all ranks; 0 if none does.
+
+    Sharded ranks cannot go on after an error within a pass. So they try a size only if the peaks of
+    the smaller ones, extrapolated, leave room for it.
+    """
+    is_sharded = trainer_hardware(guard.algo.trainer).sharding != "ddp"
+    small = max(2, sizes[0] // 2)
+    measure_peak(guard, small, is_sharded)  # allocates the gradients
+    small_peak = measure_peak(guard, small, is_sharded)
+    fitting = 0
+    bytes_per_token = 0.0
+    for tokens in sizes:
+        if is_sharded and fitting:
+            expected = small_peak + bytes_per_token * (tokens - small)
+            if any(all_gather(expected > torch.cuda.memory_reserved() + free_bytes())):
+                break
+        peak = measure_peak(guard, tokens, is_sharded)
+        if math.inf in all_gather(peak):
+            break
+        fitting = tokens
+        bytes_per_token = (peak - small_peak) / max(1, tokens - small)
+    return fitting
+
+
+def measure_peak(guard: MemoryGuard, tokens: int, is_sharded: bool) -> float:
+    """Peak bytes of a pass of so many tokens; infinite if it runs out of memory."""
+    assert guard.leeway.longest is not None, "only runs with a forecast are rehearsed"
+    batch = random_microbatch(guard.algo, tokens, guard.leeway.longest)
+    torch.cuda.reset_peak_memory_stats()
+    try:
+        run_pass(guard.algo, batch)
+        return torch.cuda.max_memory_allocated()
+    except torch.OutOfMemoryError:
+        if is_sharded:
+            guard.failure = Failure("the rehearsal of an update", guard.next_reduction(tokens))
+            raise
+    free_cached_memory()
+    return math.inf
+
+
+def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> RolloutBatch:
+    """About so many tokens, in the fewest sequences of equal length. All its scores are 0."""
+    config = algo.policy.config
+    longest = int(min(longest, longest_sequence(config) or math.inf))
+    num_rows = math.ceil(tokens / longest)
+    length = tokens // num_rows
+    start = max(1, length - algo.max_response_tokens)
+    num_ids = min(NUM_TOKEN_IDS, config.get_text_config().vocab_size)
+    ids = torch.randint(num_ids, (num_rows, length), generator=torch.Generator().manual_seed(0))
+    batch = collate([BatchRow(row[:start].tolist(), row[start:]) for row in ids])
+    return EmptyStepBatch(batch.tensors(), batch.divisor)
+
+
+def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
+    """A forward and a backward pass, as for a microbatch that is not the last of its update.
+
+    It calls no loss of the algorithm, which might keep statistics of what it has seen.
+    """
+
+    def zero_loss() -> Tensor:
+        scores = algo.forward_scores(batch.to(algo.device))
+        return 0.0 * torch.stack([score.float().sum() for score in scores.values()]).sum()
+
+    strategy = algo.trainer.strategy
+    if isinstance(strategy, DeepSpeedStrategy):  # it adds the zeros to the first update's gradient
+        engine = strategy.deepspeed_engine
+        engine.set_gradient_accumulation_boundary(False)
+        with replaced_forward(algo, zero_loss):
+            engine.backward(engine())
+        return
+    with algo.in_training():
+        loss = zero_loss()
+        with torch.autocast(algo.device.type, enabled=False):
+            loss.backward()
+
+
+@contextmanager
+def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterator[None]:
+    """Context in which a call of the module calls the function."""
+    original = vars(module).get("forward")
+    module.forward = function
+    try:
+        yield
+    finally:
+        if original is None:
+            del module.forward  # uncovers the method of the class
+        else:
+            module.forward = original
+
+
+def reserve_states(algo: PolicyAlgorithm) -> list[Tensor]:
+    """Memory in place of the states that the optimizer allocates in its first step, and a margin;
+    collective. A UserError if it does not fit."""
+    margin = int(MARGIN * (torch.cuda.memory_reserved() + free_bytes()))
+    states = pending_state_bytes(algo)
+    try:
+        reserved = [
+            torch.empty(n, dtype=torch.uint8, device=algo.device) for n in (*states, margin)
+        ]
+    except torch.OutOfMemoryError:
+        reserved = []
+    if not all(all_gather(bool(reserved))):
+        raise UserError(
+            f"The optimizer's states, {sum(states) / 1e9:.3g} GB, do not fit on the GPU beside the"
+            " weights. Use model.lora, or more GPUs with strategy=fsdp."
+        )
+    return reserved
+
+
+def pending_state_bytes(algo: PolicyAlgorithm) -> list[int]:
+    """Bytes of this rank's optimizer state for each parameter; none if the states exist, if they
+    are in host memory, or if the optimizer is unknown."""
+    hardware = trainer_hardware(algo.trainer)
+    optimizer = algo.trainer.optimizers[0]
+    if optimizer.state or hardware.offload:
+        return []
+    name = type(getattr(optimizer, "optimizer", optimizer)).__name__  # DeepSpeed wraps it
+    ranks = 1 if hardware.sharding == "ddp" else algo.trainer.world_size
+    is_float32 = hardware.sharding.startswith("zero")  # whatever the weights are
+    sizes = []
+    for parameter in algo.parameters():
+        if parameter.requires_grad:
+            element = 4 if is_float32 else parameter.element_size()
+            per_element = MOMENTS.get(name, 0) * element // 4
+            sizes.append(per_element * full_shape(parameter).numel() // ranks)
+    return sizes
+
+
+def free_bytes() -> int:
+    """Of this rank's GPU, besides PyTorch's cache."""
+    return torch.cuda.mem_get_info()[0]

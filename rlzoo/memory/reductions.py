@@ -1,0 +1,114 @@
+"""What a run gives up when it has less memory than the forecast assumed, and in which order:
+smaller microbatches, then gradient checkpointing, then the trainer in host memory.
+
+Only settings that are `auto` change. `rlzoo.loop.out_of_memory` applies the reductions.
+"""
+
+import json
+import math
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from pydantic import PositiveInt, TypeAdapter, ValidationError
+
+from rlzoo.errors import UserError
+from rlzoo.memory.forecast import Forecast
+
+FILE = "out_of_memory.json"
+MIN_TOKENS = 256  # of a microbatch, if the longest sequence is unknown
+
+
+@dataclass(frozen=True)
+class Reductions:
+    """The settings that a run has changed to need less memory; the defaults change nothing."""
+
+    tokens_per_microbatch: PositiveInt | None = None
+    gradient_checkpointing: bool = False
+    offload_trainer: bool = False
+    max_rows: PositiveInt | None = None  # of engine=transformers
+
+    def __str__(self) -> str:
+        """As on the command line."""
+        settings = {
+            "algo.tokens_per_microbatch": self.tokens_per_microbatch,
+            "model.gradient_checkpointing": self.gradient_checkpointing,
+            "offload_trainer": self.offload_trainer,
+            "engine.max_rows": self.max_rows,
+        }
+        return " ".join(f"{key}={json.dumps(value)}" for key, value in settings.items() if value)
+
+
+def combine(reductions: Iterable[Reductions]) -> Reductions:
+    """Of each setting, the value that needs the least memory."""
+    reductions = list(reductions)
+    tokens = filter(None, (x.tokens_per_microbatch for x in reductions))
+    rows = filter(None, (x.max_rows for x in reductions))
+    return Reductions(
+        tokens_per_microbatch=min(tokens, default=None),
+        gradient_checkpointing=any(x.gradient_checkpointing for x in reductions),
+        offload_trainer=any(x.offload_trainer for x in reductions),
+        max_rows=min(rows, default=None),
+    )
+
+
+class Leeway(NamedTuple):
+    """Which settings of a run are `auto`, and the sizes between which its microbatches lie."""
+
+    auto_tokens: bool = False
+    auto_checkpointing: bool = False
+    auto_offload: bool = False
+    auto_rows: bool = False
+    longest: int | None = None  # tokens of the longest sequence; None without a forecast
+    min_tokens: int = MIN_TOKENS  # that always share a microbatch: a sequence, or a pair
+    update_tokens: float = math.inf  # of a rank's largest update
+
+    def allowed(self, reductions: Reductions) -> Reductions:
+        """The reductions without those of settings that the user has set."""
+        return replace(
+            reductions,
+            tokens_per_microbatch=reductions.tokens_per_microbatch if self.auto_tokens else None,
+            gradient_checkpointing=reductions.gradient_checkpointing and self.auto_checkpointing,
+            offload_trainer=reductions.offload_trainer and self.auto_offload,
+            max_rows=reductions.max_rows if self.auto_rows else None,
+        )
+
+    def microbatch_sizes(self, tokens_per_microbatch: int) -> list[int]:
+        """Tokens of the largest microbatch that a setting gives, then half as many each time, down
+        to `min_tokens`."""
+        sizes = []
+        tokens = int(min(tokens_per_microbatch, self.update_tokens))
+        while tokens > self.min_tokens:
+            sizes.append(tokens)
+            tokens //= 2
+        return [*sizes, self.min_tokens]
+
+
+def leeway_of(forecast: Forecast) -> Leeway:
+    inputs = forecast.inputs
+    return Leeway(
+        auto_tokens=inputs.tokens is None,
+        auto_checkpointing=inputs.auto_recompute,
+        auto_offload=inputs.offload_trainer is None and inputs.can_offload,
+        auto_rows=inputs.engine.rows is None,
+        longest=inputs.longest,
+        min_tokens=inputs.unsplit,
+        update_tokens=inputs.update_tokens,
+    )
+
+
+def write_reductions(run_dir: Path, reductions: Reductions) -> None:
+    """Leaves them for the next start of a run that has to end."""
+    (run_dir / FILE).write_text(json.dumps(asdict(reductions), indent=2) + "\n")
+
+
+def read_reductions(run_dir: Path) -> Reductions:
+    """What `write_reductions` has left, if anything; a UserError if the file is damaged."""
+    path = run_dir / FILE
+    if not path.exists():
+        return Reductions()
+    try:
+        return TypeAdapter(Reductions).validate_json(path.read_bytes())
+    except ValidationError as error:
+        raise UserError(f"{path} is damaged ({error.errors()[0]['msg']}). Remove it.") from None

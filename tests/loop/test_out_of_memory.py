@@ -1,0 +1,223 @@
+"""A run whose passes run out of memory ends as one that had the smaller sizes from the start."""
+
+import json
+import random
+
+import lightning
+import pytest
+
+from rlzoo import GRPO, RolloutDataModule
+from rlzoo.errors import UserError
+from rlzoo.loop.rehearsal import random_microbatch, run_pass
+from rlzoo.memory.reductions import FILE, Leeway, Reductions, read_reductions, write_reductions
+from tests import warm
+from tests.forked import Ranks
+from tests.loop import whole_runs
+from tests.loop.out_of_memory import (
+    SGD,
+    RunOutOfMemory,
+    assert_close_runs,
+    column,
+    initial_weights,
+    planted,
+    saved_reductions,
+)
+from tests.supervised.sft_runs import SMALL as SUPERVISED
+
+QUICK = (*SGD, "callbacks.validation=null", "callbacks.export=null")
+GVM = ("sampler=gvm", "sampler.pilots=4", "limits.max_responses=48")
+ALGORITHMS = {
+    "grpo": ("algo.kl_coef=0.1",),
+    "ppo": ("algo=ppo", "algo.critic_lr=0.001"),
+    "iterative_dpo": ("algo=iterative_dpo",),
+    "lora": ("+model.lora.r=4", "algo.updates=1"),
+}
+
+
+def generated_cases():
+    """Each phase with each algorithm, at a random pass."""
+    rng = random.Random(0)
+    phases = [("training", False), ("training", True), ("scoring", False)]
+    for algorithm, options in ALGORITHMS.items():
+        for phase, backward in phases:
+            number = rng.randint(1, 2) if phase == "training" else 1
+            name = f"{algorithm}-{phase}{'-backward' if backward else ''}"
+            yield pytest.param(options, planted(phase, [number], backward), id=name)
+    yield pytest.param(GVM, planted("planning", [1]), id="gvm-norms")
+    later = ("algo.kl_coef=0.1", "algo.updates=1", "limits.max_responses=16")
+    yield pytest.param(later, planted("training", [1, 3], backward=True), id="later-microbatch")
+    teacher = ("algo=opsd",)
+    yield pytest.param(teacher, planted("teacher", [1]), id="hinted-teacher")
+
+
+@pytest.mark.parametrize(("options", "error"), [*generated_cases()])
+@pytest.mark.quick("later-microbatch")
+def test_run_ends_as_with_the_smaller_size_from_the_start(options, error, tmp_path):
+    output = warm.passed(tmp_path / "repeated", *options, *QUICK, *error)
+    tokens = saved_reductions(tmp_path / "repeated")["tokens_per_microbatch"]
+    assert f"so it goes on with algo.tokens_per_microbatch={tokens}." in " ".join(output.split())
+    warm.passed(tmp_path / "small", *options, *QUICK, f"algo.tokens_per_microbatch={tokens}")
+    initial = initial_weights()
+    if "+model.lora.r=4" in options:
+        adapters = whole_runs.weights(tmp_path / "small").items()
+        initial = {name: 0 * weight for name, weight in adapters if "lora_B" in name}
+    assert_close_runs(tmp_path / "repeated", tmp_path / "small", initial)
+    assert column(tmp_path / "repeated", "out_of_memory", "ledger.csv")[-1] >= 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failing_pass", [1, 2], ids=["before_updates", "after_updates"])
+def test_step_kl_survives_a_reduction(failing_pass, tmp_path):
+    warm.passed(tmp_path / "plain", *QUICK, "lr=auto")
+    error = planted("policy_change", [failing_pass])
+    warm.passed(tmp_path / "repeated", *QUICK, "lr=auto", *error)
+    expected = column(tmp_path / "plain", "step_kl")
+    assert expected and saved_reductions(tmp_path / "repeated")
+    assert column(tmp_path / "repeated", "step_kl") == pytest.approx(expected, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("phase", ["training", "validating"])
+def test_supervised_training_repeats_its_passes(phase, tmp_path):
+    options = (*SUPERVISED, *SGD, "algo.scheduler=null", "limits.max_updates=2")
+    warm.passed(tmp_path / "repeated", *options, *planted(phase, [1]), small=False)
+    assert saved_reductions(tmp_path / "repeated")
+    warm.passed(tmp_path / "plain", *options, small=False)
+    assert_close_runs(tmp_path / "repeated", tmp_path / "plain", initial_weights())
+
+
+@pytest.mark.slow
+def test_checkpointing_follows_the_smallest_microbatch_and_resumes(tmp_path):
+    auto = (*QUICK, "model.gradient_checkpointing=auto")
+    first = ("limits.max_responses=16", *planted("training", range(1, 4)))
+    warm.passed(tmp_path, *auto, *first)
+    reductions = saved_reductions(tmp_path)
+    assert reductions.keys() == {"tokens_per_microbatch", "gradient_checkpointing"}
+    output = " ".join(warm.passed(tmp_path, *auto, "ckpt_path=last").split())
+    assert f"goes on with {Reductions(**reductions)}." in output
+    assert saved_reductions(tmp_path) == reductions
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (("algo.tokens_per_microbatch=400",), "stays. Set algo.tokens_per_microbatch=200, or auto"),
+        ((), "Set model.gradient_checkpointing=true"),
+        (("model.gradient_checkpointing=auto",), "Lower datamodule.max_response_tokens"),
+    ],
+)
+def test_run_that_can_reduce_nothing_names_the_fix(options, advice, tmp_path):
+    message = warm.refused(tmp_path, *QUICK, *options, *planted("training", range(1, 20)))
+    assert "The GPU is out of memory in an update" in message and advice in message
+
+
+class CountsTokens(GRPO):
+    def policy_loss(self, logprobs, batch):
+        self.log("seen", batch.response_mask.sum(), reduce_fx="sum")
+        return super().policy_loss(logprobs, batch)
+
+
+@pytest.mark.slow
+def test_subclass_in_a_trainer_logs_no_dropped_microbatch(tmp_path):
+    def fit(*callbacks):
+        lightning.seed_everything(0)
+        sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
+        data = RolloutDataModule(**sizes, max_response_tokens=32, num_val=2)
+        trainer = lightning.Trainer(
+            max_epochs=1,
+            limit_val_batches=0,
+            callbacks=list(callbacks),
+            logger=False,
+            enable_checkpointing=False,
+            default_root_dir=tmp_path,
+        )
+        algo = CountsTokens("tiny", updates=1, kl_coef=0.1)
+        with warm.process_kept():
+            trainer.fit(algo, datamodule=data)
+        return float(trainer.callback_metrics["seen"]), algo.ledger.counts
+
+    seen, counts = fit()
+    seen_again, counts_again = fit(RunOutOfMemory("training", [1, 3], backward=True))
+    assert seen_again == seen
+    assert counts_again["out_of_memory"] == 2
+    assert counts_again["backward/training"] >= 3 * counts["backward/training"]
+
+
+# --- several ranks --------------------------------------------------------------------------------
+
+
+def on_two_ranks(run_dir, *overrides):
+    arguments = [f"run_dir={run_dir}", "report=false", *warm.SMALL, *QUICK, *overrides]
+    ranks = Ranks("rlzoo.run", [*arguments, "trainer.devices=2"], run_dir.with_suffix(".txt"))
+    output, _ = ranks.communicate(timeout=300)
+    return [program.poll() for program in ranks.programs], output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "step"),
+    [
+        pytest.param(planted("training", [3], backward=True, rank=1), 1, id="update-rank1"),
+        pytest.param(planted("scoring", [1], rank=0), 0, id="scoring-rank0"),
+    ],
+)
+def test_two_ranks_end_with_one_message_and_resume_smaller(error, step, tmp_path):
+    run_dir = tmp_path / "resumed"
+    codes, output = on_two_ranks(run_dir, "ckpt_path=auto", *error)
+    assert all(codes) and "Traceback" not in output
+    (message,) = [line for line in output.splitlines() if line.startswith("rlzoo: ")]
+    tokens = read_reductions(run_dir).tokens_per_microbatch
+    assert "ckpt_path=auto" in message and f"algo.tokens_per_microbatch={tokens}." in message
+    assert (run_dir / "checkpoints/last.ckpt").exists() == bool(step)
+    assert on_two_ranks(run_dir, "ckpt_path=auto")[0] == [0, 0]
+    assert saved_reductions(run_dir) == {"tokens_per_microbatch": tokens}
+    assert on_two_ranks(tmp_path / "small", f"algo.tokens_per_microbatch={tokens}")[0] == [0, 0]
+    assert_close_runs(run_dir, tmp_path / "small", initial_weights())
+
+
+class Rehearses(lightning.Callback):
+    """Makes the passes of a rehearsal, which a CPU does not need."""
+
+    def on_train_start(self, trainer, algo):
+        for tokens in (20, 100):
+            run_pass(algo, random_microbatch(algo, tokens, longest=50))
+        algo.zero_grad()
+
+
+@pytest.mark.slow
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("strategy", ["fsdp", *(f"deepspeed_zero{stage}" for stage in (1, 2, 3))])
+def test_rehearsal_changes_no_sharded_update(strategy, tmp_path):
+    options = (f"strategy={strategy}", "algo=ppo", "limits.max_responses=16")
+    rehearses = f"+callbacks.rehearsal._target_={__name__}.Rehearses"
+    for name, extra in {"plain": (), "rehearsed": (rehearses,)}.items():
+        codes, output = on_two_ranks(tmp_path / name, *options, *extra)
+        assert codes == [0, 0], output
+    assert len(column(tmp_path / "plain", "grad_norm")) == 1
+    assert not whole_runs.equal_but_time(*tmp_path.glob("*/metrics.csv"))
+
+
+# --- the order of reductions ----------------------------------------------------------------------
+
+
+def test_sizes_halve_from_the_largest_update_to_one_sequence():
+    leeway = Leeway(min_tokens=300, update_tokens=2000)
+    assert leeway.microbatch_sizes(65_536) == [2000, 1000, 500, 300]
+    assert leeway.microbatch_sizes(600) == [600, 300]
+    assert leeway.microbatch_sizes(100) == [300]
+
+
+def test_settings_of_the_user_are_not_reduced():
+    everything = Reductions(512, True, True, 8)
+    assert Leeway().allowed(everything) == Reductions()
+    assert Leeway(True, True, True, True).allowed(everything) == everything
+
+
+def test_file_of_reductions_is_read_back_or_refused(tmp_path):
+    assert read_reductions(tmp_path) == Reductions()
+    write_reductions(tmp_path, Reductions(512, True))
+    assert read_reductions(tmp_path) == Reductions(512, True)
+    (tmp_path / FILE).write_text(json.dumps({"tokens_per_microbatch": 0}))
+    with pytest.raises(UserError, match="is damaged .*Remove it"):
+        read_reductions(tmp_path)
