@@ -176,11 +176,14 @@ def takes_onednn(one: Tensor, other: Tensor) -> bool:
 
 
 def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
-    """total += one @ other; the product may be in half precision."""
+    """total += one @ other. Of factors in half precision, a GPU adds the product as it has summed
+    it, in float32; a CPU rounds it first."""
     if takes_onednn(one, other):
         total += onednn_linear(one, other.T, None)
     elif one.dtype == total.dtype:
         total.addmm_(one, other)
+    elif total.is_cuda and torch.cuda.get_device_capability(total.device) >= (8, 0):  # for bfloat16
+        torch.addmm(total, one, other, out_dtype=total.dtype, out=total)
     else:
         total += one @ other
 

@@ -61,12 +61,24 @@ def add_product_in_place(total: Tensor, left: Tensor, right: Tensor, **factors: 
     return total.copy_(add_product(total, left, right, **factors))
 
 
+def add_product_in_float32(
+    bias: Tensor, left: Tensor, right: Tensor, out_dtype: torch.dtype, *, out: Tensor
+) -> Tensor:
+    """`aten::addmm` with `out_dtype`, which only GPUs have: no part of the sum is rounded."""
+    if left.dtype != right.dtype or left.itemsize != 2:
+        raise RuntimeError("mat1 and mat2 must both be float16 or bfloat16")
+    if not bias.dtype == out.dtype == out_dtype == torch.float32:
+        raise RuntimeError("self, out and out_dtype must be float32")
+    return out.copy_(bias + aten.mm.out(left.float(), right.float(), out=out.new_empty(0)))
+
+
 PRODUCTS = {
     aten.mm.default: product,
     aten.bmm.default: product,
     aten.addmm.default: add_product,
     aten.baddbmm.default: add_product,
     aten.addmm_.default: add_product_in_place,
+    aten.addmm.dtype_out: add_product_in_float32,
 }
 
 
