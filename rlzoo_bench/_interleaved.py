@@ -22,16 +22,20 @@ def turns(names: Iterable[str], repeat: int) -> list[str]:
     return list(names)[:: 1 if repeat % 2 == 0 else -1]
 
 
-def interleaved(runs: Mapping[str, Callable[[], object]], repeats: int) -> dict[str, list[float]]:
+def interleaved(
+    runs: Mapping[str, Callable[[], object]],
+    repeats: int,
+    clock: Callable[[], float] = time.perf_counter,
+) -> dict[str, list[float]]:
     """Seconds of `repeats` calls of each run, by its name; one more call of each is not timed."""
     for run in runs.values():
         run()
     seconds: dict[str, list[float]] = {name: [] for name in runs}
     for repeat in range(repeats):
         for name in turns(runs, repeat):
-            began = time.perf_counter()
+            began = clock()
             runs[name]()
-            seconds[name].append(time.perf_counter() - began)
+            seconds[name].append(clock() - began)
     return seconds
 
 

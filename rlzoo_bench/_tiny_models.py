@@ -56,7 +56,12 @@ SPECIAL: dict[str, dict[str, Any]] = dict.fromkeys(
     LATENT,
 )
 SPECIAL |= dict.fromkeys(("longcat_flash", "minicpm3", "youtu"), LATENT)
+INDEXED: dict[str, Any] = {"layer_types": ["linear_attention", "indexed_attention"]}
+INDEXED |= {"indexer_n_heads": 2, "indexer_kv_heads": 1, "indexer_head_dim": 8}
+INDEXED |= {"indexer_budget": 64, "indexer_compress_ratio": 2}
 SPECIAL |= {
+    "qwen4_exp": {"text_config": INDEXED},
+    "qwen4_exp_text": INDEXED,
     "bamba": MAMBA | {"attn_layer_indices": [1]},
     "granitemoehybrid": MAMBA | {"layer_types": ["mamba", "attention"]},
     "codegen": {"rotary_dim": 4},
@@ -123,8 +128,9 @@ def tiny_config(family: str, **changes: Any) -> PretrainedConfig:
     text = default.get("text_config")
     if isinstance(text, dict):
         inner = {key: value for key, value in SIZES.items() if key in text}
-        settings["text_config"] = inner | {"model_type": text.get("model_type")}
-        settings |= SPECIAL.get(family, {}) | changes
+        inner |= {"model_type": text.get("model_type")}
+        settings["text_config"] = inner | SPECIAL.get(family, {}).get("text_config", {})
+        settings |= changes
     return kind(**settings)
 
 

@@ -26,7 +26,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.engines.base import Request, SamplingParams
-from rlzoo.engines.decoding import CachedDecoder
+from rlzoo.engines.decoding import RecomputingDecoder
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models.checks import training_mode
@@ -148,7 +148,7 @@ def examine(name: str, kind: str, folder: Path) -> Row:
         raise Wrong(f"log-probs are {gap:.2g} nats off the model's own forward")
     idle = check_training(policy, batch, load, folder)
     note = f"without gradient: {short_list(idle)}" if idle else ""
-    cached = engine.decoder is CachedDecoder
+    cached = engine.decoder is not RecomputingDecoder
     attention = policy.config._attn_implementation or "eager"
     return Row(name, kind, "works", attention, "cache" if cached else "whole passes", gap, note)
 

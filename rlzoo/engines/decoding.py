@@ -14,7 +14,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad, scaled_dot_product_attention
 from torch.nn.utils.rnn import pad_sequence
-from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
+from transformers import (
+    AttentionInterface,
+    AttentionMaskInterface,
+    PretrainedConfig,
+    PreTrainedModel,
+)
 from transformers.masking_utils import sdpa_mask
 
 from rlzoo.engines.cpu_attention import has_transposed_layout, summed_attention
@@ -25,6 +30,7 @@ from rlzoo.engines.kv_cache import (
     RowSelection,
     TransposedKVLayer,
 )
+from rlzoo.engines.states import StateCache, has_states
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
 from rlzoo.models.logprobs import PACKED, SHARED_PROMPTS, sdpa
@@ -36,6 +42,7 @@ ATTENTION = "rlzoo_decoding"  # as transformers' attn_implementation
 REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)  # that `attention` gives the same results as
 BLOCK_SHARE = 8  # rows of a block differ by at most width / 8 columns
 MIN_BLOCK_COLUMNS = 64  # by which they may always differ
+CACHE_ARGUMENTS = ("cache", "cache_params")  # where a model's is not called past_key_values
 
 
 class RowBlock(NamedTuple):
@@ -129,6 +136,21 @@ AttentionInterface.register(ATTENTION, attention)
 AttentionMaskInterface.register(ATTENTION, attention_mask_view)
 
 
+@contextmanager
+def without_cudnn_attention() -> Iterator[None]:
+    """Context in which PyTorch's attention takes other kernels than cuDNN's.
+
+    PyTorch prefers cuDNN from the H100 on. cuDNN builds a plan for each new shape, which takes
+    longer than a whole decoding step, and the keys have a new length at every token.
+    """
+    was_enabled = torch.backends.cuda.cudnn_sdp_enabled()
+    torch.backends.cuda.enable_cudnn_sdp(False)
+    try:
+        yield
+    finally:
+        torch.backends.cuda.enable_cudnn_sdp(was_enabled)
+
+
 class CachedDecoder:
     """R rows that grow by one token at a time, with their keys and values.
 
@@ -138,6 +160,7 @@ class CachedDecoder:
     """
 
     kv_layer = KVLayer
+    can_read = True  # whether a row that has finished can go on, by `read`
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
         self.pad_token_id = pad_token_id
@@ -147,7 +170,13 @@ class CachedDecoder:
         takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters.values())
         self.takes_positions = takes_any or "position_ids" in parameters
         self.uses_blocks = model.config._attn_implementation == ATTENTION
-        self.cache = KVCache(model.config.get_text_config().num_hidden_layers, self.kv_layer)
+        names = [name for name in CACHE_ARGUMENTS if name in parameters]
+        self.cache_argument = names[0] if names else "past_key_values"
+        self.cache = self._new_cache(model.config)
+
+    def _new_cache(self, config: PretrainedConfig) -> KVCache:
+        num_layers = config.get_text_config().num_hidden_layers
+        return KVCache([self.kv_layer() for _ in range(num_layers)])
 
     def prefill(self, prompts: Sequence[Sequence[int]]) -> Tensor:
         """Makes a row of each prompt; [R, D] hidden states that predict its next token."""
@@ -221,9 +250,10 @@ class CachedDecoder:
         """[R, Q, D]."""
         if self.takes_positions:
             kwargs["position_ids"] = positions
-        output = self.backbone(
-            input_ids=ids, attention_mask=mask, past_key_values=self.cache, use_cache=True, **kwargs
-        )
+        kwargs[self.cache_argument] = self.cache
+        with without_cudnn_attention():
+            output = self.backbone(input_ids=ids, attention_mask=mask, use_cache=True, **kwargs)
+        self.cache.length += ids.shape[1]
         hidden: Tensor = output.last_hidden_state
         return hidden
 
@@ -232,6 +262,24 @@ class CpuDecoder(CachedDecoder):
     """A decoder whose cache has the layout for `summed_attention`."""
 
     kv_layer = TransposedKVLayer
+
+
+class StateDecoder(CachedDecoder):
+    """A decoder for layers with a recurrent or convolution state.
+
+    A step also changes the states of rows that have finished. So these cannot go on, and the next
+    turn of a conversation is a new prompt.
+    """
+
+    can_read = False
+
+    def _new_cache(self, config: PretrainedConfig) -> KVCache:
+        return StateCache(config)
+
+    def _hidden(self, ids: Tensor, mask: Tensor, positions: Tensor, **kwargs: Any) -> Tensor:
+        if not self.cache.kv_layers:  # a model without attention takes the mask of the new tokens
+            mask = mask[:, -ids.shape[1] :]
+        return super()._hidden(ids, mask, positions, **kwargs)
 
 
 class RecomputingDecoder(CachedDecoder):
@@ -276,7 +324,8 @@ class RecomputingDecoder(CachedDecoder):
 
     def _last_hidden(self) -> Tensor:
         ids = self.ids[:, : int(self.lengths.max())]
-        output = self.backbone(input_ids=ids, use_cache=False)
+        with without_cudnn_attention():
+            output = self.backbone(input_ids=ids, use_cache=False)
         last = torch.arange(len(ids), device=self.device), self.lengths - 1
         hidden: Tensor = output.last_hidden_state[last]
         return hidden
@@ -284,14 +333,15 @@ class RecomputingDecoder(CachedDecoder):
 
 def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDecoder]:
     """The fastest decoder whose log-probs are correct for this model; sets its attention."""
+    kind = StateDecoder if has_states(model.config) else CachedDecoder
     original = model.config._attn_implementation
     if original in REPLACED_ATTENTIONS and model._can_set_attn_implementation():
         model.set_attn_implementation(ATTENTION)
-        if is_cache_correct(model, pad_token_id):
-            return CachedDecoder
+        if is_cache_correct(model, pad_token_id, kind):
+            return kind
         model.set_attn_implementation(original)
-    if is_cache_correct(model, pad_token_id):
-        return CachedDecoder
+    if is_cache_correct(model, pad_token_id, kind):
+        return kind
     log.warning(
         "engine=transformers decodes %s without a key-value cache, which does not work for this"
         " model: every token needs a full forward pass. engine=vllm is faster if it has the model.",
@@ -325,7 +375,7 @@ def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
     is_faster = model.device.type == "cpu" and is_wide(model) and has_avx2()
     has_attention = model.config._attn_implementation == ATTENTION
     has_kernel = model.dtype in (torch.float32, torch.bfloat16)
-    if not (is_faster and has_attention and has_kernel):
+    if not (is_faster and has_attention and has_kernel) or has_states(model.config):
         return False
     return is_cache_correct(model, pad_token_id, CpuDecoder)
 
@@ -335,15 +385,15 @@ def is_cache_correct(
     model: PreTrainedModel, pad_token_id: int, kind: type[CachedDecoder] = CachedDecoder
 ) -> bool:
     """Whether the log-probs equal those of full forward passes, for rows of different lengths that
-    repeat, leave, join and read several tokens at once."""
+    repeat, leave, join and, if the decoder can, read several tokens at once."""
     ids = probe_ids(model)
     width = ids.shape[1]
     if width < 4:
         return False
     starts = [width // 4, width - 2]  # where the two rows' prompts end
-    prompts = kind(model, pad_token_id)
-    decoder = kind(model, pad_token_id)
     try:
+        prompts = kind(model, pad_token_id)
+        decoder = kind(model, pad_token_id)
         hidden = [*prompts.prefill([ids[0, :start].tolist() for start in starts])]
         positions = [start - 1 for start in starts]
         for parts in ([(prompts, [1, 0, 0])], [(decoder, [2, 0]), (prompts, [0])]):
@@ -351,12 +401,12 @@ def is_cache_correct(
             lengths = decoder.lengths
             hidden += [*decoder.step(ids[0, lengths], torch.ones_like(lengths, dtype=torch.bool))]
             positions += lengths.tolist()
-        decoder.join((decoder, torch.tensor([0, 2], device=ids.device)), spare=2)
-        starts = decoder.lengths.tolist()
-        hidden += [
-            *decoder.read([ids[0, starts[0] :][:1].tolist(), ids[0, starts[1] :][:2].tolist()])
-        ]
-        positions += [starts[0], starts[1] + 1]
+        if kind.can_read:
+            decoder.join((decoder, torch.tensor([0, 2], device=ids.device)), spare=2)
+            starts = decoder.lengths.tolist()
+            replies = [ids[0, starts[0] :][:1].tolist(), ids[0, starts[1] :][:2].tolist()]
+            hidden += [*decoder.read(replies)]
+            positions += [starts[0], starts[1] + 1]
     except Exception as error:
         log.info("%s does not work for %s: %r", kind.__name__, type(model).__name__, error)
         return False

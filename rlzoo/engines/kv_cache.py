@@ -22,9 +22,7 @@ class RowSelection(NamedTuple):
 class KVLayer(DynamicLayer):
     """Keys and values of one layer, [rows, heads, length, dim], as views of larger buffers."""
 
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]  # has no types
-        self.length = 0  # columns in use
+    length = 0  # columns in use
 
     def update(
         self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any
@@ -86,16 +84,17 @@ class TransposedKVLayer(KVLayer):
 
 
 class KVCache(Cache):
-    """Keys and values of R rows, which are padded on the left."""
+    """Keys and values of R rows, which are padded on the left.
 
-    def __init__(self, num_layers: int, layer: type[KVLayer] = KVLayer) -> None:
-        self.kv_layers = [layer() for _ in range(num_layers)]
+    Args:
+        layers: one for each of the model's. Those with attention are `KVLayer`s.
+    """
+
+    def __init__(self, layers: list[Any]) -> None:
+        self.kv_layers = [layer for layer in layers if isinstance(layer, KVLayer)]
+        self.length = 0  # columns in use; the decoder adds those of each pass
         self.capacity = 0  # columns
-        super().__init__(layers=[*self.kv_layers])
-
-    @property
-    def length(self) -> int:
-        return self.kv_layers[0].length
+        super().__init__(layers=layers)
 
     def join(self, parts: Sequence[tuple[Self, RowSelection]], spare: int = 0) -> None:
         """Replaces the rows by rows of several caches; copies one layer at a time.
@@ -106,6 +105,7 @@ class KVCache(Cache):
         """
         width = max(selection.columns for _, selection in parts)
         spare = max(spare, MIN_SPARE_COLUMNS, width // SPARE_SHARE)
+        self.length = width
         self.capacity = width + spare
         for i, layer in enumerate(self.kv_layers):
             layer.join([(cache.kv_layers[i], rows) for cache, rows in parts], width, spare)

@@ -5,9 +5,12 @@ Each response has its own stream of random numbers, which sample tokens by inver
 therefore does not depend on its batch, unless rounding decides a token (counted as `near_ties`).
 
 All responses wait in one queue, the longest expected ones first. As soon as an eighth of the rows
-have finished, the next responses take their place.
+have finished, the next responses take their place. If a GPU runs out of memory, the responses that
+have not finished start again in half as many rows.
 """
 
+import gc
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -40,7 +43,9 @@ from rlzoo.engines.decoding import (
     takes_cpu_decoder,
 )
 from rlzoo.engines.shared_weights import drop_adapters, empty_copy, share_weights
+from rlzoo.engines.states import has_states, optional_kernels, suggest_kernels
 from rlzoo.engines.stop_strings import StopSearch, StopStrings
+from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.models.checks import check_after_placement
 from rlzoo.models.gather import DTYPES, stored_weights
@@ -52,6 +57,8 @@ from rlzoo.models.vocabulary import transform_of, vocabulary_size
 from rlzoo.rng import uniforms
 from rlzoo.types import PolicyFactory
 from rlzoo.values import AtLeast1, Device, Precision
+
+log = logging.getLogger(__name__)
 
 REFILL_SHARE = 1 / 8  # share of finished rows at which new responses take their place
 REPLY_SHARE = 1 / 4  # the same if only conversations go on, whose replies need a forward pass
@@ -163,6 +170,51 @@ def pending_responses(requests: Sequence[Request], start: int = 0) -> list[Pendi
     return pending
 
 
+class Backlog:
+    """The requests of one call of `generate`, and their responses that have not finished.
+
+    Attributes:
+        unfinished: in the order in which they were queued.
+        most_unfinished: largest number of them since the last `restart`.
+        is_in_callback: whether the caller's code runs, or has raised an error. It may compute
+            rewards, so it cannot be repeated.
+    """
+
+    def __init__(
+        self, requests: Sequence[Request], add: OnResponse, follow_ups: FollowUps | None
+    ) -> None:
+        self.requests = [*requests]
+        self.add = add
+        self.follow_ups = follow_ups
+        self.unfinished = dict.fromkeys(pending_responses(requests))
+        self.most_unfinished = 0
+        self.is_in_callback = False
+
+    def restart(self) -> deque[PendingResponse]:
+        """A queue of all unfinished responses."""
+        self.most_unfinished = len(self.unfinished)
+        return deque(self.unfinished)
+
+    def take_follow_ups(self) -> list[PendingResponse]:
+        """Waits for the next turn of every conversation whose answer has finished."""
+        if self.follow_ups is None:
+            return []
+        first_new = len(self.requests)
+        self.is_in_callback = True
+        self.requests += self.follow_ups.take("all")
+        self.is_in_callback = False
+        new = pending_responses(self.requests, first_new)
+        self.unfinished |= dict.fromkeys(new)
+        self.most_unfinished = max(self.most_unfinished, len(self.unfinished))
+        return new
+
+    def finish(self, pending: PendingResponse, response: Response) -> None:
+        del self.unfinished[pending]
+        self.is_in_callback = True
+        self.add(pending.request, pending.number, response)
+        self.is_in_callback = False
+
+
 class PrefilledPrompts(NamedTuple):
     decoder: CachedDecoder  # with a row for each prompt
     hidden: Tensor  # [P, D] states that predict the first tokens
@@ -184,6 +236,10 @@ class TransformersEngine(BaseEngine):
     Args: see conf/engine/transformers.yaml.
         eos_token_ids: any of them ends a response.
         pad_token_id: fills prompts on the left.
+
+    Attributes:
+        max_rows: falls when the GPU runs out of memory. The tokens of a prefill pass fall in
+            proportion, also if a lower value is assigned.
     """
 
     def __init__(
@@ -200,6 +256,7 @@ class TransformersEngine(BaseEngine):
         self.device = torch.device(device)
         self.pad_token_id = pad_token_id
         self.max_rows = 512 if max_rows == "auto" else max_rows
+        self.initial_max_rows = self.max_rows
         self.stop_ids = torch.tensor(sorted(eos_token_ids), device=self.device)
         self.weight_dtype = DTYPES.get(str(precision).partition("-")[0])  # None: the model's
         self.model_factory = without_lora(policy)
@@ -218,16 +275,23 @@ class TransformersEngine(BaseEngine):
         else:
             self.model = empty_copy(self.shared_policy)
             share_weights(self.model, self.shared_policy, self.device, self.weight_dtype)
-        self.decoder = choose_decoder(self.model, self.pad_token_id)  # before any rounding
-        for parameter in self.model.parameters():  # not buffers: see `float_buffers`
-            if self.weight_dtype and parameter.is_floating_point():
-                parameter.data = parameter.data.to(self.weight_dtype)
+        if has_states(self.model.config):
+            suggest_kernels(self.model)
+            if any(optional_kernels(self.model).values()):  # they round float32 as well
+                self._round_weights()
+        self.decoder = choose_decoder(self.model, self.pad_token_id)  # strictest in float32
+        self._round_weights()
         cast_buffers_if_needed(self.model)
         if takes_cpu_decoder(self.model, self.pad_token_id):
             self.decoder = CpuDecoder
         self.has_model = True
         self.shapes = {name: weight.shape for name, weight in self.weights.items()}
         self.dtype = str(next(self.model.parameters()).dtype).removeprefix("torch.")
+
+    def _round_weights(self) -> None:
+        for parameter in self.model.parameters():  # not buffers: see `float_buffers`
+            if self.weight_dtype and parameter.is_floating_point():
+                parameter.data = parameter.data.to(self.weight_dtype)
 
     def follow(self, policy: PreTrainedModel) -> None:
         """Names the policy of the next weight syncs. If it is in 4 bits, they share its weights."""
@@ -284,30 +348,63 @@ class TransformersEngine(BaseEngine):
         add: OnResponse,
         follow_ups: FollowUps | None = None,
     ) -> None:
+        backlog = Backlog(requests, add, follow_ups)
         with packed_weights(self.model):
-            for pending, response in self._generate([*requests], params, follow_ups):
-                add(pending.request, pending.number, response)
+            while not self._try_to_finish(backlog, params):
+                self._lower_max_rows(backlog, params)
+
+    def _try_to_finish(self, backlog: Backlog, params: SamplingParams) -> bool:
+        """Generates the unfinished responses; False if memory ran out. The error is dropped here,
+        since its traceback holds the cache."""
+        try:
+            for pending, response in self._generate(backlog, params):
+                backlog.finish(pending, response)
+        except torch.OutOfMemoryError:
+            if backlog.is_in_callback:
+                raise
+            return False
+        return True
+
+    def _lower_max_rows(self, backlog: Backlog, params: SamplingParams) -> None:
+        """Halves the rows that did not fit, and frees their memory."""
+        gc.collect()
+        torch.cuda.empty_cache()
+        num_rows = min(self.max_rows, backlog.most_unfinished)
+        if num_rows <= 1:
+            raise UserError(
+                "engine=transformers ran out of GPU memory with a single response of up to"
+                f" {params.max_response_tokens:,} tokens. Lower datamodule.max_response_tokens or"
+                " datamodule.max_prompt_tokens, or make room with offload_trainer=true or"
+                " model.quantization=nf4. nvidia-smi shows whether another process uses the GPU."
+            )
+        self.max_rows = num_rows // 2
+        log.warning(
+            "engine=transformers ran out of GPU memory with up to %d responses at once. It goes on"
+            " with engine.max_rows=%d, and starts %d unfinished responses again.",
+            num_rows,
+            self.max_rows,
+            len(backlog.unfinished),
+        )
 
     def _generate(
-        self, requests: list[Request], params: SamplingParams, follow_ups: FollowUps | None
+        self, backlog: Backlog, params: SamplingParams
     ) -> Iterator[tuple[PendingResponse, Response]]:
         """Every response, as it finishes. Follow-ups join the rows at times that do not depend on
         how long their tools took, so that a run can be repeated exactly."""
-        queue = deque(pending_responses(requests))
+        queue = backlog.restart()
         rows = Rows(params.max_response_tokens, self.stop_ids, params.stop)
-        prompts = PromptCache(requests, self._new_decoder)
+        reduction = max(1, self.initial_max_rows // self.max_rows)
+        prompts = PromptCache(backlog.requests, self._new_decoder, reduction)
         decoder = self._new_decoder()
         while True:
-            refill_share = REFILL_SHARE if queue or follow_ups is None else REPLY_SHARE
+            refill_share = REFILL_SHARE if queue or backlog.follow_ups is None else REPLY_SHARE
             if rows.num_active <= (1 - refill_share) * len(rows.active):
                 resumed: dict[int, PendingResponse] = {}  # row of the last answer -> the next one
-                if follow_ups is not None:
-                    first_new = len(requests)
-                    requests += follow_ups.take("all")
+                if turns := backlog.take_follow_ups():
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
-                    for response in pending_responses(requests, first_new):
-                        row = row_of.get(requests[response.request].continues or (-1, -1))
-                        if row is None:
+                    for response in turns:
+                        row = row_of.get(backlog.requests[response.request].continues or (-1, -1))
+                        if row is None or not decoder.can_read:
                             queue.append(response)
                         else:
                             resumed[row] = response
@@ -324,6 +421,7 @@ class TransformersEngine(BaseEngine):
                 new_rows = rows.replace(remaining, [r for part in started for r in part.responses])
                 if started:
                     hidden = torch.cat([part.hidden for part in started])
+                    started.clear()  # frees their caches, which the decoder has copied
                     yield from self._sample(hidden, new_rows, rows, params)
             if rows.num_active:
                 hidden = decoder.step(rows.last_tokens, rows.active)
@@ -358,6 +456,7 @@ class PromptCache:
 
     requests: Sequence[Request]  # all of a call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
+    reduction: int = 1  # divides the tokens of a pass
     last: PrefilledPrompts | None = None  # the prompt whose responses also start later
 
     def resume(
@@ -371,7 +470,7 @@ class PromptCache:
         rows = [*responses]
         lengths = decoder.lengths.tolist() if responses else []
         unread = [self.requests[responses[row].request].token_ids[lengths[row] :] for row in rows]
-        for batch in prefill_batches([*map(len, unread)]):
+        for batch in self._batches(unread):
             part = self.new_decoder()
             indices = torch.tensor([rows[i] for i in batch])
             part.join((decoder, indices.to(decoder.device)), spare=len(unread[batch[0]]))
@@ -405,10 +504,14 @@ class PromptCache:
 
     def _prefill(self, requests: Sequence[int]) -> Iterator[PrefilledPrompts]:
         prompts = [self.requests[i].token_ids for i in requests]
-        for batch in prefill_batches([*map(len, prompts)]):
+        for batch in self._batches(prompts):
             decoder = self.new_decoder()
             hidden = decoder.prefill([prompts[i] for i in batch])
             yield PrefilledPrompts(decoder, hidden, [requests[i] for i in batch])
+
+    def _batches(self, sequences: Sequence[Sequence[int]]) -> Iterator[list[int]]:
+        """Indices of the sequences of each pass."""
+        return prefill_batches([len(tokens) * self.reduction for tokens in sequences])
 
 
 def sample_tokens(

@@ -61,6 +61,11 @@ def test_sampling(capsys):
     assert {"step_ms", "trunk_ms", "head_ms", "draw_ms", "rest_ms"} < set(found)
 
 
+def test_state_cache(capsys):
+    result = figures("state_cache", capsys, "--tokens", "16", "--repeats", "1")
+    assert result["speedup"] > 1.5 and result["logprob_gap"] < 1e-4
+
+
 def test_start_checks(capsys):
     found = figures("start_checks", capsys, "--model", "tiny", "--formats", "bfloat16")
     assert 0 < found["bfloat16"]["fast_paths"] < found["bfloat16"]["total"]

@@ -200,7 +200,7 @@ def test_non_finite_logprobs_are_refused_with_the_dtype():
 
 
 @pytest.mark.parametrize(
-    "family, decoder", [("lfm2", RecomputingDecoder), ("mistral", CachedDecoder)]
+    "family, decoder", [("minimax", RecomputingDecoder), ("mistral", CachedDecoder)]
 )
 def test_an_engine_takes_a_cache_only_where_it_is_right(family, decoder, tmp_path, caplog):
     folder = str(saved(tmp_path, family))
