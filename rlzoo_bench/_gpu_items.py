@@ -26,6 +26,7 @@ from rlzoo.memory.offload import Offload
 from rlzoo.models.allocator import has_expandable_segments
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo_bench._gpu_kernels import decoding_attention, head_sums, state_decoding
 from rlzoo_bench._gpu_speed import (
     engine_speed,
     norms,
@@ -36,6 +37,7 @@ from rlzoo_bench._gpu_speed import (
 )
 from rlzoo_bench._gpu_watch import Coin
 from rlzoo_bench._gpu_workspace import (
+    GAP,
     GB,
     ItemReport,
     Sizes,
@@ -46,7 +48,6 @@ from rlzoo_bench._gpu_workspace import (
     skewed_lengths,
 )
 
-GAP = 0.03  # nats, mean: of a bfloat16 trainer and a bfloat16 engine on text; trl issue 5312
 MAX_FRAGMENTED_GB = 1.0  # a quarter of what the forecast leaves beside tensors and engine
 
 
@@ -493,6 +494,26 @@ ITEMS = {
         900,
         "Train without model.quantization meanwhile, and report the message.",
         partial(offloaded_trainer, engine="transformers", quantization="nf4"),
+        gpus=1,
+    ),
+    20: Item(
+        "engine=transformers on 1.5B: no attention of cuDNN, milliseconds a token",
+        180,
+        "Take engine=vllm meanwhile, and report the figures.",
+        decoding_attention,
+        gpus=1,
+    ),
+    21: Item(
+        "engine=transformers on a small Qwen3.5: its cache, with the kernels that are installed",
+        300,
+        "Uninstall the kernels that the line names, or take engine=vllm.",
+        state_decoding,
+    ),
+    22: Item(
+        "the head adds products of half precision in float32",
+        60,
+        "Train with trainer.precision=32-true meanwhile, and report the figures.",
+        head_sums,
         gpus=1,
     ),
 }

@@ -28,6 +28,7 @@ from rlzoo.types import Prompt, Rollouts
 
 ROOT = Path(__file__).parents[1]
 GB = 1e9
+GAP = 0.03  # nats, mean: of a bfloat16 trainer and a bfloat16 engine on text; trl issue 5312
 TOKENS = 300  # of the shipped tokenizer, all with a text
 Sizes = dict[str, Any]  # of a Qwen2Config
 QWEN_1_5B: Sizes = {  # Qwen2.5-1.5B, by its published config.json

@@ -1,0 +1,81 @@
+"""The kernels that engine=transformers and the head take on a GPU, and a GPU that is too small."""
+
+import copy
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from rlzoo.engines.base import Request, SamplingParams
+from rlzoo.engines.decoding import CachedDecoder, RecomputingDecoder
+from rlzoo.engines.transformers import TransformersEngine
+from rlzoo.errors import UserError
+from rlzoo_bench._gpu_kernels import decoding_attention, head_sums, state_decoding
+from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
+from tests.conftest import make_tiny_model
+from tests.engines.sample_requests import requests
+from tests.engines.test_states import make_policy
+from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.cuda import set_capacity
+
+pytestmark = pytest.mark.slow
+
+
+def test_decoding_turns_cudnn_off_and_on_again():
+    run_on_simulated_gpu(check_cudnn)
+
+
+def check_cudnn() -> None:
+    engine = TransformersEngine(make_tiny_model, [0], 1)
+    engine.version = 0
+    switches = []
+    attention = engine.model.model.layers[0].self_attn
+    attention.register_forward_hook(
+        lambda *_: switches.append(torch.backends.cuda.cudnn_sdp_enabled())
+    )
+    for decoder in (CachedDecoder, RecomputingDecoder):
+        engine.decoder = decoder
+        engine.generate(requests(2, 1), SamplingParams(max_response_tokens=3), 0)
+    assert len(switches) == 6 and not any(switches)
+    assert torch.backends.cuda.cudnn_sdp_enabled()
+
+
+def test_items_of_gpu_check_pass(tmp_path):
+    save_policy(SMALL, tmp_path / "policy", "cpu")
+    run_on_simulated_gpu(check_items, tmp_path)
+
+
+def check_items(folder: Path) -> None:
+    items = (partial(decoding_attention, num_tokens=2), partial(state_decoding, num_tokens=4))
+    workspace = Workspace(folder / "item", gpus=1)
+    for item in (*items, head_sums):
+        report = ItemReport()
+        item(workspace, report)
+        assert report.figures and not report.wrong, report
+    with mock.patch("torch.cuda.get_device_capability", return_value=(7, 5)):
+        head_sums(workspace, report)  # such a GPU has no such product of bfloat16, and rounds
+    assert len(report.wrong) == 6
+
+
+@pytest.mark.parametrize("family", ["qwen2", "qwen3_5_text"])
+def test_small_gpu_generates_the_same_responses(family):
+    run_on_simulated_gpu(check_small_gpu, family)
+
+
+def check_small_gpu(family: str) -> None:
+    policy = make_tiny_model() if family == "qwen2" else make_policy(family)
+    engine = TransformersEngine(partial(copy.deepcopy, policy), [0], 1, max_rows=16)
+    engine.version = 0
+    wanted = [Request(tuple(range(3, 9 + i)), (*range(4 * i, 4 * i + 4),)) for i in range(4)]
+    generate = partial(engine.generate, wanted, SamplingParams(max_response_tokens=4), 0)
+    weights = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
+    expected = [r.token_ids.tolist() for group in generate() for r in group]
+    set_capacity(weights + 0.6 * (torch.cuda.max_memory_allocated() - weights))
+    assert [r.token_ids.tolist() for group in generate() for r in group] == expected
+    assert 1 < engine.max_rows < 16
+    set_capacity(weights + 1000)
+    with pytest.raises(UserError, match="single response"):
+        generate()
