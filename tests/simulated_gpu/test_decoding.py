@@ -16,7 +16,7 @@ from rlzoo_bench._gpu_kernels import decoding_attention, head_sums, state_decodi
 from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests.conftest import make_tiny_model
 from tests.engines.sample_requests import requests
-from tests.engines.test_states import make_policy
+from tests.engines.state_models import make_policy
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.cuda import set_capacity
 
