@@ -26,7 +26,9 @@ import transformers
 from rlzoo.algos import GRPO, PPO, PolicyAlgorithm
 from rlzoo.loop import prepare_updates
 from rlzoo.memory import formulas
+from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.formulas import Setting, shape_of
+from rlzoo.memory.inputs import count_adapters
 from rlzoo.models.policy import load_policy
 from rlzoo.types import Prompt, Rollouts, Update
 from rlzoo_bench._live import Live
@@ -145,11 +147,10 @@ def measured(case: Case, folder: str, tokens: int) -> tuple[int, dict[str, float
         max_logprob_gap=1e9,
         tokens_per_microbatch=tokens,
     )
-    model = policy()
+    model = load_policy(folder)
     shape = shape_of(model.config, model)
-    adapters = sum(p.numel() for p in model.parameters() if p.requires_grad) if lora else None
-    if lora:
-        shape = shape._replace(parameters=shape.parameters - (adapters or 0))
+    layers = layers_of(model, shape, policy.keywords, case.longest)
+    adapters = count_adapters(model, lora) if lora else None
     vocabulary = shape.vocabulary
     del model
 
@@ -170,7 +171,9 @@ def measured(case: Case, folder: str, tokens: int) -> tuple[int, dict[str, float
     with live:
         trainer.fit(algo, datamodule=data)
     setting = case.setting._replace(adapters=adapters)
-    return live.peak, formulas.training(shape, setting, tokens)
+    return live.peak, formulas.training(
+        shape, setting, measure_activations(layers, setting), tokens
+    )
 
 
 def main(argv: list[str]) -> None:

@@ -22,6 +22,7 @@ from rlzoo.memory.inputs import (
     CONTEXT,
     SLACK,
     MemoryInputs,
+    decoder_memory,
     engine_memory,
     reward_model_bytes,
 )
@@ -69,7 +70,6 @@ def engine_message(forecast: Forecast) -> str:
 
 def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
     """Settings that need less memory, as on the command line, and the inputs with them."""
-    setting = inputs.setting
     engine = inputs.engine
     automatic = inputs._replace(tokens=None, engine=engine._replace(share=None, rows=None))
     configured = {
@@ -90,25 +90,51 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
             weights=part * engine.weights, row=part * engine.row, parallel=devices, share=None
         )
         yield text, automatic._replace(engine=spread)
+    yield from smaller_trainers(automatic)
+
+
+def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
+    """Changes of a `Setting` that need less memory, by their text on the command line."""
+    setting = inputs.setting
     changes: dict[str, dict[str, Any]] = {"": {}}
     if setting.ranks > 1 and not setting.quantized:
         half = "half" if setting.compute_dtype == "autocast" else setting.compute_dtype
         for sharding, name in {"zero2": "deepspeed_zero2", "fsdp": "fsdp"}.items():
             changes[f"strategy={name} "] = {"sharding": sharding, "compute_dtype": half}
     lora = ""
-    frozen = {"bytes_per_weight": 2}
+    frozen: dict[str, Any] = {}
     if setting.adapters is None:
         lora = '"model.lora={r: 16, alpha: 32}" '
         frozen["adapters"] = round(0.01 * inputs.shape.parameters)
         changes[lora] = {"adapters": frozen["adapters"]}
     if setting.bytes_per_weight == 4 and setting.compute_dtype != "float32":
-        changes[f"{lora}model.dtype=bfloat16 "] = frozen
-    for text, change in changes.items():
+        lora += "model.dtype=bfloat16 "
+        frozen["bytes_per_weight"] = 2
+        changes[lora] = frozen
+    if setting.device == "cuda" and setting.sharding == "ddp" and not setting.quantized:
+        changes[f"{lora}model.quantization=nf4 "] = frozen | {"quantized": True}
+    return changes
+
+
+def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
+    """The part of `smaller_settings` that changes the trainer, all with gradient checkpointing."""
+    setting = inputs.setting
+    for text, change in trainer_changes(inputs).items():
         is_chosen = setting.recompute or inputs.auto_recompute
         recompute = "" if is_chosen else "model.gradient_checkpointing=true"
+        smaller = inputs._replace(setting=setting._replace(recompute=True, **change))
+        if smaller.setting.quantized and holds_whole_copy(inputs):
+            text += "engine=transformers "  # which shares the trainer's weights in 4 bits
+            decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest)
+            smaller = smaller._replace(engine=decoder)
         if text or recompute:
-            smaller = setting._replace(recompute=True, **change)
-            yield f"{text}{recompute}".strip(), automatic._replace(setting=smaller)
+            yield f"{text}{recompute}".strip(), smaller
+
+
+def holds_whole_copy(inputs: MemoryInputs) -> bool:
+    """Whether the engine takes turns with the trainer on a GPU, with a copy of its weights."""
+    engine = inputs.engine
+    return engine.weights > 0 and engine.sleeps and engine.host is None and not engine.shared
 
 
 def resolve_engine_auto(cfg: Node) -> None:

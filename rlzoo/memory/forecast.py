@@ -1,4 +1,4 @@
-"""Forecasts the device memory of a run before it starts; formulas.py has the formulas.
+"""Forecasts the device memory of a run before it starts; see formulas.py and activations.py.
 
 The forecast replaces `auto` in `algo.tokens_per_microbatch`, `engine.gpu_memory_share`,
 `engine.max_rows` and `model.gradient_checkpointing`, decides `offload_trainer=auto`, and refuses a
@@ -15,6 +15,7 @@ import torch
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
+from rlzoo.memory.activations import measure_activations
 from rlzoo.memory.inputs import CONTEXT, ENGINE_WORK, SLACK, MemoryInputs
 from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
@@ -31,6 +32,7 @@ MIN_PART = 5e7  # bytes; smaller parts are not printed
 SWAP = 1.5  # times a machine's memory above which a CPU run is refused; below it may swap
 PHASES = ("training", "sampling", "syncing", "planning")
 UNKNOWN_TEACHER = "algo.teacher as large as the policy, since its size is unknown"
+UNKNOWN_LAYERS = "activations as if Llama's, since its layers need data, so nothing is refused"
 NAMES = {
     "optimizer": "optimizer states",
     "casts": "autocast's copies",
@@ -86,7 +88,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     setting = inputs.setting
     engine = inputs.engine
     tokens = inputs.tokens or fitting_tokens(inputs)
-    train = formulas.training(shape, setting, largest_microbatch(inputs, tokens))
+    largest = largest_microbatch(inputs, tokens)
+    train = formulas.training(shape, setting, inputs.activations, largest)
     rest = formulas.idle_bytes(shape, setting)
     parameter = 4.0 * shape.largest  # gathered to be sent to the engine
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
@@ -115,7 +118,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     syncing = sampling | {"engine": size - lent, "largest parameter": parameter}
     planning = {}
     if inputs.has_norms:
-        norms = formulas.planning(shape, setting, largest_microbatch(inputs, tokens))
+        layers = measure_activations(inputs.layers, setting, gradient=False)
+        norms = formulas.planning(shape, setting, layers, largest)
         planning = process | {"trainer": rest, "engine": asleep, "norms": norms}
     return Forecast(
         inputs=inputs,
@@ -160,7 +164,7 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
         engine_bytes = engine.fixed + (engine.rows or 1) * engine.row if engine.host is None else 0
         if engine.share is not None:
             engine_bytes = engine.share * inputs.total
-    parts = formulas.training(inputs.shape, inputs.setting, tokens)
+    parts = formulas.training(inputs.shape, inputs.setting, inputs.activations, tokens)
     return sum(parts.values()) <= tensor_bytes(inputs) - engine_bytes
 
 
@@ -202,7 +206,7 @@ class DoesNotFit(UserError):
 def check_memory(forecast: Forecast) -> None:
     """Raises a DoesNotFit if a run needs more memory than there is."""
     inputs = forecast.inputs
-    if inputs.is_estimate:
+    if inputs.is_estimate or not inputs.activations.is_measured:
         return
     limit = usable_bytes(inputs) if inputs.setting.device == "cuda" else SWAP * inputs.total
     if (phase := exceeding_phase(forecast, limit)) is not None:
@@ -272,6 +276,8 @@ def forecast_line(forecast: Forecast) -> str:
         size += f", up to {forecast.largest:,} where one is never split"
     if inputs.is_estimate:
         size += "; optimizer states as if AdamW's, so nothing is refused"
+    if not inputs.activations.is_measured:
+        size += f"; {UNKNOWN_LAYERS}"
     if inputs.unknown_teachers:
         size += f"; {UNKNOWN_TEACHER}"
     texts = [

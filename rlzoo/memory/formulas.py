@@ -1,7 +1,7 @@
 """Estimates the memory of training on each rank, in bytes, from a model's configuration.
 
-They take milliseconds. With torch's `FSDPMemTracker`, a step of 7B on fake tensors takes over a
-minute, and neither the selection of response tokens nor peft's adapters work on these.
+Weights, gradients, optimizer states and buffers follow from the sizes of the model. Activations
+depend on the code of its layers, so `rlzoo.memory.activations` measures them.
 
 A float32 element has 4 bytes, a bfloat16 element 2. `ComputeDtype` is one of:
 
@@ -20,7 +20,6 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.models.fused import NORM, code_of
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 
 ComputeDtype = Literal["float32", "autocast", "half"]
@@ -47,7 +46,6 @@ class Shape(NamedTuple):
     inner: int  # width of the MLP, or of all active experts of a token
     vocabulary: int
     tied: bool = True  # the head is the embedding
-    fusible: bool = False  # its norms are Llama's; see `rlzoo.models.fused`
 
     @property
     def head(self) -> int:
@@ -89,10 +87,13 @@ class Setting(NamedTuple):
         """Bytes of an element in linear layers."""
         return 4 if self.compute_dtype == "float32" else 2
 
-    @property
-    def residual_bytes(self) -> int:
-        """Bytes of an element in the residual stream; under autocast, those of the embedding."""
-        return {"half": 2, "autocast": self.bytes_per_weight}.get(self.compute_dtype, 4)
+
+class Activations(NamedTuple):
+    """Bytes per token of a pass through a model's layers."""
+
+    stored: float  # at the end of the forward pass
+    peak: float  # in the forward or the backward pass
+    is_measured: bool = True  # False: they are those of a Llama with the model's shape
 
 
 def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
@@ -131,7 +132,6 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
         inner=inner,
         vocabulary=read("vocab_size", default=max(sizes) // width),
         tied=getattr(output, "weight", None) is getattr(embedding, "weight", None),
-        fusible=any(code_of(m.forward) == NORM for m in modules),
     )
 
 
@@ -156,73 +156,7 @@ def states(
     return {part: local[part] * sizes[part] for part in PARTS}
 
 
-def saved_by_layer(
-    shape: Shape, compute_dtype: ComputeDtype, joined: bool = False, fused: bool = False
-) -> float:
-    """Bytes per token that one layer stores for its backward pass.
-
-    Assumes two RMS norms, attention with separate projections, and a gated MLP; other families need
-    as much or less. With width D, queries Q, keys K, heads H and inner width M:
-
-    - norms: input and normalized input in float32 (half: the input in float32, the normalized input
-      and the residual stream in bfloat16), and the inverse deviation;
-    - attention: input of the projections (autocast casts it for each of three), queries, keys,
-      values, the result, and a float32 per head;
-    - MLP: input (autocast: for each of two), gate, activation, the other branch, their product.
-
-    Args:
-        joined: whether the attention result is stored twice, because rows are computed one by one
-            and then concatenated, as packed rows are without flash attention.
-        fused: whether `rlzoo.models.fused` replaces the layers. Norms then only store their input,
-            and autocast casts the input of attention and MLP once.
-    """
-    d = shape.width
-    k = shape.keys
-    m = shape.inner
-    q = shape.queries * (1.5 if joined else 1)
-    scalars = 4 * shape.heads + 2 * 4
-    normalized = 0 if fused else 2 * d
-    if compute_dtype == "float32":
-        return 4 * (normalized + 4 * d + 2 * q + 2 * k + 4 * m) + scalars
-    inputs = 5 if compute_dtype == "autocast" and not fused else 2
-    norms = 4 * (normalized + 2 * d) if compute_dtype == "autocast" else (2 * 4 + 2 * 2) * d
-    return norms + 2 * (inputs * d + 2 * q + 2 * k + 4 * m) + scalars
-
-
-def stored_by_layer(shape: Shape, setting: Setting) -> float:
-    """`saved_by_layer` in this setting."""
-    on_cpu = setting.device == "cpu"
-    has_adapters = setting.adapters is not None
-    fused = shape.fusible and not on_cpu and not has_adapters
-    joined = on_cpu or setting.compute_dtype == "float32"  # which flash attention does not take
-    shape = shape._replace(keys=shape.queries) if joined and not on_cpu else shape  # repeated
-    stored = saved_by_layer(shape, setting.compute_dtype, joined, fused)
-    if has_adapters:  # frozen norms do not store their normalized input
-        stored -= 2 * (2 if setting.compute_dtype == "half" else 4) * shape.width
-    return stored
-
-
-def layer_backward(shape: Shape, setting: Setting) -> float:
-    """Bytes per token that the backward pass of one layer allocates.
-
-    These are two gradients of the inner width, two of the residual stream, and recomputed
-    activations.
-    """
-    recomputed = stored_by_layer(shape, setting) if setting.recompute else 0.0
-    gradients = setting.linear_bytes * shape.inner + setting.residual_bytes * shape.width
-    return recomputed + 2 * gradients
-
-
-def activations(shape: Shape, setting: Setting, tokens: int) -> float:
-    """Peak bytes of the layers' activations for a microbatch. A critic stores as much again."""
-    stream = setting.residual_bytes
-    stored = stream * shape.width if setting.recompute else stored_by_layer(shape, setting)
-    ends = (3 * 4 + stream) * shape.width  # the last norm, and the states that predict tokens
-    layers = setting.models * (shape.layers * stored + ends)
-    return tokens * (layers + layer_backward(shape, setting))
-
-
-def head(shape: Shape, setting: Setting, tokens: int) -> float:
+def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
     """Bytes for the log-probs of a microbatch.
 
     These are tiles of logits, hidden states with their float32 gradient, and the new gradient of
@@ -234,7 +168,7 @@ def head(shape: Shape, setting: Setting, tokens: int) -> float:
     gradient = 0 if setting.adapters is not None else weight * shape.head
     logits = tokens * shape.vocabulary
     is_stored = logits <= MAX_STORED_LOGITS and setting.adapters is None
-    excess = max(0.0, 4.0 * logits * is_stored - tokens * layer_backward(shape, setting))
+    excess = max(0.0, 4.0 * logits * is_stored - tokens * (layers.peak - layers.stored))
     return TILES * TILE[setting.device] + hidden + gradient + excess
 
 
@@ -256,13 +190,13 @@ def exchange(shape: Shape, setting: Setting) -> float:
     return element * (min(BUCKET, shape.parameters) + min(gathered, shape.parameters))
 
 
-def training(shape: Shape, setting: Setting, tokens: int) -> dict[str, float]:
+def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> dict[str, float]:
     """Peak bytes by part in an update of several microbatches with `tokens` tokens each."""
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     parts["casts"] = setting.models * casts(shape, setting)
     parts["exchange"] = setting.models * exchange(shape, setting)
-    parts["activations"] = activations(shape, setting, tokens)
-    parts["logits"] = head(shape, setting, tokens)
+    parts["activations"] = tokens * (layers.peak + (setting.models - 1) * layers.stored)
+    parts["logits"] = head(shape, setting, layers, tokens)
     per_parameter = setting.moments + (4 if setting.sharding.startswith("zero") else 0)
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
@@ -341,11 +275,10 @@ def offloaded_bytes(shape: Shape, setting: Setting) -> float:
     return sum(parts.values()) - parts["gradients"] - scales
 
 
-def planning(shape: Shape, setting: Setting, tokens: int) -> float:
-    """Bytes beyond `idle_bytes` for GVM's gradient norms: one layer's forward pass, and tiles."""
-    layer = 4 * setting.linear_bytes * shape.inner + 4 * setting.residual_bytes * shape.width
+def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
+    """Bytes beyond `idle_bytes` for GVM's gradient norms: a pass without gradient, and tiles."""
     tiles = TILES * TILE[setting.device]
-    return tokens * (layer + 2 * 4 * shape.width) + casts(shape, setting) + tiles
+    return tokens * (layers.peak + 2 * 4 * shape.width) + casts(shape, setting) + tiles
 
 
 def cached_token(shape: Shape, element: int) -> int:

@@ -13,7 +13,8 @@ from rlzoo.engines.base import empty_model, runs_in_own_process
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
-from rlzoo.memory.formulas import Setting, Shape
+from rlzoo.memory.activations import Layers, layers_of, measure_activations
+from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.offload import (
     ENGINE_ELSEWHERE,
     ENGINE_STAYS_AWAKE,
@@ -93,6 +94,7 @@ class MemoryInputs(NamedTuple):
     """What a forecast is computed from."""
 
     shape: Shape
+    layers: Layers
     setting: Setting
     total: float  # bytes of a rank's device
     longest: int  # tokens of the longest prompt and response
@@ -108,6 +110,11 @@ class MemoryInputs(NamedTuple):
     auto_recompute: bool = False  # gradient checkpointing is off if microbatches fit without
     offload_trainer: bool | None = False  # None: if the run fits only with it
     can_offload: bool = False  # whether strategy and engine allow it
+
+    @property
+    def activations(self) -> Activations:
+        """Of a training pass in this setting."""
+        return measure_activations(self.layers, self.setting)
 
 
 def memory_inputs(
@@ -138,6 +145,7 @@ def memory_inputs(
     longest = prompt + workload.max_response_tokens
     inputs = MemoryInputs(
         shape=shape,
+        layers=layers_of(model, shape, workload.policy_options, longest),
         setting=setting,
         total=total,
         longest=longest,
@@ -339,17 +347,34 @@ def transformers_memory(
     node: Node, hardware: Hardware, shape: Shape, setting: Setting, longest: int
 ) -> EngineMemory:
     """The memory of engine=transformers, in the trainer's process or in its own on the CPU."""
-    on_cpu = runs_in_own_process(target_of(node)) or node.get("device") == "cpu"
-    device = "cpu" if on_cpu else setting.device
+    has_own_process = runs_in_own_process(target_of(node))
+    on_cpu = has_own_process or node.get("device") == "cpu"
     host = None
     if on_cpu and setting.device == "cuda":
         per_rank = machine_bytes() // hardware.devices
         host = (1 - SLACK["cpu"]) * per_rank - 2 * CONTEXT["cpu"]  # two processes
+    engine = decoder_memory(shape, setting, longest, host, has_own_process)
+    return engine._replace(rows=None if node["max_rows"] == "auto" else int(node["max_rows"]))
+
+
+def decoder_memory(
+    shape: Shape,
+    setting: Setting,
+    longest: int,
+    host: float | None = None,
+    has_own_process: bool = False,
+) -> EngineMemory:
+    """`transformers_memory` with max_rows=auto, by default on the trainer's device.
+
+    Args:
+        host: see `EngineMemory`.
+    """
+    device = setting.device if host is None else "cpu"
     size = setting.bytes_per_weight if setting.compute_dtype == "float32" else 2
     weights: float = size * shape.parameters
     packed = weights if device == "cpu" else 0  # a copy: rlzoo/engines/decoding.py
     shared = 0.0
-    if setting.quantized and not runs_in_own_process(target_of(node)):
+    if setting.quantized and not has_own_process:
         weights, shared = shared_model_bytes(shape, setting, size)
         packed = formulas.casts(shape, setting) + (size * shape.head if device == "cpu" else 0)
         if host is not None:  # on another device than the trainer
@@ -361,7 +386,6 @@ def transformers_memory(
         work=SAMPLING_TILES * formulas.TILE[device] + packed,
         # While a layer's cache grows, it is in memory twice.
         row=(CACHE_OVERHEAD + 1 / shape.layers) * longest * token,
-        rows=None if node["max_rows"] == "auto" else int(node["max_rows"]),
         asleep=weights if setting.device == "cpu" else 0,
         host=host,
         shared=shared,

@@ -103,7 +103,7 @@ def test_a_plan_is_printed_and_leaves_nothing_behind(tmp_path):
         "rollout steps 300 300 300",
         "tokens generated 1,060,000,000 2,110,000,000 4,220,000,000",
         "total hours 12.6 21.7 46.6",
-        "total 65.9 78.5 80.7",
+        "total 62.1 78.5 80.7",
         "It fits.",
         "The run ends at limits.max_responses=1,228,800.",
     }, output

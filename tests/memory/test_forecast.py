@@ -1,4 +1,4 @@
-"""What a run will take of memory: formulas against counted tensors, and what is refused."""
+"""What a run will take of memory: the sizes that follow, and what is refused."""
 
 import contextlib
 import itertools
@@ -12,8 +12,6 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import (
     AutoModelForCausalLM,
-    LlamaConfig,
-    PretrainedConfig,
     PreTrainedModel,
     Qwen2Config,
 )
@@ -24,12 +22,11 @@ from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import fitting, formulas, inputs
 from rlzoo.memory import forecast as forecasts
+from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.forecast import Forecast
-from rlzoo.memory.formulas import saved_by_layer, shape_of
+from rlzoo.memory.formulas import shape_of
 from rlzoo.models import logprobs
-from rlzoo.models.checks import pack_if_supported
-from rlzoo.models.fused import fuse_layers
-from rlzoo.models.logprobs import packed_hidden
+from rlzoo.models.flops import GPUS
 from rlzoo.models.policy import load_policy
 from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate
@@ -37,7 +34,6 @@ from rlzoo_bench._live import Live
 from tests import warm
 from tests.config.composed import compose
 from tests.memory.forecasts import GPU, LARGE, foreseen
-from tests.simulated_gpu import run_on_simulated_gpu
 
 ROOT = Path(__file__).parents[2]
 SIZES = {"1.5B": 1.54e9, "7B": 7.62e9, "70B": 70.6e9}  # parameters, as their makers say
@@ -49,95 +45,7 @@ def large() -> dict[str, PreTrainedModel]:
     return {name: empty_model(config) for name, config in LARGE.items()}
 
 
-# --- formulas against tensors --------------------------------------------------------------------
-
-SMALL = {
-    "qwen2": Qwen2Config(
-        vocab_size=64,
-        hidden_size=128,
-        intermediate_size=704,
-        num_attention_heads=4,
-        num_key_value_heads=2,
-    ),
-    "llama": LlamaConfig(
-        vocab_size=64,
-        hidden_size=96,
-        intermediate_size=256,
-        num_attention_heads=6,
-        num_key_value_heads=2,
-    ),
-}
-
-
-def saved_bytes(
-    config: PretrainedConfig, layers: int, compute_dtype: str, packed: bool, device: str = "cpu"
-) -> int:
-    """Of the tensors that a forward pass over four rows of 60 tokens keeps, weights left out."""
-    config.num_hidden_layers = layers
-    half = torch.bfloat16 if compute_dtype == "half" else torch.float32
-    model = AutoModelForCausalLM.from_config(config, dtype=half, attn_implementation="sdpa")
-    pack_if_supported(model, "packed" if packed else "sdpa", "here")
-    if device == "cuda":
-        fuse_layers(model.to(device))
-    weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
-    shapes = {p.shape for p in model.parameters()} | {p.shape[::-1] for p in model.parameters()}
-    saved = {}
-
-    def note(tensor: torch.Tensor) -> torch.Tensor:
-        storage = tensor.untyped_storage()
-        if storage.data_ptr() not in weights and tensor.shape not in shapes:  # nor copies of them
-            saved[storage.data_ptr()] = storage
-        return tensor
-
-    ids = torch.randint(0, 64, (4, 60), device=device)
-    cast = torch.autocast(device, torch.bfloat16, enabled=compute_dtype == "autocast")
-    with torch.autograd.graph.saved_tensors_hooks(note, lambda tensor: tensor), cast:
-        if packed:
-            wanted = torch.ones_like(ids).nonzero(as_tuple=True)
-            packed_hidden(model, ids, torch.full((4,), 60, device=device), wanted)
-        else:
-            model.model(input_ids=ids, use_cache=False)
-    return sum(storage.nbytes() for storage in saved.values())
-
-
-@pytest.mark.parametrize("packed", [False, True])
-@pytest.mark.parametrize("compute_dtype", ["float32", "autocast", "half"])
-@pytest.mark.parametrize("family", SMALL)
-def test_a_layer_keeps_what_the_formula_says(family, compute_dtype, packed):
-    config = SMALL[family]
-    two, three = (saved_bytes(config, n, compute_dtype, packed) for n in (2, 3))
-    formula = saved_by_layer(shape_of(config, empty_model(config)), compute_dtype, joined=packed)
-    assert (three - two) / (4 * 60) == pytest.approx(formula, rel=0.03)
-
-
-def check_fused_layers() -> None:
-    for config in SMALL.values():
-        for dtype in ("autocast", "float32"):  # with flash attention, and without
-            two, three = (saved_bytes(config, n, dtype, True, "cuda") for n in (2, 3))
-            shape = shape_of(config, empty_model(config))
-            formula = formulas.stored_by_layer(shape, formulas.Setting(compute_dtype=dtype))
-            if dtype == "float32":  # the simulation stores attention's weights, not its result
-                formula += 4 * (60 * shape.heads - shape.queries - shape.heads)
-            assert (three - two) / (4 * 60) == pytest.approx(formula, rel=0.01), dtype
-
-
-def test_a_layer_on_a_gpu_keeps_what_the_formula_says():
-    run_on_simulated_gpu(check_fused_layers)
-
-
-def test_layers_of_7b_keep_63_to_77_bytes_a_token_and_width(large):
-    bytes_per_token = {
-        (name, kind): saved_by_layer(shape_of(LARGE[name], large[name]), kind)
-        / LARGE[name].hidden_size
-        for name in ("1.5B", "7B")
-        for kind in ("autocast", "half")
-    }
-    assert {key: round(value) for key, value in bytes_per_token.items()} == {
-        ("1.5B", "autocast"): 77,
-        ("1.5B", "half"): 67,
-        ("7B", "autocast"): 73,
-        ("7B", "half"): 63,
-    }
+# --- sizes ---------------------------------------------------------------------------------------
 
 
 def test_the_parameters_are_those_of_the_configuration(large):
@@ -234,15 +142,18 @@ def test_lora_of_7b_on_a_gpu_of_48_gb(large):
     assert full.training["casts"] == 2 * full.inputs.shape.linear / 28  # one layer at a time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compute_dtype", ["float32", "autocast", "half"])
 def test_update_needs_more_than_a_pass_with_a_hint(compute_dtype, large):
     """A hint as long as the response: `opsd`, `sdpo` and `hdpo` need no more than other runs."""
     for name, adapters in itertools.product(large, (None, 1000)):
         setting = formulas.Setting(compute_dtype=compute_dtype, recompute=True, adapters=adapters)
         shape = shape_of(LARGE[name], large[name])
-        update = formulas.training(shape, setting, 4096)
+        layers = layers_of(large[name], shape, {}, 4096)
+        update = formulas.training(shape, setting, measure_activations(layers, setting), 4096)
         needed = update["activations"] + update["logits"] + update["casts"]
-        assert formulas.planning(shape, setting, 2 * 4096) < needed
+        forward = measure_activations(layers, setting, gradient=False)
+        assert formulas.planning(shape, setting, forward, 2 * 4096) < needed
 
 
 # --- what is refused -----------------------------------------------------------------------------
@@ -299,6 +210,29 @@ def test_run_that_does_not_fit_is_refused_with_a_fix(case, large):
     message = refusal(foreseen(large[name], *overrides))
     for words in REFUSED[case]:
         assert words in message
+
+
+@pytest.mark.quick("options1")
+@pytest.mark.parametrize("card", ["a10g", "l4"])
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ([], '"model.lora={r: 16, alpha: 32}" model.dtype=bfloat16 model.quantization=nf4'),
+        (["model.lora={r: 16}", "model.dtype=bfloat16"], "model.quantization=nf4"),
+    ],
+)
+def test_7b_on_a_small_card_is_offered_qlora(card, options, advice, large):
+    total = GPUS[card].memory
+    message = refusal(foreseen(large["7B"], "trainer=gpu", *options, total=total))
+    advice += " engine=transformers"
+    advised = foreseen(large["7B"], "trainer=gpu", *options, *shlex.split(advice), total=total)
+    assert forecasts.exceeding_phase(advised) is None
+    assert f"It should fit with {advice} (" in message
+
+
+def test_qlora_is_not_offered_to_a_sharded_run(large):
+    sharded = ("trainer=gpu", "trainer.devices=2", "strategy=deepspeed_zero2")
+    assert "nf4" not in refusal(foreseen(large["7B"], *sharded, total=GPUS["a10g"].memory))
 
 
 def test_rows_are_as_many_as_fit_at_their_longest(large):

@@ -6,26 +6,14 @@ import torch
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.memory.host_state import HostState
 from rlzoo.models.lora import merged_weights
-from rlzoo.models.quantization import quantized_layers, state_on
 from rlzoo.models.source import PolicySource
 from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.quantized import to_gpu
 
 
 @pytest.mark.slow
 def test_engine_shares_weights_or_takes_them_from_the_host():
     run_on_simulated_gpu(check_engine)
-
-
-def to_gpu(policy):
-    """A simulated tensor cannot be a `Params4bit`, so a plain parameter gets its state."""
-    states = {}
-    for layer in quantized_layers(policy).values():
-        states[layer] = state_on(layer.weight, torch.device("cuda"))
-        layer.weight = torch.nn.Parameter(layer.weight.data, requires_grad=False)
-    policy.cuda()
-    for layer, state in states.items():
-        layer.weight.quant_state = state
-    return policy
 
 
 def check_engine() -> None:

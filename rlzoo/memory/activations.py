@@ -1,0 +1,297 @@
+"""Measures a model's activations: its layers run as in training, on tensors without values.
+
+This needs the configuration alone, and no GPU. A pass has two rows of the run's longest sequence,
+since some families store a weight for each pair of tokens. Tensors with the shape of a weight, such
+as gradients and autocast's copies, are left to `rlzoo.memory.formulas`.
+"""
+
+import copy
+import functools
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
+from typing import Any
+
+import torch
+from torch import nn
+from transformers import AutoModelForCausalLM, LlamaConfig, PretrainedConfig, PreTrainedModel
+
+from rlzoo.errors import one_line
+from rlzoo.memory.distinct_layers import DistinctLayers
+from rlzoo.memory.empty_tensors import ByteCounter, EmptyTensor, TooManyOperations
+from rlzoo.memory.formulas import Activations, Setting, Shape
+from rlzoo.memory.gpu_kernels import as_on_gpu
+from rlzoo.models.checks import AUTO, replaced_attribute
+from rlzoo.models.cpu import is_wide
+from rlzoo.models.fused import ROTARY, families_of, fuse_layers
+from rlzoo.models.loading import (
+    disable_noise,
+    freeze_other_modalities,
+    has_remote_code,
+    longest_sequence,
+)
+from rlzoo.models.logprobs import PACKED, response_hidden, use_block_attention
+from rlzoo.models.lora import add_lora, lora_layers, lora_settings, target_names
+from rlzoo.types import BatchRow, collate
+
+log = logging.getLogger(__name__)
+
+ROWS = 2  # of a pass; with one, some reshapes would copy nothing
+MAX_OPERATIONS = 20_000  # of a pass, about a second; layers that loop over tokens get shorter rows
+SHORT_ROW = 64  # tokens; such rows are not shortened
+
+
+@dataclass(frozen=True)
+class Layers:
+    """A run's model and sequences, as far as activations depend on them."""
+
+    key: str  # equal for equal configurations and adapters
+    shape: Shape
+    attention: str  # model.attention
+    longest: int  # tokens of a sequence
+    config: PretrainedConfig = field(compare=False)
+    lora: Mapping[str, Any] = field(compare=False)  # of a setting that has adapters
+    has_remote_code: bool = False
+
+
+def layers_of(
+    model: PreTrainedModel, shape: Shape, options: Mapping[str, Any], longest: int
+) -> Layers:
+    """
+    Args:
+        model: may be on the meta device.
+        options: arguments of `load_policy`.
+    """
+    lora = options.get("lora")
+    settings = lora_settings({} if lora is None else lora)
+    return Layers(
+        key=f"{type(model)}{model.config.to_json_string(use_diff=False)}{settings}",
+        shape=shape,
+        attention=options.get("attention", AUTO),
+        longest=longest,
+        config=model.config,
+        lora=settings,
+        has_remote_code=has_remote_code(model),
+    )
+
+
+def measure_activations(layers: Layers, setting: Setting, gradient: bool = True) -> Activations:
+    """The activations of a model; those of a Llama with its shape if its layers need data.
+
+    Args:
+        gradient: whether the pass is one of training.
+    """
+    # Without peft, the advice to use LoRA counts the activations of full training.
+    has_adapters = setting.adapters is not None and find_spec("peft") is not None
+    relevant = Setting(
+        compute_dtype=setting.compute_dtype,
+        bytes_per_weight=setting.bytes_per_weight,
+        recompute=setting.recompute and gradient,
+        adapters=1 if has_adapters else None,
+        device=setting.device,
+        quantized=setting.quantized,
+    )
+    return cached_activations(layers, relevant, gradient)
+
+
+@functools.lru_cache(maxsize=256)
+def cached_activations(layers: Layers, setting: Setting, gradient: bool) -> Activations:
+    with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
+        try:
+            return measure_model(layers, setting, gradient)
+        except Exception as error:  # a family's code may raise anything
+            log.debug("The layers do not run without data: %s", one_line(error), exc_info=True)
+        return measure_model(as_llama(layers), setting, gradient)._replace(is_measured=False)
+
+
+def as_llama(layers: Layers) -> Layers:
+    shape = layers.shape
+    head_size = 2 * math.ceil(shape.queries / shape.heads / 2)
+    config = LlamaConfig(
+        vocab_size=8,
+        num_hidden_layers=shape.layers,
+        num_attention_heads=1,
+        max_position_embeddings=2 * layers.longest,
+    )
+    config.update(  # afterwards, since the constructor wants a width that the heads divide
+        {
+            "hidden_size": shape.width,
+            "intermediate_size": shape.inner,
+            "num_attention_heads": shape.heads,
+            "num_key_value_heads": math.gcd(shape.heads, shape.keys * shape.heads // shape.queries),
+            "head_dim": head_size,
+        }
+    )
+    lora = {**layers.lora, "target_modules": "all-linear"}
+    return replace(layers, config=config, lora=lora, attention=AUTO, has_remote_code=False)
+
+
+def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activations:
+    """Measures packed rows if the family takes them, else padded ones."""
+    model = build_model(layers, setting)
+    targets = [] if setting.adapters is None else target_names(model, layers.lora["target_modules"])
+    distinct = DistinctLayers(model, {model.get_submodule(name) for name in targets})
+    if targets:
+        running = [name for name in targets if not distinct.skips(name)]
+        add_adapters(model, {**layers.lora, "target_modules": running}, setting)
+    remove_values(model)
+    if setting.recompute:
+        enable_checkpointing(model, setting)
+    distinct.skip_repeated()
+    measure = functools.partial(measure_rows, model, distinct, setting, gradient, layers.longest)
+    with fast_paths(model, setting):
+        if layers.attention in (AUTO, PACKED) and may_pack(model):
+            padded = model.config._attn_implementation
+            with suppress(Exception):  # as in `rlzoo.models.checks.switch_to_packing`
+                model.set_attn_implementation(PACKED)
+                return measure()
+            model.set_attn_implementation(padded)
+        return measure()
+
+
+# The model
+
+
+def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
+    """A model on the meta device, as `load_model` returns it."""
+    config = copy.deepcopy(layers.config)
+    disable_noise(config)
+    is_half = setting.compute_dtype == "half" or setting.bytes_per_weight == 2
+    # Kernels from other packages need data, and store what sdpa stores.
+    attention = "eager" if layers.attention == "eager" else None
+    with torch.device("meta"):
+        model: PreTrainedModel = AutoModelForCausalLM.from_config(
+            config,
+            dtype=torch.bfloat16 if is_half else torch.float32,
+            attn_implementation=attention,
+            trust_remote_code=layers.has_remote_code,
+        )
+    if setting.compute_dtype != "half":  # which converts all weights after loading
+        keep_in_float32(model)
+    freeze_other_modalities(model)
+    return model.train()
+
+
+def keep_in_float32(model: PreTrainedModel) -> None:
+    """Converts the weights that `from_pretrained` loads in float32, whatever the dtype."""
+    for name, weight in model.named_parameters():
+        if any(part in name for part in model._keep_in_fp32_modules_strict or ()):
+            weight.data = weight.data.float()
+
+
+def add_adapters(model: PreTrainedModel, lora: Mapping[str, Any], setting: Setting) -> None:
+    """Adds adapters to a model on the meta device.
+
+    A layer in 4 bits stores no activations, like any frozen one. But its adapter takes peft's own
+    `forward`, which under autocast does not convert the input to float32.
+    """
+    with torch.device("meta"):
+        add_lora(model, lora)
+    for layer in lora_layers(model):
+        if setting.compute_dtype == "half":
+            layer.bfloat16()
+        if setting.quantized:
+            del layer.forward  # uncovers the method of the class
+            layer.cast_input_dtype_enabled = setting.compute_dtype != "autocast"
+
+
+def remove_values(model: nn.Module) -> None:
+    """Replaces the weights and buffers of a model on the meta device by `EmptyTensor`s."""
+    for module in model.modules():
+        for name, weight in list(module.named_parameters(recurse=False)):
+            empty = EmptyTensor(weight.detach().to("meta"))
+            setattr(module, name, nn.Parameter(empty, weight.requires_grad))
+        for name, buffer in list(module.named_buffers(recurse=False)):
+            setattr(module, name, EmptyTensor(buffer.to("meta")))
+
+
+def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
+    def contexts() -> tuple[AbstractContextManager[None], ...]:  # of forward pass and recomputation
+        return nullcontext(), device_kernels(setting)
+
+    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": contexts})
+
+
+@contextmanager
+def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
+    """Context in which a model has those paths of `rlzoo.models.fast_paths` that change memory."""
+    has_cpu_paths = setting.device == "cpu" and setting.linear_bytes == 2 and is_wide(model)
+    use_block_attention(model, has_cpu_paths)
+    with ExitStack() as stack:
+        for family in families_of(model):  # whose functions other models of the process share
+            for name in ROTARY.keys() & vars(family).keys():
+                stack.enter_context(replaced_attribute(family, name, vars(family)[name]))
+        if setting.device == "cuda" or has_cpu_paths:
+            fuse_layers(model)
+        yield
+
+
+def may_pack(model: PreTrainedModel) -> bool:
+    """Whether a family can pass `rlzoo.models.checks.packing_obstacle`, which needs data.
+
+    A convolution passes a state from one row to the next.
+    """
+    has_state = any(isinstance(module, nn.Conv1d) for module in model.get_decoder().modules())
+    return model._supports_flash_attn and model._supports_attention_backend and not has_state
+
+
+def device_kernels(setting: Setting) -> AbstractContextManager[None]:
+    if setting.device == "cpu":
+        return nullcontext()
+    return as_on_gpu(setting.compute_dtype)
+
+
+# The pass
+
+
+def measure_rows(
+    model: PreTrainedModel, distinct: DistinctLayers, setting: Setting, gradient: bool, length: int
+) -> Activations:
+    """Measures a pass over rows of about this length, or shorter ones if it takes too long."""
+    shapes = {tuple(weight.shape) for weight in model.parameters()}
+    shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}  # transposed
+    while True:
+        length = unique_length(length, shapes, longest_sequence(model.config))
+        counter = ByteCounter(shapes, MAX_OPERATIONS if length > 2 * SHORT_ROW else math.inf)
+        with suppress(TooManyOperations):
+            stored = run_pass(model, setting, gradient, length, counter, distinct.count)
+            skipped = distinct.skipped_bytes() if gradient else 0
+            tokens = ROWS * length
+            return Activations((stored + skipped) / tokens, (counter.peak + skipped) / tokens)
+        length = max(SHORT_ROW, length // 8)
+
+
+def unique_length(length: int, shapes: set[tuple[int, ...]], limit: int | None) -> int:
+    """A length near this one with which no activation has the shape of a weight."""
+    sizes = {size for shape in shapes for size in shape if size}
+    limit = limit or 2 * length + SHORT_ROW
+    length = min(length, limit)
+    candidates = (*range(length, min(limit, length + SHORT_ROW) + 1), *range(length, 1, -1))
+    return next((n for n in candidates if all(size % n for size in sizes)), length)
+
+
+def run_pass(
+    model: PreTrainedModel,
+    setting: Setting,
+    gradient: bool,
+    length: int,
+    counter: ByteCounter,
+    count_layers: Callable[[ByteCounter], AbstractContextManager[None]],
+) -> int:
+    """Runs forward and backward pass; returns the bytes between them."""
+    batch = collate(
+        [BatchRow((i,), torch.zeros(length - 1, dtype=torch.long)) for i in range(ROWS)]
+    )
+    autocast = torch.autocast("cpu", torch.bfloat16, enabled=setting.compute_dtype == "autocast")
+    with counter, torch.set_grad_enabled(gradient):
+        with autocast, device_kernels(setting), count_layers(counter):
+            hidden = response_hidden(model, batch)
+        stored = counter.allocated
+        if gradient:
+            loss = hidden.sum()
+            del hidden
+            loss.backward()  # type: ignore[no-untyped-call]
+    return stored

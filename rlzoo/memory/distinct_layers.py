@@ -1,0 +1,99 @@
+"""Lets a model run one layer of each kind, and computes what the other layers would store."""
+
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+from torch import nn
+from transformers import PreTrainedModel
+
+from rlzoo.memory.empty_tensors import ByteCounter
+
+
+class DistinctLayers:
+    """The layers of a model: those that run, and those that repeat one of them.
+
+    The first and the last layer always run, since their inputs and outputs live longer than those
+    of the others. Between them the last of each kind runs.
+
+    Args:
+        adapted: the modules that will get an adapter.
+
+    Attributes:
+        twins: for the index of each skipped layer, that of an equal layer that runs.
+    """
+
+    def __init__(self, model: PreTrainedModel, adapted: set[nn.Module]) -> None:
+        self.name, self.layers = layer_stack(model)
+        types = getattr(model.config.get_text_config(), "layer_types", None) or ()
+        inner = range(1, len(self.layers) - 1)
+        # Layers before the first adapter store nothing.
+        first = next((i for i, x in enumerate(self.layers) if adapted & {*x.modules()}), -1)
+        kinds = {
+            i: (i > first, *types[i : i + 1], layer_kind(self.layers[i], adapted)) for i in inner
+        }
+        last = {kind: i for i, kind in kinds.items()}
+        self.twins = {i: last[kind] for i, kind in kinds.items() if i != last[kind]}
+        self.starts: list[tuple[int, int]] = []  # of each call: the layer, and the bytes before it
+        self.output: Any = None  # of the last layer that ran
+
+    def skips(self, name: str) -> bool:
+        """Whether the module with this name is part of a skipped layer."""
+        return name.startswith(tuple(f"{self.name}.{i}." for i in self.twins))
+
+    def skip_repeated(self) -> None:
+        """Makes each repeated layer return the output of the layer before it."""
+        for i in self.twins:
+            self.layers[i].forward = lambda *_, **__: self.output
+            self.layers[i].eval()  # so that it is not checkpointed
+
+    @contextmanager
+    def count(self, counter: ByteCounter) -> Iterator[None]:
+        """Context of a forward pass."""
+
+        def before(index: int, *_: Any) -> None:
+            self.starts.append((index, counter.allocated))
+
+        def after(layer: nn.Module, inputs: Any, output: Any) -> None:
+            self.output = output
+
+        self.starts = []
+        with ExitStack() as stack:
+            stack.callback(setattr, self, "output", None)
+            for i, layer in enumerate(self.layers):
+                stack.enter_context(layer.register_forward_pre_hook(partial(before, i)))
+                stack.enter_context(layer.register_forward_hook(after))
+            yield
+
+    def skipped_bytes(self) -> int:
+        """What the skipped layers would have added in the last forward pass."""
+        added: Counter[int] = Counter()
+        for (index, start), (_, end) in pairwise(self.starts):
+            added[index] += end - start
+        return sum(added[twin] - added[i] for i, twin in self.twins.items())
+
+
+def layer_stack(model: PreTrainedModel) -> tuple[str, nn.ModuleList]:
+    """The list of a model's layers with its name; an empty one if the model has no such list."""
+    count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
+    decoder = set(model.get_decoder().modules())
+    lists = [(name, x) for name, x in model.named_modules() if isinstance(x, nn.ModuleList)]
+    stacks = [(name, x) for name, x in lists if len(x) == count and x in decoder]
+    outermost = [(name, x) for name, x in stacks if not name.startswith(f"{stacks[0][0]}.")]
+    return outermost[0] if len(outermost) == 1 else ("", nn.ModuleList())
+
+
+def layer_kind(layer: nn.Module, adapted: set[nn.Module]) -> Hashable:
+    """Equal for layers with the same modules, shapes and options, such as a sliding window."""
+    modules = tuple((type(x), x in adapted, *options_of(x)) for x in layer.modules())
+    return modules, tuple(weight.shape for weight in layer.parameters())
+
+
+def options_of(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    for name, value in vars(module).items():
+        is_index = type(value) is int and ("layer" in name or name.endswith(("idx", "_id")))
+        if isinstance(value, int | str | None) and not is_index:
+            yield name, value

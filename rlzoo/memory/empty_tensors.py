@@ -1,0 +1,206 @@
+"""Runs PyTorch code on tensors that have shapes and no values, and counts their bytes.
+
+The tensors report the CPU as their device, since the meta device has no autocast. Whatever is small
+and does not depend on them keeps its values, so that code can branch on positions and lengths. With
+PyTorch's fake tensors it cannot, and transformers takes other paths for those.
+"""
+
+import math
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+aten = torch.ops.aten
+
+MAX_VALUES = 2**20  # elements of a tensor that keeps its values
+CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)  # return values and indices
+
+
+class TooManyOperations(Exception):
+    """The code has used up the operations of a `ByteCounter`."""
+
+
+class EmptyTensor(Tensor):
+    """A tensor without values, for use within a `ByteCounter`.
+
+    Attributes:
+        meta: the same on the meta device.
+    """
+
+    meta: Tensor
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+
+    def __new__(cls, meta: Tensor) -> Self:
+        tensor = Tensor._make_wrapper_subclass(
+            cls, meta.shape, meta.stride(), meta.storage_offset(), dtype=meta.dtype, device="cpu"
+        )
+        tensor.meta = meta
+        return tensor
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        return without_values(func, args, kwargs or {})
+
+    def data_ptr(self) -> int:
+        raise RuntimeError("a kernel outside of PyTorch needs a tensor with values")
+
+
+class ByteCounter(TorchDispatchMode):
+    """Context that computes with `EmptyTensor`s, and counts each new storage while it lives.
+
+    What a kernel takes within one operation is not seen.
+
+    Args:
+        ignored: shapes of tensors that do not count.
+        max_operations: after which it raises `TooManyOperations`.
+
+    Attributes:
+        allocated, peak: bytes.
+    """
+
+    def __init__(self, ignored: Collection[tuple[int, ...]], max_operations: float) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.ignored = ignored
+        self.operations_left = max_operations
+        self.allocated = 0
+        self.peak = 0
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        self.operations_left -= 1
+        if self.operations_left < 0:
+            raise TooManyOperations
+        kwargs = kwargs or {}
+        inputs = tensors_in((args, kwargs))
+        if any(map(is_empty, inputs)) or has_large_result(func, args, kwargs):
+            result = without_values(func, args, kwargs)
+        else:
+            result = func(*args, **kwargs)
+        storages = [storage_of(x) for x in inputs]
+        for output in tensors_in(result):
+            storage = storage_of(output)
+            if output.shape not in self.ignored and not any(storage is x for x in storages):
+                storages.append(storage)
+                self.add(storage.nbytes())
+                weakref.finalize(storage, self.add, -storage.nbytes()).atexit = False
+        return result
+
+    def add(self, size: int) -> None:
+        self.allocated += size
+        self.peak = max(self.peak, self.allocated)
+
+
+def is_empty(tensor: Tensor) -> bool:
+    return isinstance(tensor, EmptyTensor) or tensor.is_meta
+
+
+def storage_of(tensor: Tensor) -> torch.UntypedStorage:
+    return (tensor.meta if isinstance(tensor, EmptyTensor) else tensor).untyped_storage()
+
+
+def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Whether an operation on tensors with values makes a large one, such as an attention mask."""
+    if func.is_view or func._schema.is_mutable:
+        return False
+    sizes = [x.numel() for x in tensors_in(args)]
+    if sizes and torch.Tag.pointwise in func.tags and math.prod(sizes) <= MAX_VALUES:
+        return False
+    try:
+        outputs = tensors_in(on_meta(func, args, kwargs))
+    except (NotImplementedError, RuntimeError):  # the result depends on the values
+        return False
+    return any(x.numel() > MAX_VALUES for x in outputs)
+
+
+def without_values(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """The result of an operation on tensors of which some have no values.
+
+    A condition on them, such as a test for NaN, is false. A router chooses all experts equally
+    often: every choice takes the same memory in total.
+    """
+    if func is aten._local_scalar_dense.default and args[0].dtype == torch.bool:
+        return False
+    if func._schema.is_mutable and torch.Tag.inplace_view not in func.tags:
+        return kwargs.get("out", args[0])
+    result = map_tensors(EmptyTensor, on_meta(func, args, kwargs))
+    if func in CHOICES and result[1].numel() <= MAX_VALUES and chooses_last(func, args, kwargs):
+        indices = torch.arange(result[1].numel()) % args[0].shape[-1]
+        return result[0], indices.view(result[1].shape)
+    return result
+
+
+def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    """Whether one of `CHOICES` is along the last dimension."""
+    names = [argument.name for argument in func._schema.arguments]
+    dim = (dict(zip(names, args, strict=False)) | kwargs).get("dim", -1)
+    return dim in (-1, args[0].ndim - 1)
+
+
+# Shapes of results
+
+layouts: dict[Any, Any] = {}  # of results, by operation and arguments; meta kernels are slow
+
+
+def on_meta(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    """The result of an operation on the meta device."""
+    if "device" in kwargs:
+        kwargs = kwargs | {"device": torch.device("meta")}
+    kernel = grouped_product if func is aten._grouped_mm.default else func
+    is_view = func.is_view or func._schema.is_mutable or func is aten._unsafe_view.default
+    key = None if is_view else (func, repr(map_tensors(Layout, (args, kwargs))))
+    if key in layouts:
+        return map_tensors(Layout.tensor, layouts[key], Layout)
+    result = kernel(*map_tensors(to_meta, args), **map_tensors(to_meta, kwargs))
+    if key is not None:
+        layouts[key] = map_tensors(Layout, result)
+    return result
+
+
+class Layout:
+    """All of a tensor that the shapes of results depend on."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.shape = tuple(tensor.shape)
+        self.stride = tensor.stride()
+        self.dtype = tensor.dtype
+
+    def __repr__(self) -> str:
+        return f"{self.shape}{self.stride}{self.dtype}"
+
+    def tensor(self) -> Tensor:
+        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="meta")
+
+
+def to_meta(tensor: Tensor) -> Tensor:
+    return tensor.meta if isinstance(tensor, EmptyTensor) else Layout(tensor).tensor()
+
+
+def grouped_product(one: Tensor, other: Tensor, offs: Tensor, *_: Any, **__: Any) -> Tensor:
+    """The result of `grouped_mm` or its gradients. PyTorch's meta kernel takes only bfloat16."""
+    groups = (len(offs),) if one.ndim == other.ndim else ()
+    return one.new_empty(*groups, one.shape[-2], other.shape[-1])
+
+
+def map_tensors(function: Callable[[Any], Any], value: Any, kind: type = Tensor) -> Any:
+    """Arguments or results of an operation with other tensors; `pytree` takes ten times as long."""
+    if isinstance(value, kind):
+        return function(value)
+    if isinstance(value, list | tuple):
+        items = [map_tensors(function, x, kind) for x in value]
+        return items if isinstance(value, list) else tuple(items)
+    if isinstance(value, dict):
+        return {name: map_tensors(function, x, kind) for name, x in value.items()}
+    return value
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    tensors: list[Tensor] = []
+    map_tensors(tensors.append, value)
+    return tensors
