@@ -20,6 +20,7 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
+from rlzoo.engines.states import state_elements
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 
 ComputeDtype = Literal["float32", "autocast", "half"]
@@ -46,6 +47,7 @@ class Shape(NamedTuple):
     inner: int  # width of the MLP, or of all active experts of a token
     vocabulary: int
     tied: bool = True  # the head is the embedding
+    row_states: int = 0  # recurrent and convolution states of a sequence, over all layers
 
     @property
     def head(self) -> int:
@@ -132,6 +134,7 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
         inner=inner,
         vocabulary=read("vocab_size", default=max(sizes) // width),
         tied=getattr(output, "weight", None) is getattr(embedding, "weight", None),
+        row_states=state_elements(model),
     )
 
 
@@ -279,6 +282,15 @@ def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     """Bytes beyond `idle_bytes` for GVM's gradient norms: a pass without gradient, and tiles."""
     tiles = TILES * TILE[setting.device]
     return tokens * (layers.peak + 2 * 4 * shape.width) + casts(shape, setting) + tiles
+
+
+def cached_states(shape: Shape) -> float:
+    """Peak bytes of a response's float32 states in engine=transformers, at any length.
+
+    They are in memory twice while a prompt's are copied to its rows. A pass makes four copies of
+    one layer's, and about half of the layers or more have states.
+    """
+    return (2 + 4 / (shape.layers / 2)) * 4 * shape.row_states
 
 
 def cached_token(shape: Shape, element: int) -> int:
