@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 import torch
 from torch.profiler import ProfilerActivity, profile
@@ -20,7 +21,8 @@ MAX_SUM_ERROR = 1e-4  # relative; a product that is rounded to bfloat16 has 2e-3
 
 def decoding_attention(workspace: Workspace, report: ItemReport, num_tokens: int = 64) -> None:
     """A plan of cuDNN for each new length would make the first responses the slowest."""
-    policy = load_policy(str(workspace.policy), dtype="bfloat16").to(workspace.device)
+    policy: Any = load_policy(str(workspace.policy), dtype="bfloat16")
+    policy.to(workspace.device)
     engine = engine_with(policy, "bf16-mixed")
     for name in ("first", "second"):
         duration = seconds(partial(generate, engine, num_tokens))
@@ -35,7 +37,8 @@ def decoding_attention(workspace: Workspace, report: ItemReport, num_tokens: int
 
 def state_decoding(workspace: Workspace, report: ItemReport, num_tokens: int = 256) -> None:
     """With the optional kernels that are installed."""
-    policy = random_policy().to(workspace.device)
+    policy: Any = random_policy()
+    policy.to(workspace.device)
     engine = engine_with(policy, "bf16-mixed")
     installed = [name for name, is_installed in optional_kernels(policy).items() if is_installed]
     report.figures["kernels"] = ", ".join(installed) or "none"

@@ -68,7 +68,8 @@ def main(argv: list[str]) -> None:
 def random_policy() -> PreTrainedModel:
     torch.manual_seed(0)
     policy: PreTrainedModel = AutoModelForCausalLM.from_config(Qwen3_5TextConfig(**SIZES))
-    return policy.eval()
+    policy.eval()
+    return policy
 
 
 def engine_with(policy: PreTrainedModel, precision: Any = "32-true") -> TransformersEngine:

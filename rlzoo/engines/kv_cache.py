@@ -24,6 +24,9 @@ class KVLayer(DynamicLayer):
 
     length = 0  # columns in use
 
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # has no types
+
     def update(
         self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, Tensor]:

@@ -7,7 +7,7 @@ has one size at any length. Unlike keys and values, it cannot be cut back to an 
 import importlib.util
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Self
 
 import torch
@@ -52,7 +52,7 @@ def has_states(config: PretrainedConfig) -> bool:
     return any(issubclass(kind, LinearAttentionLayer) for kind in kinds)
 
 
-class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):
+class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):  # type: ignore[misc,override]
     """A layer that has both states and attention, as in Falcon-H1."""
 
 
@@ -86,7 +86,7 @@ def with_room(layer: Any) -> Any:
 
 def join_states(layer: LinearAttentionLayer, parts: Sequence[tuple[Any, Tensor]]) -> None:
     """Replaces the states of a layer by rows of several layers, of which it may be the first."""
-    kinds = {
+    kinds: dict[str, Callable[..., Tensor]] = {
         "conv_states": layer.update_conv_state,
         "recurrent_states": layer.update_recurrent_state,
     }
