@@ -273,7 +273,7 @@
 - [a docstring cites a section that is not there, mixed_groups, '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; released code keeps it (docs/formulas.md 7.2).\n    ''', '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; released code keeps it (docs/formulas.md 7.9).\n    ''', tests/test_docs.py]
 # From the configuration to the run
 - [a class made from ours is read as a stranger, is_kind, "isinstance(target, type) and issubclass(target, kind)", "isinstance(target, type) and target is kind", tests/config/test_targets.py]
-- [a given learning rate is not used, PolicyModule._choose_optimizer, "with_lr(self.default_optimizer(), lr)", "with_lr(self.default_optimizer(), 1e-6)", tests/algos/test_arguments.py]
+- [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/test_arguments.py]
 
 # The loop
 - [a stop that a callback asks for cuts a rollout step, LoopCallback.postpone_stop, "trainer.should_stop = False", pass, tests/loop/test_loop.py]

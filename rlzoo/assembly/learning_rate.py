@@ -22,15 +22,15 @@ def resolve_lr(
     """
     readers = keys_reading_lr(cfg)
     # Other readers need a number: `critic_lr=${lr}`, or a subclass that changes the optimizer.
-    is_passed_on = algo.configured_lr == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
+    is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
-    is_for_class = not readers and algo.has_default_lr
+    is_for_class = not readers and algo.lr_choice.is_default
     if is_lr_unset(cfg) and (is_for_optimizer or is_for_class):
         declared = declared_lr(cfg, defaults_of_config(model))
-        add_settings(cfg, {"lr": algo.default_lr(num_parameters, declared)})
-        algo.fix_default_lr(cfg.lr)
-    elif algo.has_default_lr and "lr" in cfg:
-        algo.fix_default_lr(cfg.lr)
+        add_settings(cfg, {"lr": algo.lr_choice.default(num_parameters, declared)})
+        algo.lr_choice.fix(cfg.lr)
+    elif algo.lr_choice.is_default and "lr" in cfg:
+        algo.lr_choice.fix(cfg.lr)
     elif not (readers or cfg.algo.get("optimizer")):
         remove_setting(cfg, "lr")  # the record gets the rate of the class
 

@@ -37,6 +37,23 @@ class AssembledData(Protocol):
     forecast: Forecast | None
 
 
+class RateChoice(Protocol):
+    """`rlzoo.algos.learning_rate.LRChoice` explains it."""
+
+    @property
+    def configured(self) -> LearningRate | None: ...
+
+    @property
+    def is_default(self) -> bool: ...
+
+    @property
+    def declared(self) -> LearningRate | None: ...
+
+    def default(self, num_parameters: int, declared: LearningRate | None) -> LearningRate: ...
+
+    def fix(self, lr: LearningRate) -> None: ...
+
+
 class Algorithm(Trainable, Protocol):
     """A `PolicyAlgorithm` before its models are built."""
 
@@ -53,22 +70,12 @@ class Algorithm(Trainable, Protocol):
     teachers: Any  # `Teachers`, which is an optional part; or None
 
     @property
+    def lr_choice(self) -> RateChoice: ...
+
+    @property
     def updates_per_step(self) -> int: ...
 
     @property
     def kl_in_reward(self) -> bool: ...
-
-    @property
-    def configured_lr(self) -> LearningRate | None: ...
-
-    @property
-    def has_default_lr(self) -> bool: ...
-
-    @property
-    def declared_lr(self) -> LearningRate | None: ...
-
-    def default_lr(self, num_parameters: int, declared: LearningRate | None) -> LearningRate: ...
-
-    def fix_default_lr(self, lr: LearningRate) -> None: ...
 
     def connect(self, data: AssembledData) -> None: ...

@@ -102,7 +102,7 @@ def add_unlisted_arguments(record: dict[str, Any], node: Settings, algo: Algorit
         record.setdefault("lr", unlisted["lr"])
     names = open_arguments(algo)
     accepted = {name: value for name, value in unlisted.items() if name in names}
-    if algo.has_default_lr and algo.configured_lr == "auto":
+    if algo.lr_choice.is_default and algo.lr_choice.configured == "auto":
         accepted.pop("lr", None)  # a subclass's argument may be for numbers only
     record["algo"] |= accepted
     fixed = {name: value for name, value in unlisted.items() if name not in accepted}
@@ -127,7 +127,7 @@ def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:
     recorded = vars(algo)[RECORD]  # also those that only an ancestor's constructor takes
     arguments = {name: value for name, value in recorded.items() if name not in NOT_SETTINGS}
     if arguments["lr"] is None:
-        arguments["lr"] = algo.configured_lr
+        arguments["lr"] = algo.lr_choice.configured
     if arguments["seed"] is None:
         arguments["seed"] = algo.seed
     for name in OF_DATA_MODULE:
@@ -142,7 +142,7 @@ def describe_algorithm(algo: Algorithm) -> dict[str, Any]:
     arguments["optimizer"] = algo.optimizer_factory
     arguments["scheduler"] = algo.scheduler_factory
     node = describe_object(type(algo), arguments)
-    if algo.configured_lr == "auto" and "optimizer" in node:
+    if algo.lr_choice.configured == "auto" and "optimizer" in node:
         node["optimizer"]["lr"] = "auto"
     if "lr" in node and node["lr"] == node.get("optimizer", {}).get("lr"):
         del node["lr"]  # else it is for a subclass's own `configure_optimizers`

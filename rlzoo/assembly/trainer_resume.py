@@ -48,10 +48,10 @@ def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
 def keep_released_lr(algo: Algorithm, checkpoint: dict[str, Any]) -> None:
     """Lets a run that was started with a released default keep it. The checkpoint's states of
     optimizer and schedule have the rate too, for strategies that have built them already."""
-    if not algo.has_default_lr or "auto_lr" in checkpoint:
+    if not algo.lr_choice.is_default or "auto_lr" in checkpoint:
         return
-    if lr := released_lr(recorded_lr(saved_settings(checkpoint)), algo.declared_lr):
-        algo.fix_default_lr(lr)
+    if lr := released_lr(recorded_lr(saved_settings(checkpoint)), algo.lr_choice.declared):
+        algo.lr_choice.fix(lr)
 
 
 def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:

@@ -4,6 +4,7 @@ import warnings
 from typing import Any
 
 from rlzoo.compatibility.deprecation import OldNameWarning
+from rlzoo.compatibility.moved_methods import Moved, MovedMethods
 from rlzoo.compatibility.old_names import DECLARATIONS
 
 
@@ -31,3 +32,7 @@ def update_algorithm(algorithm: type) -> None:
     for old in filter(members.__contains__, DECLARATIONS):
         message = f"{algorithm.__name__}.{old} is now {DECLARATIONS[old]}."
         warnings.warn(message, OldNameWarning, stacklevel=3)
+    for name in members.keys() - changes.keys():
+        if isinstance(moved := vars(MovedMethods).get(name), Moved):
+            message = f"rlzoo does not read {algorithm.__name__}.{name}. It is now {moved.new}."
+            warnings.warn(message, OldNameWarning, stacklevel=3)

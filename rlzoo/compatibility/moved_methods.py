@@ -1,9 +1,13 @@
-"""Former methods of `PolicyAlgorithm` that are functions: calls and overrides work, and warn."""
+"""Former members of `PolicyAlgorithm`, which are functions or belong to its parts.
+
+Using one works, and warns. So does overriding one of `moved_to`; overriding a `Moved` only warns.
+"""
 
 import pkgutil
 import warnings
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
+from operator import attrgetter
 from typing import Any, TypeVar, cast
 
 from rlzoo.compatibility.deprecation import OldNameWarning
@@ -27,6 +31,34 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
     return method
 
 
+class Moved:
+    """A former attribute or method. An algorithm may use its name for an attribute of its own.
+
+    Args:
+        new: what to write instead.
+        read: gives its value for an algorithm; None: `new` is a dotted attribute of the algorithm.
+    """
+
+    def __init__(self, new: str, read: Callable[[Any], Any] | None = None) -> None:
+        self.new = new
+        self.read = read or attrgetter(new)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.name = name
+
+    def __get__(self, algo: object, owner: type) -> Any:
+        if algo is None:
+            return self
+        message = f"PolicyAlgorithm.{self.name} is now {self.new}."
+        warnings.warn(message, OldNameWarning, stacklevel=2)
+        return self.read(algo)
+
+
+def moved_call(path: str, call: Callable[[Any, Any], Any]) -> Moved:
+    """A former member whose value is `call(function, algo)`, with the function at a dotted name."""
+    return Moved(path, lambda algo: call(pkgutil.resolve_name(path), algo))
+
+
 class MovedMethods:
     """What a program, or a subclass through `super()`, may still call."""
 
@@ -36,6 +68,16 @@ class MovedMethods:
     score = moved_to("rlzoo.loop.updates.compute_scores", "score")
     plan_updates = moved_to("rlzoo.loop.updates.make_updates", "plan_updates")
     training_flops = moved_to("rlzoo.algos.flops.training_flops")
+    configured_lr = Moved("lr_choice.configured")
+    has_default_lr = Moved("lr_choice.is_default")
+    declared_lr = Moved("lr_choice.declared")
+    default_lr = Moved("lr_choice.default")
+    fix_default_lr = Moved("lr_choice.fix")
+    take_lr = Moved(
+        "update_watch.take_lr",
+        lambda algo: partial(algo.update_watch.take_lr, algo.trainer.optimizers[0]),
+    )
+    model_name = moved_call("rlzoo.models.lora.model_name", lambda f, algo: f(algo.policy))
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

@@ -185,6 +185,13 @@ class UpdateWatch:
             )
         return self.skipped
 
+    def take_lr(self, optimizer: Optimizer) -> float:
+        """The learning rate of the last update; that of the next one if there was no update since
+        the last call."""
+        lr = self.lr
+        self.lr = None
+        return float(optimizer.param_groups[0]["lr"]) if lr is None else lr
+
     def warn_if_empty(self) -> None:
         """Logs a warning after 10, 20, 40, 80, ... empty updates in a row."""
         warnings_due, rest = divmod(self.empty_in_a_row, EMPTY_WARNING)

@@ -362,6 +362,17 @@ class PolicyWeights:
         return change.T if self.is_transposed else change
 
 
+def count_base_parameters(policy: PreTrainedModel) -> int:
+    """The size of a policy without its adapters, also if it is sharded."""
+    weights = (p for name, p in policy.named_parameters() if not is_adapter(name))
+    return sum(full_shape(p).numel() for p in weights)
+
+
+def model_name(policy: PreTrainedModel) -> str:
+    """Class and size of a policy without adapters, to compare it with a checkpoint's."""
+    return f"{type(policy).__name__} of {count_base_parameters(policy):,} parameters"
+
+
 def merged_weights(
     policy: PreTrainedModel,
     device: torch.device | None = None,

@@ -80,8 +80,8 @@ def rate_in_trainer(algo, folder):
     trainer = plain_trainer(folder, StopAtStart(), max_epochs=1)
     with warm.process_kept(), pytest.raises(Started):
         trainer.fit(algo, datamodule=RolloutDataModule(**DATA))
-    assert algo.hparams.lr == algo.configured_lr
-    return algo.configured_lr
+    assert algo.hparams.lr == algo.lr_choice.configured
+    return algo.lr_choice.configured
 
 
 def rate_in_run(algo, *overrides, **settings):
@@ -90,7 +90,7 @@ def rate_in_run(algo, *overrides, **settings):
         check_settings(cfg)
         resolved = resolve(cfg)
         record = resolved.record
-        assert resolved.algo.configured_lr in (record["lr"], None)
+        assert resolved.algo.lr_choice.configured in (record["lr"], None)
     assert recorded_lr(record) == record["lr"]
     return record["lr"]
 
@@ -149,7 +149,9 @@ def test_all_ways_choose_the_same_rate(size, has_lora, declared, tmp_path, monke
     ],
 )
 def test_algorithm_that_may_need_a_number_gets_one(algorithm, scheduler, expected):
-    assert algorithm("a/model", scheduler=scheduler, lora=LORA).default_lr(1, None) == expected
+    assert (
+        algorithm("a/model", scheduler=scheduler, lora=LORA).lr_choice.default(1, None) == expected
+    )
 
 
 @pytest.mark.slow

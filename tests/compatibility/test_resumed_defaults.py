@@ -66,7 +66,7 @@ def test_trainer_keeps_the_released_defaults(sampler, has_record, checkpoint, tm
     for epochs in (2, 3):
         trainer, file = fit(tmp_path, sampler() if callable(sampler) else sampler, epochs, file)
         assert settings_of(trainer.datamodule.sampler) == RELEASED_GVM
-        assert trainer.lightning_module.configured_lr == 1e-4
+        assert trainer.lightning_module.lr_choice.configured == 1e-4
         assert trainer.optimizers[0].param_groups[0]["initial_lr"] == 1e-4
 
 
@@ -82,7 +82,7 @@ def test_only_a_released_run_reuses_pilots_in_one_step(tmp_path):
     _, file = fit(tmp_path, Neyman(reuse=True), 1)
     trainer, _ = fit(tmp_path, Neyman(reuse=True), 2, file)
     assert trainer.datamodule.sampler.reuse is True
-    assert trainer.lightning_module.configured_lr == "auto"
+    assert trainer.lightning_module.lr_choice.configured == "auto"
     trainer, _ = fit(tmp_path, Neyman(reuse=True), 2, make_released(file, file))
     assert trainer.datamodule.sampler.reuse == "first_step"
 

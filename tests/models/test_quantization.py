@@ -17,7 +17,7 @@ from rlzoo.memory.forecast import forecast_line
 from rlzoo.models.flops import trunk_flops
 from rlzoo.models.loaded import merged_copy
 from rlzoo.models.loading import TINY
-from rlzoo.models.lora import merged_weights
+from rlzoo.models.lora import merged_weights, model_name
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from tests import warm
@@ -115,7 +115,7 @@ def test_gradient_is_that_of_the_dequantized_model():
     for algo in (quantized, plain):
         algo.policy(TOKENS, labels=TOKENS).loss.backward()
     torch.testing.assert_close(*([x.grad for x in each] for each in adapters))
-    assert quantized.model_name == plain.model_name
+    assert model_name(quantized.policy) == model_name(plain.policy)
     assert trunk_flops(quantized.policy, TOKENS[0]) == trunk_flops(plain.policy, TOKENS[0])
 
 
