@@ -4,6 +4,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos import GRPO
+from rlzoo.learning.traits import Traits
 from rlzoo.types import Rollouts
 
 THRESHOLD = 0.2  # probability below which a token is unlikely
@@ -15,7 +16,7 @@ class UnlikelyTokens(GRPO):
     A doubt about distillation: most of what a teacher does may be to lower such tokens.
     """
 
-    uses_rewards = False
+    traits = Traits(uses_rewards=False)
 
     def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
         threshold = torch.tensor(THRESHOLD).log()

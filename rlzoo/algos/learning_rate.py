@@ -97,7 +97,9 @@ class LRChoice:
         """The default for a model; a number if the algorithm or its schedule may need one."""
         algo = self.algo
         keeps_hooks = all(is_own(getattr(type(algo), hook)) for hook in RATE_HOOKS)
-        may_adapt = algo.supports_auto_lr and keeps_hooks and is_relative(algo.scheduler_factory)
+        may_adapt = (
+            algo.traits.supports_auto_lr and keeps_hooks and is_relative(algo.scheduler_factory)
+        )
         return default_lr(num_parameters if may_adapt else None, self.has_lora, declared)
 
     def fix(self, lr: LearningRate) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.learning.microbatching import update_groups
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
+from rlzoo.learning.traits import kl_in_reward, updates_per_step
 from rlzoo.models.logprobs import shares_prompts
 from rlzoo.types import Credit, Rollouts
 
@@ -67,7 +68,7 @@ class LogprobPasses:
     @property
     def advantages_need_scores(self) -> bool:
         """Whether all responses are scored before their advantages are computed."""
-        return bool(self.algo.credit_scores or self.algo.kl_in_reward)
+        return bool(self.algo.credit_scores or kl_in_reward(self.algo))
 
     @property
     def uses_engine_logprobs(self) -> bool:
@@ -83,13 +84,13 @@ class LogprobPasses:
             return False
         if self.advantages_need_scores:
             return True
-        return "old_logprobs" in self.read_scores and self.algo.updates_per_step > 1
+        return "old_logprobs" in self.read_scores and updates_per_step(self.algo) > 1
 
     def unscored_updates(self, first: bool) -> int:
         """How many updates of a rollout step, from the first on, take old log-probs from their own
         training pass: all or none, or the first one if no other score is read."""
         if not self.must_score_old(first):
-            return self.algo.updates_per_step
+            return updates_per_step(self.algo)
         needs_all = first or self.advantages_need_scores or self.algo.passes > 1
         if needs_all or self.algo.updates == 1 or self.read_scores != ("old_logprobs",):
             return 0
@@ -122,7 +123,7 @@ class LogprobPasses:
             return groups
         algo = self.algo
         unscored: set[int] = set()
-        if 0 < self.unscored_updates(first=False) < algo.updates_per_step:
+        if 0 < self.unscored_updates(first=False) < updates_per_step(algo):
             prompts = None if algo.splits_groups else rollouts.group_ids.tolist()
             updates = update_groups(groups, prompts, algo.updates, algo.seed, rollouts.rollout_step)
             unscored = set(updates[0])

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from rlzoo.diagnosis.causes import TrainedModule
+from rlzoo.learning.traits import Described
 
 if TYPE_CHECKING:
     import torch
@@ -56,16 +57,11 @@ class RolloutData(Protocol):
     tokens_per_microbatch: int
 
 
-class ScoringAlgorithm(TrainedModule, Protocol):
+class ScoringAlgorithm(TrainedModule, Described, Protocol):
     """What the passes without gradient read of a `PolicyAlgorithm`."""
 
-    scores: tuple[str, ...]
-    credit_scores: tuple[str, ...]
     uses_advantages: bool
     splits_groups: bool
-    updates: int
-    passes: int
-    kl_coef: float
     entropy_coef: float
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
@@ -75,12 +71,6 @@ class ScoringAlgorithm(TrainedModule, Protocol):
     frozen: FrozenModels
     ledger: Ledger
     mismatch: MismatchMonitor
-
-    @property
-    def kl_in_reward(self) -> bool: ...
-
-    @property
-    def updates_per_step(self) -> int: ...
 
     @property
     def pads(self) -> bool: ...

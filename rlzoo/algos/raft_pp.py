@@ -5,6 +5,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Rollouts, SchedulerFactory
 from rlzoo.values import LearningRate
@@ -30,7 +31,7 @@ class RAFTPlusPlus(PolicyAlgorithm):
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """
 
-    uses_rewards = False
+    traits = Traits(uses_rewards=False)
 
     def __init__(
         self,

@@ -8,6 +8,7 @@ from typing import cast
 from rlzoo.assembly.protocols import Algorithm, AssembledData
 from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
+from rlzoo.learning.traits import kl_in_reward
 from rlzoo.logs.limits import Limits
 from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
@@ -45,7 +46,7 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
             " engine's log-probs are of the truncated distribution, the trainer's of the full one."
             " Set algo.old_logprobs=trainer, or datamodule.top_p=1 and top_k=0."
         )
-    if algo.kl_in_reward and getattr(algo, "scale_by_std", False):
+    if kl_in_reward(algo) and getattr(algo, "scale_by_std", False):
         log.warning(
             "algo.kl_in=reward with algo.scale_by_std=true: if all responses to a prompt are"
             " correct, or all wrong, their rewards differ only in the KL, which is then scaled up"

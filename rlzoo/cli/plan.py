@@ -36,6 +36,7 @@ from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.base import empty_model
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
+from rlzoo.learning.traits import needs_reference_model, updates_per_step
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory.fitting import explain
 from rlzoo.memory.forecast import (
@@ -124,7 +125,7 @@ def plan_run(cfg: DictConfig) -> Plan:
     shares = () if is_supervised(cfg) else MEAN_LENGTHS
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated
-    work = [count_work(cfg, share * longest, validated, algo.updates_per_step) for share in shares]
+    work = [count_work(cfg, share * longest, validated, updates_per_step(algo)) for share in shares]
     tokens = None if exceeding_phase(forecast) else segment_tokens_of(cfg)
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
         return Plan(forecast, gpu, work, [{} for _ in work], passes, segment_tokens=tokens)
@@ -305,8 +306,8 @@ def trainer_flops(
     if isinstance(algo, IterativeDPO):  # a pair for each prompt
         responses = responses * 2 // cfg.datamodule.responses_per_prompt
     models = 2 if setting.critic else 1
-    has_teacher = algo.needs_reference_model or isinstance(algo, OPSD)
-    scored_updates = 1 - algo.logprob_passes.unscored_updates(first=False) / algo.updates_per_step
+    has_teacher = needs_reference_model(algo) or isinstance(algo, OPSD)
+    scored_updates = 1 - algo.logprob_passes.unscored_updates(first=False) / updates_per_step(algo)
     scored = scored_updates + has_teacher + (models - 1)
     backward = 1 if setting.adapters is not None else 2  # frozen weights have no gradient
     passes = models * (1 + backward + setting.recompute) * algo.passes

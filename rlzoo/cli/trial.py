@@ -36,6 +36,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
+from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.rollout import RolloutLoop
 from rlzoo.memory.workload import on_gpu
 from rlzoo.rollouts.datamodule import RolloutDataModule
@@ -114,7 +115,7 @@ class Trial(Callback):
         rollouts = run.rollouts
         data = algo.trainer.datamodule
         assert rollouts is not None
-        self.updates_per_step = algo.updates_per_step
+        self.updates_per_step = updates_per_step(algo)
         spent = run.ledger.spent()
         self.seconds = {name: s - self.before.get(name, 0.0) for name, s in spent.items()}
         if run.ended_by and self.segment_tokens:
@@ -144,7 +145,7 @@ class Trial(Callback):
         algo.loop.sync_weights()
         saved = self.seconds["sampling/train"] - generation_seconds(run.generator, rollouts, tokens)
         if algo.logprob_passes.engine_is_exact:  # but not for old tokens, which need a forward pass
-            saved -= (1 - 1 / algo.updates_per_step) * self.seconds["training"] / 3
+            saved -= (1 - 1 / updates_per_step(algo)) * self.seconds["training"] / 3
         return Gain(tokens, longest, step, saved)
 
     def try_templates(

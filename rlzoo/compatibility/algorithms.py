@@ -1,7 +1,7 @@
 """Lets a class of algorithm keep the hooks and declarations of released versions."""
 
 import warnings
-from typing import Any
+from typing import Any, cast
 
 from rlzoo.compatibility.deprecation import OldNameWarning
 from rlzoo.compatibility.moved_methods import Moved, MovedMethods
@@ -27,6 +27,12 @@ def update_algorithm(algorithm: type) -> None:
         changes["scores"] = (*scores, "ref_logprobs")
     if members.get("credits_tokens"):
         changes["credit_scores"] = ("old_logprobs",)
+    traits = getattr(algorithm, "traits", ())
+    declared = {name: members[name] for name in getattr(traits, "_fields", ()) if name in members}
+    if values := {name: x for name, x in declared.items() if isinstance(x, int)}:
+        changes |= values | {"traits": cast(Any, traits)._replace(**values)}
+        message = f"{algorithm.__name__} declares {', '.join(values)}: set them in `traits`."
+        warnings.warn(message, OldNameWarning, stacklevel=3)
     for name, value in changes.items():
         setattr(algorithm, name, value)
     for old in filter(members.__contains__, DECLARATIONS):

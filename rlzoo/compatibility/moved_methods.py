@@ -7,7 +7,7 @@ import pkgutil
 import warnings
 from collections.abc import Callable
 from functools import partial, wraps
-from operator import attrgetter
+from operator import attrgetter, call
 from typing import Any, TypeVar, cast
 
 from rlzoo.compatibility.deprecation import OldNameWarning
@@ -54,9 +54,9 @@ class Moved:
         return self.read(algo)
 
 
-def moved_call(path: str, call: Callable[[Any, Any], Any]) -> Moved:
-    """A former member whose value is `call(function, algo)`, with the function at a dotted name."""
-    return Moved(path, lambda algo: call(pkgutil.resolve_name(path), algo))
+def moved_call(path: str, read: Callable[[Any, Any], Any]) -> Moved:
+    """A former member whose value is `read(function, algo)`, with the function at a dotted name."""
+    return Moved(path, lambda algo: read(pkgutil.resolve_name(path), algo))
 
 
 class MovedMethods:
@@ -78,6 +78,18 @@ class MovedMethods:
         lambda algo: partial(algo.update_watch.take_lr, algo.trainer.optimizers[0]),
     )
     model_name = moved_call("rlzoo.models.lora.model_name", lambda f, algo: f(algo.policy))
+    pass_flops = moved_to("rlzoo.algos.flops.pass_flops")
+    has_separate_critic = Moved("traits.has_separate_critic")
+    responses_per_unit = Moved("traits.responses_per_unit")
+    teacher_models = Moved("traits.teacher_models")
+    uses_rewards = Moved("traits.uses_rewards")
+    splits_kl = Moved("traits.splits_kl")
+    supports_auto_lr = Moved("traits.supports_auto_lr")
+    needs_reference_model = moved_call("rlzoo.learning.traits.needs_reference_model", call)
+    kl_in_reward = moved_call("rlzoo.learning.traits.kl_in_reward", call)
+    updates_per_step = moved_call("rlzoo.learning.traits.updates_per_step", call)
+    # Whether a prompt's responses are spread over the updates of a step, as in the first versions
+    splits_groups = False
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

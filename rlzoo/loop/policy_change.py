@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.learning.auto_lr import AutoLR, PolicyChange, peak_lr, set_peak_lr, target_share
 from rlzoo.learning.scoring import count_tokens, scoring_batches
+from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.logprobs import response_hidden, shares_prompts
@@ -99,7 +100,7 @@ class ChangeMeter:
     def count_last_update(self) -> None:
         algo = self.algo
         if not algo.update_watch.skipped and "policy" not in algo.frozen_groups:
-            self.schedule += self.factor / algo.updates_per_step
+            self.schedule += self.factor / updates_per_step(algo)
 
     def finish(self) -> dict[str, float]:
         """Corrects an automatic rate, and returns the metrics; none if no update was made."""

@@ -11,6 +11,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlzoo.data.sizes import DataSize
 from rlzoo.engines.base import empty_model, runs_in_own_process
 from rlzoo.errors import UserError
+from rlzoo.learning.traits import needs_reference_model
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
 from rlzoo.memory.activations import Layers, layers_of, measure_activations
@@ -136,7 +137,7 @@ def memory_inputs(
     """
     algo = workload.algo
     shape = formulas.shape_of(model.config, model)
-    teachers = teacher_shapes(algo.teacher_models, read_config)
+    teachers = teacher_shapes(algo.traits.teacher_models, read_config)
     counted_teachers = tuple(shape if teacher is None else teacher for teacher in teachers)
     setting = training_setting(workload, model)._replace(teachers=counted_teachers)
     prompt = workload.max_prompt_tokens
@@ -149,7 +150,7 @@ def memory_inputs(
         setting=setting,
         total=total,
         longest=longest,
-        unsplit=longest * algo.responses_per_unit,
+        unsplit=longest * algo.traits.responses_per_unit,
         tokens=None if algo.has_auto_microbatches else algo.tokens_per_microbatch,
         engine=EngineMemory(),
         has_norms=False,
@@ -236,8 +237,8 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         recompute=bool(recompute),
         adapters=None if lora is None else count_adapters(model, lora),
         quantized=options.get("quantization") is not None,
-        critic=algo.has_separate_critic,
-        reference=algo.needs_reference_model,
+        critic=algo.traits.has_separate_critic,
+        reference=needs_reference_model(algo),
         offload=hardware.offload,
         fused=bool(optimizer_arguments(algo).get("fused")),
         moments=MOMENTS["AdamW"] if moments is None else moments,

@@ -1,12 +1,13 @@
 """What the memory of a run depends on: its algorithm, its devices and its sizes."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, Protocol
 
 from lightning import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 
+from rlzoo.learning.traits import Described
 from rlzoo.memory.formulas import Sharding
 from rlzoo.targets import Node, is_kind, target_of
 from rlzoo.types import OptimizerFactory
@@ -42,25 +43,12 @@ class Generation(NamedTuple):
     offload_trainer: bool | Literal["auto"] = "auto"
 
 
-class Trainable(Protocol):
+class Trainable(Described, Protocol):
     """What the forecast reads of a `PolicyAlgorithm`."""
 
     optimizer_factory: OptimizerFactory
     has_auto_microbatches: bool
     tokens_per_microbatch: int
-    updates: int
-
-    @property
-    def responses_per_unit(self) -> int: ...
-
-    @property
-    def has_separate_critic(self) -> bool: ...
-
-    @property
-    def needs_reference_model(self) -> bool: ...
-
-    @property
-    def teacher_models(self) -> Sequence[object]: ...
 
     def configure_optimizers(self) -> object: ...
 

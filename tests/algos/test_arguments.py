@@ -18,6 +18,7 @@ from rlzoo.algos import GRPO, GSPO, PPO, IterativeDPO
 from rlzoo.distillation import OPD, OPSD
 from rlzoo.distillation.teachers import Teachers
 from rlzoo.errors import UserError
+from rlzoo.learning.traits import needs_reference_model
 from rlzoo.models.policy import load_policy
 from rlzoo.supervised import SFT
 from tests.conftest import make_tiny_model
@@ -130,8 +131,12 @@ def test_the_default_seed_is_that_of_seed_everything(monkeypatch):
 
 def test_facts_for_the_memory_forecast():
     def facts(algo):
-        models = algo.needs_reference_model, algo.teacher_models, algo.has_separate_critic
-        return *models, algo.responses_per_unit
+        models = (
+            needs_reference_model(algo),
+            [*algo.traits.teacher_models],
+            algo.traits.has_separate_critic,
+        )
+        return *models, algo.traits.responses_per_unit
 
     assert facts(GRPO("tiny")) == (False, [], False, 1)
     assert facts(GRPO("tiny", kl_coef=0.1, lora={"r": 4})) == (True, [], False, 1)

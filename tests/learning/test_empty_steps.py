@@ -12,6 +12,7 @@ from rlzoo.algos import GRPO, PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.learning.optimization import clip_limit, skip_reason
+from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
 from rlzoo.samplers.base import Sampler
@@ -73,7 +74,7 @@ def test_any_step_is_prepared_and_trained_on_without_a_fault(name):
                 rollouts = made()
                 rollouts.rollout_step = rollout_step
                 batches = prepared(algo, rollouts)
-                assert len(batches) == algo.updates_per_step, what
+                assert len(batches) == updates_per_step(algo), what
                 for batch in batches:
                     algo.zero_grad()
                     algo.training_step(Update([batch]), 0).backward()
