@@ -15,11 +15,9 @@ if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
     from rlzoo.diagnosis.mismatch import MismatchMonitor
-    from rlzoo.engines.base import SamplingParams
     from rlzoo.logs.ledger import Ledger
     from rlzoo.logs.step_metrics import StepMetrics
     from rlzoo.models.frozen import FrozenModels
-    from rlzoo.rewards.weighted import WeightedReward
     from rlzoo.types import Credit, RolloutBatch, Rollouts
 
 
@@ -46,15 +44,6 @@ class LoopData(Protocol):
     """A data module whose batches are made by a loop."""
 
     loop_class: str  # the dotted name of a `TrainingLoop`
-
-
-class RolloutData(Protocol):
-    """What an algorithm reads of a `RolloutDataModule` that is set up."""
-
-    reward: WeightedReward | None
-    tokenizer: PreTrainedTokenizerBase
-    params: SamplingParams
-    tokens_per_microbatch: int
 
 
 class ScoringAlgorithm(TrainedModule, Described, Protocol):

@@ -5,6 +5,7 @@ import logging
 import math
 from typing import cast
 
+from rlzoo.assembly.connection import connect
 from rlzoo.assembly.protocols import Algorithm, AssembledData
 from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
@@ -37,7 +38,7 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
         check_pipeline(algo, data)
     check_groups(algo, data)
     check_sampler(data, limits)
-    algo.connect(data)
+    connect(algo, data)
     top_p = data.params.top_p
     top_k = data.params.top_k
     if algo.old_logprobs == "engine" and (top_p < 1 or top_k):

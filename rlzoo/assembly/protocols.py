@@ -61,6 +61,13 @@ class Algorithm(Trainable, Protocol):
     policy_origin: Origin
     scheduler_factory: SchedulerFactory | None
     seed: int
+    from_data: set[str]
+    temperature: float
+    max_response_tokens: int
+    pad_token_id: int
+    overlong_filter: bool
+    right_reward: float
+    part_weights: dict[str, float]
     uses_advantages: bool
     smallest_group: int
     reward_scale: Literal["zero_one", "plus_minus_one"]
@@ -71,5 +78,3 @@ class Algorithm(Trainable, Protocol):
 
     @property
     def lr_choice(self) -> RateChoice: ...
-
-    def connect(self, data: AssembledData) -> None: ...

@@ -90,6 +90,7 @@ class MovedMethods:
     updates_per_step = moved_call("rlzoo.learning.traits.updates_per_step", call)
     # Whether a prompt's responses are spread over the updates of a step, as in the first versions
     splits_groups = False
+    connect = moved_to("rlzoo.assembly.connection.connect")
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 
 import rlzoo
 from rlzoo import GSPO, PPO, RolloutDataModule
+from rlzoo.assembly.connection import connect
 from rlzoo.assembly.released import restore_omitted_settings
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import algorithm_file, compose_config, compose_node
@@ -85,7 +86,7 @@ def built_by(monkeypatch, tmp_path):
     algorithms = []
 
     def stop(algo, data, limits):
-        algo.connect(data)
+        connect(algo, data)
         algorithms.append(algo)
         raise Built
 
