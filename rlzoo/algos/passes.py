@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from torch import Tensor
 
 from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.learning.microbatching import update_groups
-from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
+from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches, select_scores
 from rlzoo.learning.traits import kl_in_reward, updates_per_step
-from rlzoo.models.logprobs import shares_prompts
-from rlzoo.types import Credit, Rollouts
+from rlzoo.models.gather import run_as_forward
+from rlzoo.models.logprobs import is_packed, shares_prompts
+from rlzoo.types import Credit, RolloutBatch, Rollouts
 
 # The loss is 0 without an advantage if all of these are marked with `zero_without_advantage`.
 LOSS_METHODS = (
-    "training_step",
-    "microbatch_loss",
-    "total_loss",
-    "correct_off_policy",
-    "policy_loss",
-    "auxiliary_loss",
+    *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
+    *("microbatch_loss", "correct_off_policy"),  # deprecated, but a subclass may override them
 )
 OLD_TOKENS_CAP = 2.0  # `tis_cap` of a rollout step with tokens of older weights, unless it is set
 
@@ -96,6 +96,32 @@ class LogprobPasses:
             return 0
         return 1
 
+    @property
+    def pads(self) -> bool:
+        """Whether rows of a microbatch are padded, since the policy does not support packing."""
+        return not is_packed(self.algo.policy)
+
+    def logging_for(self, batch: RolloutBatch) -> AbstractContextManager[None]:
+        """Sends the algorithm's `self.log` to the rollout step's row, unless the microbatch is an
+        empty one that only keeps the ranks in step."""
+        if self.algo.loop is None:
+            return nullcontext()
+        is_empty = not batch.response_mask.any()
+        return self.algo.loop.step_metrics.recording(is_empty)
+
+    def forward_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
+        """The algorithm's `policy_scores` of a microbatch; runs the hooks of sharded models."""
+        return run_as_forward(self.algo.policy, self.algo.policy_scores, batch)
+
+    def named_scores(self, batch: RolloutBatch, names: Sequence[str]) -> dict[str, Tensor]:
+        """The named scores of a microbatch, each [B, T]; NoSuchScore for an unknown name."""
+        algo = self.algo
+        with self.logging_for(batch), algo.trainer.precision_plugin.forward_context():
+            batch = batch.to(algo.device)
+            scores = algo.frozen.scores(names, algo.policy, batch, algo.temperature)
+            scores |= algo.score_batch(batch)
+            return select_scores(names, scores, lambda: self.forward_scores(batch))
+
     def with_update_scores(self, rollouts: Rollouts, index: int) -> Rollouts:
         """The rollouts with the scores that the microbatches of an update get."""
         names = set(self.read_scores)
@@ -154,7 +180,7 @@ class LogprobPasses:
         algo.mismatch.begin(rollouts)
         if not names:
             return
-        batches = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, algo.pads)
+        batches = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, self.pads)
         tokens = sum(rollouts.num_tokens(i) for i in indices)
         if shares_prompts(algo.policy):
             tokens = count_tokens(rollouts, batches)
@@ -162,7 +188,7 @@ class LogprobPasses:
         scored = score_rollouts(
             rollouts,
             batches,
-            lambda batch: algo.named_scores(batch, names),
+            lambda batch: self.named_scores(batch, names),
             pad_token_id=algo.pad_token_id,
             on_progress=on_progress,
         )

@@ -28,6 +28,7 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
+    vars(method)["zero_without_advantage"] = True  # only an override may add to the loss
     return method
 
 
@@ -91,6 +92,19 @@ class MovedMethods:
     # Whether a prompt's responses are spread over the updates of a step, as in the first versions
     splits_groups = False
     connect = moved_to("rlzoo.assembly.connection.connect")
+    microbatch_loss = moved_to("rlzoo.algos.microbatch.microbatch_loss")
+    correct_off_policy = moved_to("rlzoo.algos.microbatch.corrected_batch", "correct_off_policy")
+    forward_scores = Moved("logprob_passes.forward_scores")
+    named_scores = Moved("logprob_passes.named_scores")
+    pads = Moved("logprob_passes.pads")
+    excluded = moved_call(
+        "rlzoo.learning.selection.excluded_responses",
+        lambda f, algo: partial(f, overlong_filter=algo.overlong_filter),
+    )
+    kl_penalties = moved_call(
+        "rlzoo.learning.shaping.kl_penalties",
+        lambda f, algo: partial(f, coef=algo.kl_coef, estimator=algo.kl_estimator),
+    )
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

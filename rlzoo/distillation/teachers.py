@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from rlzoo.algos.protocols import ScoringAlgorithm
+from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.data.rollout_files import TEACHER, column_names
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
@@ -136,7 +136,7 @@ class Teachers:
                 check_tokenizers(tokenizer, model)
 
     def score(
-        self, student: ScoringAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
+        self, student: PolicyAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
     ) -> None:
         """Computes `teacher_logprobs` of all responses, unless they are recorded or each training
         pass on `groups` computes them."""
@@ -155,7 +155,8 @@ class Teachers:
                 def score_batch(batch: RolloutBatch, name: str = name) -> dict[str, Tensor]:
                     if server := self.servers.get(name):
                         return {"teacher_logprobs": server.response_logprobs(batch)}
-                    (logprobs,) = student.named_scores(batch, [f"{name}_logprobs"]).values()
+                    scores = student.logprob_passes.named_scores(batch, [f"{name}_logprobs"])
+                    (logprobs,) = scores.values()
                     return {"teacher_logprobs": logprobs}
 
                 indices = [i for i, other in enumerate(names) if other == name]

@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
+from rlzoo.types import RolloutBatch
+
 MAX_LOG_RATIO = 20.0  # nats; log-ratios are clamped to it so that exp does not overflow
 KLEstimator = Literal["k1", "k2", "k3"]
 KL_ESTIMATORS = get_args(KLEstimator)
@@ -230,6 +232,40 @@ def engine_old_logprobs(
         return engine_logprobs
     floor = logprobs.detach() - math.log(cap)
     return torch.where(mask, torch.maximum(engine_logprobs, floor), engine_logprobs)
+
+
+def correct_off_policy(
+    batch: RolloutBatch,
+    logprobs: Tensor,
+    *,
+    by_engine: bool,
+    has_ratio: bool,
+    cap: float | None,
+    minimum: float = 0.0,
+    mode: TISMode = "token_truncate",
+) -> RolloutBatch:
+    """A microbatch with the log-probs that the ratio refers to, and with importance weights on its
+    advantages (docs/formulas.md 4.4).
+
+    Args:
+        logprobs: [B, T] of the policy, without gradient.
+        by_engine: whether the old log-probs are the engine's, and not the trainer's.
+        has_ratio: whether the loss has the ratio to the old log-probs.
+        cap, minimum, mode: see `importance_weights`; a cap of None gives no weights.
+    """
+    engine = batch.engine_logprobs
+    mask = batch.response_mask
+    has_weight = by_engine and has_ratio  # in the ratio of the loss
+    if has_weight and (mode == "token_truncate" or cap is None):
+        return batch.replaced(old_logprobs=engine_old_logprobs(logprobs, engine, mask, cap))
+    if cap is None:
+        return batch
+    old = logprobs if by_engine else batch.old_logprobs
+    weights = importance_weights(old, engine, mask, cap, minimum, mode)
+    if has_weight:
+        batch = batch.replaced(old_logprobs=engine)
+        weights = weights != 0
+    return batch.replaced(advantages=batch.advantages * weights)
 
 
 def dpo_loss(

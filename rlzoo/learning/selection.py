@@ -21,6 +21,13 @@ def kept_indices(rollouts: Rollouts) -> list[int]:
     return [int(i) for i in rollouts.sampler_mask.nonzero()[:, 0]]
 
 
+def excluded_responses(rollouts: Rollouts, overlong_filter: bool) -> Tensor:
+    """[N] bool: responses that must not train: truncated ones with `overlong_filter`, and those
+    that the sampler excludes."""
+    excluded = rollouts.truncated & overlong_filter
+    return excluded if rollouts.sampler_mask is None else excluded | ~rollouts.sampler_mask
+
+
 def selected_groups(selection: Selection, excluded: Tensor | None = None) -> list[list[int]]:
     """Indices of the selected rollouts; those that must train together are in one list. A list with
     an `excluded` rollout, [N] bool, is dropped."""

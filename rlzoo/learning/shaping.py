@@ -4,6 +4,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.errors import UserError
+from rlzoo.learning.losses import kl_estimate
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 
@@ -48,3 +49,9 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
                 return torch.zeros_like(wrong)
             negative |= bool((part[wrong] < 0).all())
     return wrong & negative
+
+
+def kl_penalties(rollouts: Rollouts, coef: float, estimator: str) -> list[Tensor]:
+    """N x [L] penalty of each token: `coef` times the KL to the reference at sampling time."""
+    pairs = zip(rollouts.scores["old_logprobs"], rollouts.scores["ref_logprobs"], strict=True)
+    return [coef * kl_estimate(old, ref, estimator) for old, ref in pairs]

@@ -80,7 +80,9 @@ class ChangeMeter:
         length = float(rollouts.lengths.double().mean())
         self.share = target_share(rollouts.rollout_step + 1, length)
         indices = measured_indices(rollouts)
-        by_rank = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, algo.pads)
+        by_rank = scoring_batches(
+            rollouts, indices, algo.tokens_per_microbatch, algo.logprob_passes.pads
+        )
         self.microbatches = by_rank[world()[0]]
         self.packed_tokens = algo.tokens_per_microbatch
         self.stride = math.ceil(int(rollouts.lengths[indices].sum()) / MAX_POSITIONS)

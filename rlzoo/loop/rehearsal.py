@@ -132,7 +132,7 @@ def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
     """
 
     def zero_loss() -> Tensor:
-        scores = algo.forward_scores(batch.to(algo.device))
+        scores = algo.logprob_passes.forward_scores(batch.to(algo.device))
         return 0.0 * torch.stack([score.float().sum() for score in scores.values()]).sum()
 
     strategy = algo.trainer.strategy

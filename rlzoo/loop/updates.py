@@ -15,7 +15,13 @@ import torch
 from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning import microbatching
 from rlzoo.learning.advantages import as_credit, group_stats, response_advantages
-from rlzoo.learning.selection import add_unselected, kept_indices, selected_groups, warn_if_single
+from rlzoo.learning.selection import (
+    add_unselected,
+    excluded_responses,
+    kept_indices,
+    selected_groups,
+    warn_if_single,
+)
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.step_records import at_indices, record_costs, record_results
 from rlzoo.loop.stored_responses import add_stored_responses
@@ -118,7 +124,7 @@ def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]
         name = type(algo).__name__
         algo.has_warned_of_single_responses = warn_if_single(rollouts, name)
     selection = algo.select(rollouts) if len(rollouts) else []
-    groups = selected_groups(selection, algo.excluded(rollouts))
+    groups = selected_groups(selection, excluded_responses(rollouts, algo.overlong_filter))
     rollouts.selected = torch.zeros(len(rollouts), dtype=torch.bool)
     rollouts.selected[[i for group in groups for i in group]] = True
     return add_unselected(groups, rollouts) if algo.rejected == "zero" else groups
@@ -187,7 +193,7 @@ def make_updates(
         updates=algo.updates,
         passes=algo.passes,
         budget=algo.tokens_per_microbatch,
-        padded=algo.pads,
+        padded=algo.logprob_passes.pads,
         rank=rank,
         world_size=world_size,
         aggregation=algo.aggregation,

@@ -169,7 +169,7 @@ def test_tis_weights_are_capped_ratios_of_trainer_to_engine():
     rollouts, cap = recorded_rollouts((2, 2)), 1.5
     plain, corrected = build("reinforce"), build("reinforce", tis_cap=cap)
     (batch,) = prepared(plain, rollouts)
-    batch.old_logprobs = plain.forward_scores(batch)["logprobs"].detach()
+    batch.old_logprobs = plain.logprob_passes.forward_scores(batch)["logprobs"].detach()
     offset = torch.tensor([[0.2], [-0.3], [2.0], [0.0]]) * batch.response_mask
     batch.engine_logprobs = batch.old_logprobs - offset
     ratio = offset.exp().clamp(max=cap)
@@ -177,7 +177,9 @@ def test_tis_weights_are_capped_ratios_of_trainer_to_engine():
     expected = plain.policy_loss(
         batch.old_logprobs, batch.replaced(advantages=batch.advantages * ratio)
     ).loss_sum
-    loss = corrected.total_loss(corrected.forward_scores(batch), batch).metrics["loss"]
+    loss = corrected.total_loss(corrected.logprob_passes.forward_scores(batch), batch).metrics[
+        "loss"
+    ]
     torch.testing.assert_close(loss, expected)
 
 

@@ -41,7 +41,7 @@ def test_teacher_changes_loss_by_its_weight_and_is_frozen():
     for coef in (0.0, 2.0):
         algo = build("taught", teacher=lambda: make_tiny_model(seed=5), teacher_coef=coef)
         (batch,) = prepared(algo, rollouts)
-        losses.append(algo.total_loss(algo.forward_scores(batch), batch).metrics)
+        losses.append(algo.total_loss(algo.logprob_passes.forward_scores(batch), batch).metrics)
     apart = losses[1]["teacher_kl"]
     assert apart / batch.weights.sum() > 0.1
     torch.testing.assert_close(losses[1]["loss"] - losses[0]["loss"], 2 * apart)
@@ -54,7 +54,9 @@ def test_credit_follows_the_entropy_of_each_token():
     rollouts.rewards[:2] = torch.tensor([1.0, 0.0])
     algo = build("unsure")
     (batch,), (plain,) = (prepared(a, rollouts) for a in (algo, build("grpo")))
-    torch.testing.assert_close(batch.entropy, algo.forward_scores(batch)["entropy"].detach())
+    torch.testing.assert_close(
+        batch.entropy, algo.logprob_passes.forward_scores(batch)["entropy"].detach()
+    )
     assert plain.advantages.any()
     entropy = batch.entropy / batch.entropy[batch.response_mask].mean()
     torch.testing.assert_close(batch.advantages, plain.advantages * entropy)
@@ -169,7 +171,7 @@ def test_pairs_may_share_a_response():
     algo.passes = rollouts.rollout_step = 1
     first, second = flat(prepare_updates(rollouts, algo))
     assert len(first.input_ids) == len(second.input_ids) == 4
-    logprobs = algo.forward_scores(second)["logprobs"].detach()
+    logprobs = algo.logprob_passes.forward_scores(second)["logprobs"].detach()
     torch.testing.assert_close(second.old_logprobs, logprobs, atol=1e-4, rtol=0)
 
 
@@ -241,7 +243,7 @@ def test_plain_numbers_are_advantages_and_a_loss():
         algo = kind(make_tiny_model, torch.optim.SGD, updates=1)
         algo.configure_model()
         (batch,) = prepared(algo, rollouts)
-        losses.append(algo.total_loss(algo.forward_scores(batch), batch).loss_sum)
+        losses.append(algo.total_loss(algo.logprob_passes.forward_scores(batch), batch).loss_sum)
     assert losses[0] == losses[1] != 0
 
 

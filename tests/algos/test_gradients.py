@@ -107,7 +107,7 @@ def test_empty_selection_has_zero_gradient():
     algo = algorithm(RAFT, rejected="drop")
     (batch,) = planned(algo, rollouts)
     assert batch.divisor == 0
-    loss = algo.policy_loss(algo.forward_scores(batch)["logprobs"], batch).loss_sum
+    loss = algo.policy_loss(algo.logprob_passes.forward_scores(batch)["logprobs"], batch).loss_sum
     loss.backward()
     grads = [p.grad for p in algo.policy.parameters()]
     assert all(grad is not None and not grad.any() for grad in grads)

@@ -9,6 +9,7 @@ import pandas
 import pytest
 import torch
 
+from rlzoo.algos.microbatch import corrected_batch
 from rlzoo.algos.passes import LogprobPasses
 from rlzoo.learning.losses import clipped_surrogate_loss, engine_old_logprobs
 from rlzoo.loop.updates import compute_advantages
@@ -22,7 +23,7 @@ def a_microbatch(name: str, **options: object) -> tuple[object, RolloutBatch, to
     """The algorithm, a microbatch whose engine is 0.4 nats off here and there, and log-probs."""
     algo = build(name, old_logprobs="engine", **options)
     batch = prepared(algo, recorded_rollouts((2, 2), longest=6))[0]
-    logprobs = algo.forward_scores(batch)["logprobs"].detach()
+    logprobs = algo.logprob_passes.forward_scores(batch)["logprobs"].detach()
     batch.engine_logprobs = logprobs + 0.4 * torch.sin(9 * logprobs) * batch.response_mask
     return algo, batch, logprobs
 
@@ -30,7 +31,7 @@ def a_microbatch(name: str, **options: object) -> tuple[object, RolloutBatch, to
 def test_the_ratio_is_that_of_the_policy_to_the_engine():
     algo, batch, logprobs = a_microbatch("grpo")
     logprobs.requires_grad_()
-    found = algo.policy_loss(logprobs, algo.correct_off_policy(batch, logprobs.detach())).loss_sum
+    found = algo.policy_loss(logprobs, corrected_batch(algo, batch, logprobs.detach())).loss_sum
     expected = clipped_surrogate_loss(
         logprobs, batch.engine_logprobs, batch.advantages, batch.weights, dual_clip=3.0
     ).loss_sum
@@ -56,7 +57,7 @@ def test_a_loss_without_a_ratio_is_weighed_by_policy_over_engine():
     batch.old_logprobs = logprobs - 7.0  # which the trainer found before; nobody reads it
     weights = (logprobs - batch.engine_logprobs).exp().clamp(max=1.2)
     assert (weights == 1.2).any() and (weights < 1.2).any()
-    found = algo.correct_off_policy(batch, logprobs).advantages
+    found = corrected_batch(algo, batch, logprobs).advantages
     torch.testing.assert_close(found, batch.advantages * weights)
 
 
@@ -66,7 +67,7 @@ def test_mask_removes_tokens_with_old_logprobs_of_the_engine():
     ratio = (logprobs - batch.engine_logprobs).exp()
     inside = (ratio >= 0.9) & (ratio <= 1.2)
     assert inside[batch.response_mask].any() and not inside[batch.response_mask].all()
-    corrected = algo.correct_off_policy(batch, logprobs)
+    corrected = corrected_batch(algo, batch, logprobs)
     torch.testing.assert_close(corrected.advantages, batch.advantages * inside)
     torch.testing.assert_close(corrected.old_logprobs, batch.engine_logprobs)
 

@@ -171,7 +171,7 @@ def test_the_critic_regresses_on_its_returns():
     rollouts = recorded_rollouts((3, 4))
     algo = build("ppo", value_clip=None)
     (batch,) = prepared(algo, rollouts)
-    metrics = algo.total_loss(algo.forward_scores(batch), batch).metrics
+    metrics = algo.total_loss(algo.logprob_passes.forward_scores(batch), batch).metrics
     expected = 0.5 * (batch.weights * (batch.values - batch.returns) ** 2).sum()
     torch.testing.assert_close(metrics["value/loss"], expected)
 
@@ -181,5 +181,8 @@ def test_values_far_from_the_old_ones_are_judged_at_the_clip(clip, judged):
     algo = constant_critic(0.8, value_clip=clip)
     (batch,) = prepared(algo, two_tokens([1.0]))
     batch.values, batch.returns = batch.values + 2.0, torch.ones_like(batch.returns)
-    loss = algo.auxiliary_loss(algo.forward_scores(batch), batch).loss_sum / batch.weights.sum()
+    loss = (
+        algo.auxiliary_loss(algo.logprob_passes.forward_scores(batch), batch).loss_sum
+        / batch.weights.sum()
+    )
     assert float(loss.detach()) == pytest.approx(0.5 * (judged - 1) ** 2, rel=1e-4)

@@ -147,7 +147,9 @@ class FirstKL(Callback):
         if algo.kl_coef:
             row = BatchRow(TOKENS[0, :1].tolist(), TOKENS[0, 1:])
             with torch.no_grad():
-                scores = algo.named_scores(collate([row]), ["old_logprobs", "ref_logprobs"])
+                scores = algo.logprob_passes.named_scores(
+                    collate([row]), ["old_logprobs", "ref_logprobs"]
+                )
             torch.testing.assert_close(scores["old_logprobs"], scores["ref_logprobs"])
 
 

@@ -10,6 +10,7 @@ import torch
 from lightning import Callback
 
 from rlzoo.algos.flops import training_flops
+from rlzoo.algos.microbatch import corrected_batch
 from rlzoo.errors import UserError
 from rlzoo.logs.status import read_status
 from rlzoo.loop import prepare_updates, stored_responses
@@ -58,7 +59,7 @@ def test_weights_follow_stored_logprobs_and_the_gap_does_not(version):
     algo = replaying("grpo", [response])
     new = replace(whole.at([0, 1]), rollout_step=0)
     (batch,) = prepared(algo, new)
-    weighted = algo.correct_off_policy(batch, batch.old_logprobs).advantages
+    weighted = corrected_batch(algo, batch, batch.old_logprobs).advantages
     torch.testing.assert_close(weighted, batch.advantages * torch.where(batch.correct, 0.25, 1))
     assert algo.mismatch.mean < 1e-5 and missing_signal(new, algo) is None
 

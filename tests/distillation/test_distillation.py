@@ -245,7 +245,9 @@ def serve(model, tokenizer):
 
 def losses(algo, rollouts):
     batches = prepared(algo, rollouts)
-    return [algo.total_loss(algo.forward_scores(b), b).loss_sum.item() for b in batches]
+    return [
+        algo.total_loss(algo.logprob_passes.forward_scores(b), b).loss_sum.item() for b in batches
+    ]
 
 
 def test_loss_is_equal_for_local_served_and_recorded_teachers(tmp_path):

@@ -199,7 +199,9 @@ def test_a_loss_may_bring_a_score_of_its_own():
     for batch in [*batches, *flat(prepare_updates(recorded_rollouts((3, 4)), algo))]:
         assert (batch.teacher_logprobs[batch.response_mask] == -2).all()
         assert batch.to("cpu").teacher_logprobs.shape == batch.response_mask.shape
-        assert algo.total_loss(algo.forward_scores(batch), batch).metrics["apart"] != 0
+        assert (
+            algo.total_loss(algo.logprob_passes.forward_scores(batch), batch).metrics["apart"] != 0
+        )
 
 
 def test_declared_score_that_is_not_computed_is_an_error():

@@ -190,7 +190,7 @@ def test_means_include_responses_without_a_pass():
         algo.training_step(Update([batch]), 0)
         means.append(algo.means.compute())
         if len(means) == 1:
-            entropy = (batch.weights * algo.forward_scores(batch)["entropy"]).sum()
+            entropy = (batch.weights * algo.logprob_passes.forward_scores(batch)["entropy"]).sum()
             entropy += rollouts.lengths[:2].sum()  # the engine's -log p is 1 for each token
     assert means[0]["loss"] == pytest.approx(means[1]["loss"])
     assert abs(means[1]["loss"]) > 0.01
@@ -237,8 +237,8 @@ def test_kl_and_entropy_enter_the_loss_with_their_weights(name):
         parameter.data *= 0.7  # a reference that differs
     (batch,), (same,) = prepared(added, rollouts), prepared(plain, mixed())
     batch.old_logprobs = same.old_logprobs = 0.9 * batch.engine_logprobs
-    metrics = added.total_loss(added.forward_scores(batch), batch).metrics
-    base = plain.total_loss(plain.forward_scores(same), same).metrics["loss"]
+    metrics = added.total_loss(added.logprob_passes.forward_scores(batch), batch).metrics
+    base = plain.total_loss(plain.logprob_passes.forward_scores(same), same).metrics["loss"]
     expected = base + 0.5 * metrics["ref_kl"] - 0.25 * metrics["entropy"]
     assert metrics["ref_kl"] > 0.01 and metrics["entropy"] > 0.01
     torch.testing.assert_close(metrics["loss"], expected, rtol=1e-4, atol=1e-5)

@@ -74,7 +74,9 @@ class LastLogprobs(Callback):
     def on_train_end(self, trainer, algo):
         row = BatchRow(TOKENS[0, :1].tolist(), TOKENS[0, 1:])
         with torch.no_grad():
-            self.logprobs = algo.named_scores(collate([row]), ["old_logprobs"])["old_logprobs"][0]
+            self.logprobs = algo.logprob_passes.named_scores(collate([row]), ["old_logprobs"])[
+                "old_logprobs"
+            ][0]
 
 
 def logprobs(model):
