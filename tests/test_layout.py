@@ -27,7 +27,7 @@ BY_NAME = {  # where the core finds optional parts by name; elsewhere conf/ name
     "config.config_file": "the class of a reward model that is given by its name",
     "compatibility.old_names": "what released versions called something",
     "rewards.calling": "the reward for a loaded classifier",
-    "algos.grpo": "the default class of teachers",
+    "algos.teachers": "the default class of teachers",
 }
 
 

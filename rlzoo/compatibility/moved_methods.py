@@ -105,6 +105,7 @@ class MovedMethods:
         "rlzoo.learning.shaping.kl_penalties",
         lambda f, algo: partial(f, coef=algo.kl_coef, estimator=algo.kl_estimator),
     )
+    add_teachers = moved_call("rlzoo.algos.teachers.add_teachers", partial)
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

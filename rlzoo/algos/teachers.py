@@ -1,0 +1,49 @@
+"""Lets teachers add to the advantages of an algorithm."""
+
+import logging
+import pkgutil
+from collections.abc import Mapping
+from typing import Any
+
+from rlzoo.algos.arguments import require_saved
+from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.protocols import TeacherScores
+from rlzoo.models.source import Policy
+from rlzoo.types import OptimizerFactory, PolicyFactory
+from rlzoo.values import NonNegative, PathText, Text
+
+log = logging.getLogger(__name__)
+
+
+def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
+    """Gives an algorithm teachers, in its constructor."""
+    algo.teachers = teachers
+    algo.traits = algo.traits._replace(teacher_models=tuple(teachers.models.values()))
+    algo.credit_scores = (*algo.credit_scores, "old_logprobs")
+
+
+class WithTeachers(PolicyAlgorithm):
+    """Base of an algorithm that learns from rewards, and optionally from teachers too.
+
+    `GRPO` explains the arguments.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        optimizer: OptimizerFactory | None = None,
+        *,
+        teachers: Any = "rlzoo.distillation.teachers.Teachers",
+        teacher: PathText | PolicyFactory | Mapping[str, PathText] | None = None,
+        teacher_column: Text | None = None,
+        teacher_coef: NonNegative = 0.0,
+        **shared: Any,
+    ) -> None:
+        super().__init__(policy, optimizer, **shared)
+        if teacher_coef:
+            require_saved({"teachers": teachers})
+            if isinstance(teachers, str):
+                teachers = pkgutil.resolve_name(teachers)
+            add_teachers(self, teachers(teacher, teacher_column, teacher_coef, self.temperature))
+        elif teacher is not None:
+            log.warning(f"algo.teacher={teacher} has no effect. Set algo.teacher_coef above 0.")
