@@ -17,7 +17,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import lightning
@@ -29,6 +29,7 @@ from transformers import AutoModelForCausalLM, PreTrainedModel, Qwen2Config
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
+from rlzoo.learning.optimization import UpdateWatch
 from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.formulas import PARTS, Sharding, states
 from rlzoo.strategies import FSDP, ddp
@@ -75,6 +76,18 @@ def tensor_bytes(without: Collection[int] = ()) -> int:
     return sum(size for address, size in storages.items() if address not in without)
 
 
+class CallingWatch(UpdateWatch):
+    """Calls a function when the gradients of an update are complete, under any strategy."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        super().__init__(max_skipped=0)
+        self.function = function
+
+    def check(self, norms: dict[str, float], divisor: float, ledger: Ledger) -> str | None:
+        self.function()
+        return super().check(norms, divisor, ledger)
+
+
 class Measured(PolicyAlgorithm):
     """One language-modelling step, with a look at memory at three moments of it."""
 
@@ -84,6 +97,7 @@ class Measured(PolicyAlgorithm):
         super().__init__(policy, optimizer, None, max_skipped_updates=0)
         self.sizes: dict[str, int] = {}
         self.buckets: set[int] = set()  # DDP keeps them after the step; they hold the gradients
+        self.update_watch = CallingWatch(self.measure_gradients)
         self.before = tensor_bytes()
 
     def training_step(self, update: Update, batch_idx: int) -> Tensor:
@@ -93,12 +107,11 @@ class Measured(PolicyAlgorithm):
         loss: Tensor = self.policy(input_ids=tokens, labels=tokens, use_cache=False).loss
         return loss
 
-    def check_update(self, norms: dict[str, float]) -> str | None:
+    def measure_gradients(self) -> None:
         self.sizes.setdefault("gradients", tensor_bytes() - self.before - self.sizes["weights"])
         if type(self.trainer.strategy) is DDPStrategy:
             gradients = [p.grad for p in self.parameters() if p.grad is not None]
             self.buckets = {gradient.untyped_storage().data_ptr() for gradient in gradients}
-        return super().check_update(norms)
 
     def on_train_batch_end(self, *args: Any) -> None:
         self.zero_grad(set_to_none=True)

@@ -15,6 +15,7 @@ from rlzoo.engines.base import Engine, weights_checksum
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.models.gather import broken_weights, stored_weights
+from rlzoo.models.lora import engine_weights
 from rlzoo.models.rounding import fail_check
 from rlzoo.ranks import all_gather
 from rlzoo.values import Positive
@@ -91,8 +92,7 @@ class WeightSync(Callback):
         on_device = run.offload.trainer_on_device
         with run.ledger.phase("weight_sync"):
             run.engine.wake()
-            algo.engine_dtype = getattr(torch, run.engine.dtype, None)
-            run.engine.load_weights(algo.named_weights(), run.ledger.updates)
+            run.engine.load_weights(engine_weights(algo, run.engine.dtype), run.ledger.updates)
             error = self.compare(run.engine, data, algo, on_device) if check else None
         if check and (errors := [message for message in all_gather(error) if message]):
             fail_check(errors[0], RuntimeError)
@@ -109,7 +109,7 @@ class WeightSync(Callback):
         checksum = engine.checksum()
         if checksum is not None:
             dtype = getattr(torch, engine.dtype)
-            if checksum != weights_checksum(algo.named_weights(), dtype):
+            if checksum != weights_checksum(engine_weights(algo, engine.dtype), dtype):
                 return (
                     "After a weight sync the engine's weights differ from the trainer's: it would"
                     " sample from another policy than the one being trained."

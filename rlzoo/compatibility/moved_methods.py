@@ -55,6 +55,15 @@ class Moved:
         return self.read(algo)
 
 
+class MovedFactory(Moved):
+    """`policy_factory`, which a program may also set."""
+
+    def __set__(self, algo: Any, factory: object) -> None:
+        message = f"PolicyAlgorithm.{self.name} is now policy_source.factory."
+        warnings.warn(message, OldNameWarning, stacklevel=2)
+        algo.policy_source.factory = factory
+
+
 def moved_call(path: str, read: Callable[[Any, Any], Any]) -> Moved:
     """A former member whose value is `read(function, algo)`, with the function at a dotted name."""
     return Moved(path, lambda algo: read(pkgutil.resolve_name(path), algo))
@@ -106,6 +115,19 @@ class MovedMethods:
         lambda f, algo: partial(f, coef=algo.kl_coef, estimator=algo.kl_estimator),
     )
     add_teachers = moved_call("rlzoo.algos.teachers.add_teachers", partial)
+    model_path = Moved("policy_source.path")
+    grad_norms = Moved("update_watch.grad_norms")
+    in_training = Moved("trainer.precision_plugin.forward_context")
+    side_models = Moved("frozen.values()", lambda algo: list(algo.frozen.values()))
+    entropy_gradient = Moved("entropy_coef > 0", lambda algo: algo.entropy_coef > 0)
+    check_update = Moved(
+        "update_watch.check",
+        lambda algo: partial(algo.update_watch.check, divisor=algo.divisor, ledger=algo.ledger),
+    )
+    named_weights = moved_call(
+        "rlzoo.models.lora.merged_weights", lambda f, algo: partial(f, algo.policy, algo.device)
+    )
+    policy_factory = MovedFactory("policy_source.build")
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:

@@ -32,7 +32,7 @@ from rlzoo.models.checks import head_logits, training_mode
 from rlzoo.models.gather import run_as_forward
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import response_hidden
-from rlzoo.models.lora import adapters_off, lora_of
+from rlzoo.models.lora import adapters_off, engine_weights, lora_of
 from rlzoo.models.rounding import OTHER_KERNELS, Tolerance, number_format, same_random_state
 from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.ranks import all_gather
@@ -64,9 +64,8 @@ class TrainedModule(Protocol):
     @property
     def trainer(self) -> Trainer: ...
 
-    def in_training(self) -> AbstractContextManager[None]: ...
-
-    def named_weights(self) -> Iterator[tuple[str, Tensor]]: ...
+    @property
+    def device(self) -> torch.device: ...
 
 
 class NumberFormats(NamedTuple):
@@ -131,7 +130,9 @@ def rollout_test(
         return None
     rows = rollouts.rows(indices[:: -(-len(indices) // 8)])  # of different prompts
     formats = NumberFormats() if probe is None else probe.formats
-    return HypothesisTest(module, rows, module.temperature, formats, module.in_training)
+    return HypothesisTest(
+        module, rows, module.temperature, formats, module.trainer.precision_plugin.forward_context
+    )
 
 
 def number_formats(module: TrainedModule, engine: Engine, autocast: bool = True) -> NumberFormats:
@@ -206,7 +207,7 @@ def probe_mismatch(
     with on_device():
         probe = compare_rows(module, engine, rows, long_rows, autocast, limit)
     if probe.cause == OTHER_WEIGHTS and (checksum := engine.checksum()) is not None:
-        held = weights_checksum(module.named_weights(), getattr(torch, engine.dtype))
+        held = weights_checksum(engine_weights(module, engine.dtype), getattr(torch, engine.dtype))
         return probe._replace(cause=OTHER_FORWARD) if checksum == held else probe
     return probe
 
@@ -221,7 +222,7 @@ def compare_rows(
 ) -> Probe:
     """The trainer's part of `probe_mismatch`, for rows that the engine has scored."""
     formats = number_formats(module, engine, autocast)
-    context = module.in_training if autocast else nullcontext
+    context = module.trainer.precision_plugin.forward_context if autocast else nullcontext
     test = HypothesisTest(module, [*rows, *long_rows], 1.0, formats, context, sampled=False)
     if limit is None:
         limit = test.limit(test.mismatch)

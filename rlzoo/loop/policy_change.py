@@ -140,7 +140,7 @@ class ChangeMeter:
         algo = self.algo
         algo.ledger.record_passes("policy_change", self.num_tokens)
         logprobs = []
-        with algo.ledger.phase("policy_change"), algo.in_training():
+        with algo.ledger.phase("policy_change"), algo.trainer.precision_plugin.forward_context():
             for indices in self.fitting_microbatches():
                 batch = collate(self.rollouts.rows(indices), algo.pad_token_id)
                 arguments = algo.policy, batch.to(algo.device), self.stride

@@ -142,7 +142,7 @@ def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
         with replaced_forward(algo, zero_loss):
             engine.backward(engine())
         return
-    with algo.in_training():
+    with algo.trainer.precision_plugin.forward_context():
         loss = zero_loss()
         with torch.autocast(algo.device.type, enabled=False):
             loss.backward()

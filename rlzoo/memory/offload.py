@@ -19,6 +19,7 @@ from rlzoo.errors import UserError, first_line
 from rlzoo.memory.host_state import HostState
 from rlzoo.memory.workload import Hardware, trainer_hardware
 from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
+from rlzoo.models.lora import engine_weights
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class Offload(NoOffload):
 
     def move_to_host(self) -> None:
         algo = self.algo
-        self.state.move_out([algo, *algo.side_models], algo.trainer.optimizers)
+        self.state.move_out([algo, *algo.frozen.values()], algo.trainer.optimizers)
         torch.clear_autocast_cache()  # Lightning validates within autocast, which keeps its casts
         torch.cuda.empty_cache()  # vLLM allocates outside of PyTorch's cache
 
@@ -124,7 +125,7 @@ class Offload(NoOffload):
         yield
         self.move_out()
         self.engine.wake()
-        self.engine.load_weights(self.algo.named_weights(), version)
+        self.engine.load_weights(engine_weights(self.algo, self.engine.dtype), version)
 
     def release(self) -> None:
         """Makes all tensors ordinary ones of the CPU, before and after the strategy uses them.

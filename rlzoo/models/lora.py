@@ -373,6 +373,11 @@ def model_name(policy: PreTrainedModel) -> str:
     return f"{type(policy).__name__} of {count_base_parameters(policy):,} parameters"
 
 
+def engine_weights(algo: Any, dtype: str) -> Iterator[tuple[str, Tensor]]:
+    """`merged_weights` of an algorithm's policy, for an engine with this `dtype`."""
+    return merged_weights(algo.policy, algo.device, getattr(torch, dtype, None))
+
+
 def merged_weights(
     policy: PreTrainedModel,
     device: torch.device | None = None,

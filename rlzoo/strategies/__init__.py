@@ -64,7 +64,7 @@ class FSDP(ModelParallelStrategy):
         elif trainer.precision == "bf16-true":
             module = module.to(torch.bfloat16)
         mesh = self.device_mesh["data_parallel"]
-        for model in [*module.children(), *getattr(module, "side_models", ())]:
+        for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
             shard(model, mesh, policy, self.root_device)
         super().setup(trainer)
 

@@ -137,7 +137,7 @@ class DeepSpeed(DeepSpeedStrategy):
         config.pop("gradient_accumulation_steps", None)
         zero = dict(config["zero_optimization"])
         zero.pop("offload_optimizer", None)
-        for side_model in getattr(self.lightning_module, "side_models", ()):
+        for side_model in getattr(self.lightning_module, "frozen", {}).values():
             # A separate engine without optimizer gathers the shards of a frozen model.
             engine = deepspeed.initialize(
                 args=Namespace(device_rank=self.local_rank),
@@ -261,7 +261,7 @@ class GroupUpdates:
                 squares[self.group_name(subgroup)] += norm**2
         norms = {name: math.sqrt(square) for name, square in squares.items()}
         self.scales = {name: min(1.0, limit / (norm + 1e-6)) for name, norm in norms.items()}
-        is_skipped = module.check_update(norms)
+        is_skipped = module.update_watch.check(norms, module.divisor, module.ledger)
         self.calls.append("skip" if is_skipped else "step")
         if is_skipped:
             subgroup_norms = [math.inf]
@@ -274,7 +274,7 @@ class GroupUpdates:
         """DeepSpeed would print that the gradients of an empty update are not finite."""
         module = self.module
         if has_overflow and not self.calls:  # in bfloat16, stages 1 and 2 see it before any norm
-            module.check_update({"policy": math.inf})
+            module.update_watch.check({"policy": math.inf}, module.divisor, module.ledger)
             self.calls.append("skip")
         self.originals["_update_scale"](has_overflow and module.update_watch.skipped != "empty")
 

@@ -69,7 +69,7 @@ def mixed_rollouts() -> Rollouts:
 
 def effects(algo: PolicyAlgorithm) -> list[torch.Tensor]:
     """Everything that an option can change: gradient, weights and order of tokens, rates."""
-    for model in algo.side_models:
+    for model in algo.frozen.values():
         for parameter in model.parameters():
             parameter.data *= 0.8
     grad = gradient(algo, mixed_rollouts(), drift=1.5)

@@ -46,7 +46,7 @@ def test_teacher_changes_loss_by_its_weight_and_is_frozen():
     assert apart / batch.weights.sum() > 0.1
     torch.testing.assert_close(losses[1]["loss"] - losses[0]["loss"], 2 * apart)
     assert all(name.startswith("policy.") for name, _ in algo.named_parameters())
-    assert not any(p.requires_grad for model in algo.side_models for p in model.parameters())
+    assert not any(p.requires_grad for model in algo.frozen.values() for p in model.parameters())
 
 
 def test_credit_follows_the_entropy_of_each_token():

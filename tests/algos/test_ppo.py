@@ -8,6 +8,7 @@ from lightning.pytorch.plugins.precision import Precision
 
 from rlzoo.algos import PPO
 from rlzoo.loop import prepare_updates
+from rlzoo.models.lora import engine_weights
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
 from tests.recorded import recorded_rollouts
@@ -103,7 +104,7 @@ def test_critic_is_outside_the_policy_and_a_head_if_shared():
     count = lambda module: sum(p.numel() for p in module.parameters())  # noqa: E731
     assert count(shared.critic) == make_tiny_model().config.hidden_size + 1
     assert count(separate.critic) > count(shared.critic)
-    names = [name for name, _ in separate.named_weights()]
+    names = [name for name, _ in engine_weights(separate, "auto")]
     assert names == [name for name, _ in make_tiny_model().named_parameters()]
 
 

@@ -154,7 +154,7 @@ def test_class_subclass_and_name_make_equal_updates(name, module_of, tmp_path):
     overrides = [f"{key}={value}" for key, value in settings.items()]
     warm.passed(tmp_path / "command", f"algo={module.__name__}.Passing", *overrides, small=False)
     expected = algo.policy.state_dict()
-    initial = algo.policy_factory().state_dict()
+    initial = algo.policy_source.build().state_dict()
     assert any(not torch.equal(x, initial[key]) for key, x in expected.items())
     for way in ("python", "command"):
         weights = load_file(tmp_path / way / "policy/model.safetensors")

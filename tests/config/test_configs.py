@@ -90,7 +90,7 @@ def test_every_choice_builds_a_whole_run(choice, tmp_path, monkeypatch):
         trainer = build_trainer(config, callbacks, None)
         assert isinstance(trainer, lightning.Trainer)
         assert type(algo) is get_class(config.algo._target_)
-        algo.policy_factory = make_tiny_model
+        algo.policy_source.factory = make_tiny_model
         algo.configure_model()
         (optimizer, schedule) = algo.configure_optimizers().values()
         assert isinstance(optimizer, torch.optim.AdamW)

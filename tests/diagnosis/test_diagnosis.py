@@ -94,9 +94,10 @@ def diagnose(
     module = SimpleNamespace(
         policy=policy,
         temperature=temperature,
-        trainer=SimpleNamespace(precision=precision),
-        in_training=context,
-        named_weights=lambda: merged_weights(policy),
+        device=torch.device("cpu"),
+        trainer=SimpleNamespace(
+            precision=precision, precision_plugin=SimpleNamespace(forward_context=context)
+        ),
     )
     monitor = MismatchMonitor(limit=0.1)
     monitor.probe = probe_mismatch(module, engine, prompts())
@@ -129,8 +130,9 @@ def test_what_agrees_is_said_to_agree(policy):
 def test_engine_in_another_process_is_not_exact(attribute, policy):
     """Its log-probs never replace the trainer's; `beside` is the attribute's former name."""
     engine = FaultyEngine(policy)
-    trainer = SimpleNamespace(precision="32-true")
-    module = SimpleNamespace(policy=policy, trainer=trainer, in_training=nullcontext)
+    plugin = SimpleNamespace(forward_context=nullcontext)
+    trainer = SimpleNamespace(precision="32-true", precision_plugin=plugin)
+    module = SimpleNamespace(policy=policy, trainer=trainer)
     assert probe_mismatch(module, engine, prompts()).in_process
     setattr(engine, attribute, True)
     assert not probe_mismatch(module, engine, prompts()).in_process

@@ -177,7 +177,6 @@ def module_of(policy: Qwen2ForCausalLM) -> SimpleNamespace:
     return SimpleNamespace(
         policy=policy,
         device=torch.device("cpu"),
-        named_weights=policy.named_parameters,
         trainer=SimpleNamespace(precision="32-true"),
     )
 

@@ -134,20 +134,22 @@ def test_an_update_whose_gradient_is_zero_is_empty():
 
 def test_empty_update_does_not_reset_non_finite_count():
     algo = build("raft", max_skipped_updates=1)
-    assert algo.check_update({"policy": float("nan")}) == "non_finite"
-    assert algo.check_update({"policy": 0.0}) == "empty"
+    assert (
+        algo.update_watch.check({"policy": float("nan")}, algo.divisor, algo.ledger) == "non_finite"
+    )
+    assert algo.update_watch.check({"policy": 0.0}, algo.divisor, algo.ledger) == "empty"
     with pytest.raises(UserError, match="2 updates in a row had a gradient that is not finite"):
-        algo.check_update({"policy": float("inf")})
+        algo.update_watch.check({"policy": float("inf")}, algo.divisor, algo.ledger)
 
 
 def test_many_empty_updates_in_a_row_are_said_ever_more_rarely(caplog):
     """With limits.max_updates alone such a run would go on for ever without a word."""
     algo = build("raft")
     for _ in range(45):
-        algo.check_update({"policy": 0.0})
+        algo.update_watch.check({"policy": 0.0}, algo.divisor, algo.ledger)
     said = [r.getMessage().split()[0] for r in caplog.records if "gradient is 0" in r.message]
     assert said == ["10", "20", "40"]
-    algo.check_update({"policy": 1.0})
+    algo.update_watch.check({"policy": 1.0}, algo.divisor, algo.ledger)
     assert algo.update_watch.empty_in_a_row == 0
 
 

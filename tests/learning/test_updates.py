@@ -91,4 +91,4 @@ def test_gradients_are_clipped_by_their_global_norm():
     optimizer = torch.optim.SGD(module.parameter_groups(), lr=1.0)
     module.configure_gradient_clipping(optimizer, gradient_clip_val=2.0)
     assert module.policy.weight.grad.item() == pytest.approx(2.0)
-    assert module.grad_norms == [{"policy": 8.0}]
+    assert module.update_watch.grad_norms == [{"policy": 8.0}]

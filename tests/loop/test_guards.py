@@ -155,7 +155,6 @@ def synced(check: str, times: int, engine: CountingEngine, policy=None) -> int:
     module = SimpleNamespace(
         policy=policy,
         device=torch.device("cpu"),
-        named_weights=policy.named_parameters,
         trainer=SimpleNamespace(precision="32-true", precision_plugin=Precision()),
     )
     sync = WeightSync(check)

@@ -34,6 +34,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora import (
     adapters_off,
+    engine_weights,
     is_adapter,
     merged_weights,
 )
@@ -156,7 +157,7 @@ def test_only_adapters_train(folder, name, checkpointing):
 def test_adapter_gradients_follow_from_the_merged_weights(folder):
     policy = stirred(factory(folder)())
     lora = build("grpo", policy=lambda: policy)
-    state = {n: w.clone() for n, w in lora.named_weights()}
+    state = {n: w.clone() for n, w in engine_weights(lora, "auto")}
     plain = build("grpo", policy=lambda: plain_with(folder, state))
     rollouts = recorded_rollouts((3, 1, 4, 2))
     gradient(lora, rollouts)
@@ -171,7 +172,7 @@ def test_adapter_gradients_follow_from_the_merged_weights(folder):
 def test_the_reference_is_the_same_network_with_adapters_off(folder):
     algo = build("grpo", policy=factory(folder), kl_coef=0.1)
     stirred(algo.policy)  # as training does
-    assert algo.side_models == []
+    assert not algo.frozen
     plain, before = load_policy(str(folder)), scores(algo.policy)
     with adapters_off(algo.policy) as reference:
         assert torch.equal(scores(reference), scores(plain))

@@ -36,7 +36,7 @@ def test_reference_has_the_weights_of_the_policys_precision(
     precision, linear, embedding, tied, tmp_path
 ):
     algo = trained(precision, tmp_path, tied)
-    (reference,) = algo.side_models
+    (reference,) = algo.frozen.values()
     assert float(algo.means.compute()["ref_kl"]) == 0  # before the first update: the same policy
     assert reference.base_model.layers[0].mlp.up_proj.weight.dtype == linear
     assert reference.get_input_embeddings().weight.dtype == embedding
@@ -66,7 +66,7 @@ def test_weights_too_coarse_for_the_learning_rate_are_reported(tmp_path):
 def test_half_weights_keep_the_angles_of_positions(tmp_path):
     expected = dict(load_policy(str(policy_folder(tmp_path, False))).named_buffers())
     algo = trained("bf16-true", tmp_path)
-    for model in (algo.policy, *algo.side_models):
+    for model in (algo.policy, *algo.frozen.values()):
         buffers = dict(model.named_buffers())
         assert buffers.keys() == expected.keys() and len(buffers) > 0
         for name, buffer in buffers.items():

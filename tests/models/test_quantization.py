@@ -17,7 +17,7 @@ from rlzoo.memory.forecast import forecast_line
 from rlzoo.models.flops import trunk_flops
 from rlzoo.models.loaded import merged_copy
 from rlzoo.models.loading import TINY
-from rlzoo.models.lora import merged_weights, model_name
+from rlzoo.models.lora import engine_weights, merged_weights, model_name
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from tests import warm
@@ -92,7 +92,7 @@ def test_engine_and_saved_files_have_the_policy(case, tmp_path):
     for shares in (False, True, True):
         if shares:
             engine.follow(policy)
-        engine.load_weights(updated(algo).named_weights(), 0)
+        engine.load_weights(engine_weights(updated(algo), "auto"), 0)
         (scores,) = engine.score(TOKENS.tolist())
         torch.testing.assert_close(scores, logprobs(policy), atol=1e-4, rtol=0)
     addresses = {x.data_ptr() for x in policy.parameters()}

@@ -15,6 +15,7 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import checks
 from rlzoo.models.checks import check_policy, packing_obstacle
+from rlzoo.models.lora import engine_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.rounding import Tolerance, number_format
 from rlzoo.models.tokenizer import load_tokenizer
@@ -230,5 +231,7 @@ def fit_on_a_rank(rank, port, path, strategy):
     faults = {"score_error": 9.0 * rank, "step_errors": (0.0, 9.0)}
     warned = fit(path, STRATEGIES[strategy](), 2, **faults)
     assert warned.mismatch.has_warned
-    for (name, one), (_, other) in zip(sound.named_weights(), warned.named_weights(), strict=True):
+    for (name, one), (_, other) in zip(
+        engine_weights(sound, "auto"), engine_weights(warned, "auto"), strict=True
+    ):
         assert torch.equal(one, other), name

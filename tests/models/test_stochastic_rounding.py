@@ -5,7 +5,7 @@ import torch
 from peft import LoraConfig, inject_adapter_in_model
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.models.lora import PolicyWeights, adapters_off, prepare_adapters
+from rlzoo.models.lora import PolicyWeights, adapters_off, engine_weights, prepare_adapters
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
 from tests.lightning_table.programs import fit, make_algo
 
@@ -59,7 +59,7 @@ def test_engine_gets_the_update_of_a_short_training(tmp_path):
     weights = PolicyWeights.of(algo.policy)
     base, exact, synced = (
         torch.cat([weight.flatten().float() for _, weight in named])
-        for named in (weights.base(), weights.merged(), algo.named_weights())
+        for named in (weights.base(), weights.merged(), engine_weights(algo, "auto"))
     )
     assert kept_share(exact.bfloat16() - base, exact - base) < 0.5
     assert kept_share(synced.bfloat16() - base, exact - base) == pytest.approx(1, abs=0.05)

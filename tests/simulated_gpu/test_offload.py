@@ -39,7 +39,7 @@ from tests.torchrun import variables_of_rank
 
 def state_bytes(algo: Any) -> int:
     """Of weights and optimizer states, wherever they are."""
-    tensors = [p for model in (algo, *algo.side_models) for p in model.parameters()]
+    tensors = [p for model in (algo, *algo.frozen.values()) for p in model.parameters()]
     states = [state for x in algo.trainer.optimizers for state in x.state.values()]
     return sum(x.nbytes for x in [*tensors, *(x for state in states for x in state.values())])
 
@@ -276,7 +276,7 @@ def fit_and_test(folder: Path) -> None:
     trainer, algo, data = program(folder)
     trainer.fit(algo, datamodule=data)
     assert algo.ledger.updates == 1
-    assert all(p.is_cpu for model in algo.side_models for p in model.parameters())
+    assert all(p.is_cpu for model in algo.frozen.values() for p in model.parameters())
     trainer.test(algo, datamodule=data, verbose=False)
     assert 0 < data.engine.other_bytes < 0.01 * state_bytes(algo)
 

@@ -24,6 +24,7 @@ from rlzoo.engines.base import weights_checksum
 from rlzoo.loop import prepare_updates
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.models.gather import gather_parameters
+from rlzoo.models.lora import engine_weights
 from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
@@ -215,17 +216,17 @@ class Last(lightning.Callback):
     def on_train_end(self, trainer: lightning.Trainer, algo: PolicyAlgorithm) -> None:
         data = trainer.datamodule
         critic = (pair for pair in algo.named_parameters() if pair[0].startswith("critic."))
-        self.found = {name: tensor.clone() for name, tensor in algo.named_weights()}
+        self.found = {name: tensor.clone() for name, tensor in engine_weights(algo, "auto")}
         self.found |= {name: tensor.clone() for name, tensor in gather_parameters(critic)}
         norms = gradient_norms(
             algo.policy, data.rollouts(), [0, 4, 5], temperature=1.0, max_tokens=60
         )
-        grads = {k: v for norms_ in algo.grad_norms for k, v in norms_.items()}
+        grads = {k: v for norms_ in algo.update_watch.grad_norms for k, v in norms_.items()}
         self.found |= {
             "head_norms": norms,
             "grad_norms": torch.tensor([grads.get(k, 0.0) for k in ("policy", "critic")]),
             "counts": torch.tensor([algo.ledger.counts[k] for k in COUNTED]),
-            "checksum": torch.tensor(weights_checksum(algo.named_weights())),
+            "checksum": torch.tensor(weights_checksum(engine_weights(algo, "auto"))),
             "ref_kl": torch.tensor(float(algo.means.compute().get("ref_kl", 0.0))),
         }
 
