@@ -1,7 +1,7 @@
 """Lets a class of algorithm keep the hooks and declarations of released versions."""
 
 import warnings
-from typing import Any, cast
+from typing import Any
 
 from rlzoo.compatibility.deprecation import OldNameWarning
 from rlzoo.compatibility.moved_methods import Moved, MovedMethods
@@ -27,18 +27,24 @@ def update_algorithm(algorithm: type) -> None:
         changes["scores"] = (*scores, "ref_logprobs")
     if members.get("credits_tokens"):
         changes["credit_scores"] = ("old_logprobs",)
-    traits = getattr(algorithm, "traits", ())
-    declared = {name: members[name] for name in getattr(traits, "_fields", ()) if name in members}
-    if values := {name: x for name, x in declared.items() if isinstance(x, int)}:
-        changes |= values | {"traits": cast(Any, traits)._replace(**values)}
-        message = f"{algorithm.__name__} declares {', '.join(values)}: set them in `traits`."
-        warnings.warn(message, OldNameWarning, stacklevel=3)
     for name, value in changes.items():
         setattr(algorithm, name, value)
     for old in filter(members.__contains__, DECLARATIONS):
         message = f"{algorithm.__name__}.{old} is now {DECLARATIONS[old]}."
         warnings.warn(message, OldNameWarning, stacklevel=3)
-    for name in members.keys() - changes.keys():
-        if isinstance(moved := vars(MovedMethods).get(name), Moved):
-            message = f"rlzoo does not read {algorithm.__name__}.{name}. It is now {moved.new}."
-            warnings.warn(message, OldNameWarning, stacklevel=3)
+    update_moved_members(algorithm, members)
+
+
+def update_moved_members(algorithm: Any, members: dict[str, Any]) -> None:
+    """Puts the values that a class declares by their former names into its `traits`, and warns of
+    other members that nothing reads."""
+    for name, value in members.items():
+        moved = vars(MovedMethods).get(name)
+        if not isinstance(moved, Moved):
+            continue
+        is_trait = name in algorithm.traits._fields and isinstance(value, int)
+        if is_trait:
+            algorithm.traits = algorithm.traits._replace(**{name: value})
+        effect = "" if is_trait else " rlzoo ignores the definition in this class."
+        message = f"{algorithm.__name__}.{name} is now {moved.new}.{effect}"
+        warnings.warn(message, OldNameWarning, stacklevel=4)
