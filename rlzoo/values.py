@@ -138,9 +138,14 @@ def convert_argument(annotation: Any, value: object) -> Any:
     if DESCRIPTION.search(repr(plain)) and not takes_only_numbers(annotation):
         return value
     converted = convert_value(annotation, plain)
-    if converted is plain and (isinstance(value, Mapping) or mentions(annotation, Path)):
-        return value  # plain values have text for paths and for the keys of a mapping
-    return tuple(converted) if isinstance(value, tuple) else converted
+    if converted is not plain:
+        return tuple(converted) if isinstance(value, tuple) else converted
+    if isinstance(value, Mapping) or mentions(annotation, Path):
+        return value
+    try:
+        return plain_value(value, lossless=True)  # in which tuples stay tuples
+    except TypeError:  # a tensor, an enum or a boolean of NumPy
+        return plain
 
 
 def equal_values(annotation: Any, value: object) -> Iterator[object]:

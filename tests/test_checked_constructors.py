@@ -8,6 +8,7 @@ import pydoc
 import re
 import sys
 import weakref
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +29,14 @@ from rlzoo.introspection import VARIADIC, constructor_arguments, constructor_sig
 from rlzoo.logs.limits import Limits
 from rlzoo.models.lora import lora_settings
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
-from rlzoo.values import fits, mentions, takes_objects, takes_only_numbers
+from rlzoo.values import (
+    PathText,
+    convert_argument,
+    fits,
+    mentions,
+    takes_objects,
+    takes_only_numbers,
+)
 from tests.config.composed import compose
 
 ROOT = Path(rlzoo.__file__).parent
@@ -150,6 +158,15 @@ def test_hyperparameters_and_inherited_arguments_are_converted():
     assert repr(values) == "(4, 2, 4, 2)"
     assert repr(lora_settings(algo.policy_source.lora)["r"]) == "4"
     assert repr(Negated("tiny", kl_coef=np.float32(-0.5)).kl_coef) == "0.5"
+
+
+def test_containers_that_fit_keep_their_types():
+    pairs = [("a", np.int64(1))]
+    assert repr(convert_argument(Sequence[tuple[str, int]], pairs)) == "[('a', 1)]"
+    assert repr(convert_argument(tuple[int, ...], (1.0, 2))) == "(1, 2)"
+    assert convert_argument(Mapping[int, str], {1: "a"}) == {1: "a"}
+    assert convert_argument(Path, Path("a")) == Path("a")
+    assert convert_argument(PathText, Path("a")) == "a"
 
 
 def valid_value(parameter):
