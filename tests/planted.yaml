@@ -118,7 +118,7 @@
 - [the actor moves while the critic warms up, PPO.frozen_groups, "('policy',) if self.rollout_step < self.critic_warmup else ()", (), tests/algos/test_ppo.py]
 - ["the critic's loss has no weight", PPO.auxiliary_loss, self.value_coef * loss_sum, loss_sum, tests/algos/test_ppo.py]
 - ["the critic's clip is off", PPO.auxiliary_loss, "value_loss(scores['values'], batch.values, batch.returns, batch.weights, self.value_clip)", "value_loss(scores['values'], batch.values, batch.returns, batch.weights, None)", tests/algos/test_ppo.py]
-- ["KL in PPO's reward goes missing", PPO.compute_advantages, kl_in_reward(self), "False", tests/algos/test_ppo.py]
+- ["KL in PPO's reward goes missing", PPO.compute_advantages, "token_rewards -= pad_sequence(penalties, batch_first=True)", pass, tests/algos/test_ppo.py]
 - [returns are whitened advantages, PPO.compute_advantages, unpad(credit.returns), unpad(credit.advantages), tests/algos/test_ppo.py]
 - [DPO by mean log-probs, IterativeDPO.policy_loss, "torch.where(batch.response_mask, logprobs - anchor, 0.0).sum", "torch.where(batch.response_mask, logprobs - anchor, 0.0).mean", tests/algos/test_iterative_dpo.py]
 - [DPO anchored to the iteration, IterativeDPO.policy_loss, "batch.ref_logprobs if self.reference == 'initial' else batch.old_logprobs", batch.old_logprobs, tests/algos/test_iterative_dpo.py]
