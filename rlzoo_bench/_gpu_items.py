@@ -370,7 +370,7 @@ def precisions(workspace: Workspace, report: ItemReport, num_tokens: int = 256) 
         trainer.fit(algo, datamodule=coin_data("transformers", num_tokens))
         report.figures[f"{name}_training_s"] = algo.ledger.spent()["training"]
         report.figures[f"{name}_gap"] = float(trainer.callback_metrics["logprob_gap/mean"])
-        report.expect(not algo.pads, f"sequences are not packed in {name}")
+        report.expect(not algo.logprob_passes.pads, f"sequences are not packed in {name}")
 
 
 ITEMS = {
