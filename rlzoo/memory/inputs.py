@@ -386,7 +386,7 @@ def decoder_memory(
         weights=weights,
         work=SAMPLING_TILES * formulas.TILE[device] + packed,
         # While a layer's cache grows, it is in memory twice.
-        row=(CACHE_OVERHEAD + 1 / shape.layers) * longest * token,
+        row=(CACHE_OVERHEAD + 1 / shape.layers) * longest * token + formulas.cached_states(shape),
         asleep=weights if setting.device == "cpu" else 0,
         host=host,
         shared=shared,
