@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest import mock
 
 import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
@@ -49,6 +50,12 @@ def make_other_tokenizer():
         eos_token="</turn>",
         chat_template=CHAT_TEMPLATE,
     )
+
+
+def on_date(date):
+    """Context in which transformers gives chat templates this date."""
+    clock = mock.Mock(now=lambda: date)
+    return mock.patch("transformers.utils.chat_template_utils.datetime", clock)
 
 
 def make_other_model(folder):

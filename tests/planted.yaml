@@ -257,7 +257,7 @@
 - ["off switches nothing off", read_switch, "SWITCHES.get(str(value).lower(), value)", value, tests/data/test_foreign_templates.py]
 - [raw prompts lose their last line break, read_prompt_question, "text = cell", "pass", tests/data/test_foreign_templates.py]
 - [files with different end tokens are not noticed, PromptTemplate.check_end, "eos not in ends", "False", tests/data/test_foreign_templates.py]
-- ["prompts know the day", PromptTemplate.options, "options['strftime_now'] = date.strftime", "pass", tests/data/test_templates.py]
+- ["prompts know the day", PromptTemplate.options, "options['chat_template'] = with_date(chosen, date)", "pass", tests/data/test_templates.py]
 - ["ranks may read other files", check_same_on_ranks, "[rank for rank, value in enumerate(digests) if value != digests[0]]", "[]", tests/data/test_leaks.py]
 
 # GGUF files

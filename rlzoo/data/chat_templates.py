@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import datetime
 import functools
+import json
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -40,6 +42,16 @@ def template_variables(source: str) -> set[str]:
         raise UserError(
             f"The tokenizer's chat template is not valid Jinja ({error}). Correct it."
         ) from error
+
+
+def with_date(source: str, date: datetime.datetime) -> str:
+    """A chat template whose `strftime_now` gives a fixed date.
+
+    That is a macro, since transformers passes only data to a template, and no functions.
+    """
+    directives = sorted({*re.findall(r"%-?[A-Za-z]", source)})
+    filters = "".join(f" | replace('{x}', {json.dumps(date.strftime(x))})" for x in directives)
+    return "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}\n" + source
 
 
 def read_switch(name: str, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]) -> Any:

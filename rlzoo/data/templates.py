@@ -24,6 +24,7 @@ from rlzoo.data.chat_templates import (
     tokenize,
     tokenize_plain,
     tokenizer_name,
+    with_date,
 )
 from rlzoo.data.files import LARGE, cached_arrays
 from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest
@@ -247,11 +248,12 @@ class PromptTemplate:
                 f"data.template.arguments.{unknown[0]} is no argument of the chat template of"
                 f" {name}. Its arguments: {', '.join(sorted(available)) or 'none'}."
             )
-        if "strftime_now" in variables:
-            date = datetime.datetime.fromisoformat(self.date or DEFAULT_DATE)
-            options["strftime_now"] = date.strftime
         if self.tool_schemas:
             options["tools"] = self.tool_schemas
+        if "strftime_now" in variables:
+            date = datetime.datetime.fromisoformat(self.date or DEFAULT_DATE)
+            chosen = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
+            options["chat_template"] = with_date(chosen, date)
         for argument in sorted(arguments):
             options[argument] = read_switch(argument, tokenizer, options)
         return options

@@ -26,7 +26,7 @@ from rlzoo.supervised import SFTDataModule
 from rlzoo.supervised import data as supervised_data
 from tests import warm
 from tests.evaluation.evaluations import passed
-from tests.other_model import make_other_model, make_random_smollm
+from tests.other_model import make_other_model, make_random_smollm, on_date
 
 QUESTION = "What is 12 + 30?"
 ROWS = [
@@ -115,12 +115,12 @@ def expected_ids(model, template):
         return tokenizer(text)["input_ids"]
     turns = [{"role": "system", "content": template["system"]}] if template.get("system") else []
     date = datetime.date.fromisoformat(template.get("date", "2024-07-26"))
-    return tokenizer.apply_chat_template(
-        [*turns, {"role": "user", "content": text}],
-        add_generation_prompt=True,
-        strftime_now=date.strftime,
-        **template.get("arguments", {}),
-    )["input_ids"]
+    with on_date(date):
+        return tokenizer.apply_chat_template(
+            [*turns, {"role": "user", "content": text}],
+            add_generation_prompt=True,
+            **template.get("arguments", {}),
+        )["input_ids"]
 
 
 def train(run_dir, file, *overrides, template=None, **settings):

@@ -17,7 +17,7 @@ import rlzoo
 from rlzoo.export import export
 from tests import warm
 from tests.api.users_data import COMMON, LENGTH, ROWS, SIZES, checksum, reinforce, train, write_rows
-from tests.other_model import GPT2, SMOLLM, make_other_model
+from tests.other_model import GPT2, SMOLLM, make_other_model, on_date
 
 DATE = datetime.date(2024, 7, 26)
 SFT = {
@@ -40,7 +40,8 @@ def chat(row):
 
 def render(tokenizer, turns, **options):
     """The tokens of a chat as transformers renders them, on rlzoo's default date."""
-    return tokenizer.apply_chat_template(turns, strftime_now=DATE.strftime, **options)["input_ids"]
+    with on_date(DATE):
+        return tokenizer.apply_chat_template(turns, **options)["input_ids"]
 
 
 @torch.no_grad()

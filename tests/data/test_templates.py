@@ -1,4 +1,5 @@
 import dataclasses
+import datetime
 import logging
 from typing import Any
 
@@ -229,6 +230,17 @@ def test_template_with_a_date_gets_a_fixed_date(
     assert rendered(tokenizer, arguments={"date_string": "now"}).endswith("now")
     with pytest.raises(UserError, match="a date as YYYY-MM-DD, got '31.1.'"):
         rendered(tokenizer, date="31.1.")
+
+
+@pytest.mark.parametrize("start", ["", "\n", "  {% if true %}x{% endif %}", " a", "{{- 'a' }}"])
+@pytest.mark.parametrize("form", ["%d %B %Y", "%Y-%m-%d, %H:%M", "%A, %-d %b %y"])
+def test_a_fixed_date_changes_nothing_else(tokenizer, start, form):
+    date = "{% if strftime_now is defined %}{{ 'on ' + strftime_now('" + form + "') }}{% endif %}"
+    tokenizer.chat_template = start + date + CHATML
+    text = rendered(tokenizer, date="2025-01-03")
+    expected = datetime.date(2025, 1, 3).strftime(form)
+    tokenizer.chat_template = start + "{% if true %}on " + expected + "{% endif %}" + CHATML
+    assert text == rendered(tokenizer)
 
 
 # --- what a chat template may do wrong

@@ -12,6 +12,8 @@ from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from tests.config.composed import compose
 
+pytestmark = pytest.mark.vllm
+
 
 @pytest.fixture(autouse=True)
 def gpu(monkeypatch):

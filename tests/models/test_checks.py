@@ -221,6 +221,7 @@ def test_both_decoders_draw_the_same_tokens():
         torch.testing.assert_close(one.logprobs, other.logprobs, rtol=0, atol=1e-5)
 
 
+@pytest.mark.locked
 def test_documented_table_has_every_family_of_transformers():
     with open(Path(__file__).parents[2] / "docs" / "architectures.csv") as file:
         results = {row["family"]: row["result"].partition(":")[0] for row in csv.DictReader(file)}

@@ -129,7 +129,7 @@ PLAIN = template(TEXT, first="")
     ("source", "messages", "row", "message"),
     [
         (PLAIN, [assistant("7", reasoning_content="7")], {}, "leaves out reasoning_content"),
-        (template(), [assistant("7", thinking="Hm.")], {}, "out thinking .* another key"),
+        (PLAIN, [assistant("7", thinking="Hm.")], {}, "out thinking .* another key"),
         (None, [CALLING], {}, "leaves out tool_calls"),
         (PLAIN, [CALLING, ASK, assistant("7")], {}, "leaves out tool_calls"),
         (template(TEXT + "{{ (m.tool_calls or [])[:1] }}"), [CALLING], {}, "out tool_calls"),
