@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 from lightning.fabric.utilities.rank_zero import rank_zero_only
 from lightning.pytorch.plugins.environments import (
     KubeflowEnvironment,
@@ -257,7 +258,8 @@ def test_a_port_that_another_program_listens_on_is_named(tmp_path):
 
 def test_where_there_are_no_gpus_it_is_said_why(tmp_path):
     output = refused("trainer=gpu", cwd=tmp_path)
-    assert "trainer.accelerator=gpu: torch" in output and "trainer=cpu" in output
+    reason = "no NVIDIA driver" if torch.backends.cuda.is_built() else "torch"
+    assert f"trainer.accelerator=gpu: {reason}" in output and "trainer=cpu" in output
 
 
 @pytest.mark.slow

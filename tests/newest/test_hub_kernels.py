@@ -14,5 +14,7 @@ def test_a_policy_is_loaded_without_them():
 def test_a_loaded_model_trains_without_them():
     model = AutoModelForCausalLM.from_pretrained(model_directory("tiny"))
     assert model.use_kernels
-    assert GRPO(model).policy is model
+    algo = GRPO(model)
+    algo.configure_model()
+    assert algo.policy is model
     assert not model.use_kernels
