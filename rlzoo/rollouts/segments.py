@@ -128,7 +128,7 @@ def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:
 def unpack_column(packed: Any, lengths: list[int]) -> Sequence[Any]:
     """The value of each response, from one field of `PartialResponse` in `pack_groups`."""
     if isinstance(packed, Tensor):
-        return packed.cpu().split(lengths)
+        return [*packed.cpu().split(lengths)]
     if isinstance(packed, Mapping):
         columns = {name: unpack_column(values, lengths) for name, values in packed.items()}
         return [{name: x[i] for name, x in columns.items()} for i in range(len(lengths))]
