@@ -108,7 +108,7 @@ def open_and_draw(files: Sequence[Path]) -> dict[str, float]:
         on_too_long="drop",
     )
     data.setup("fit")
-    assert data.shard()[0].token_ids
+    assert data.allocation_prompts()[0].token_ids
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     seconds = round(time.time() - began, 2)
     times = {"open_seconds": seconds, "cpu_seconds": round(time.process_time() - cpu_before, 2)}

@@ -111,7 +111,7 @@ def check_pipeline(algo: Algorithm, data: AssembledData) -> None:
             f"{type(data.sampler).__name__} needs the rewards of the previous rollout step. Use"
             " sampler=uniform or gvm"
         )
-    elif data.steps_per_plan == 1:
+    elif data.steps_per_allocation == 1:
         problem = (
             "budgets are set anew for each rollout step. Raise datamodule.prompts_per_epoch, or"
             " datamodule.refresh_every if it is set"
@@ -179,8 +179,8 @@ def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None
 
 def check_groups(algo: Algorithm, data: AssembledData) -> None:
     """Raises a UserError if budgets have no solution, or groups are too small for the algorithm."""
-    prompts = data.prompts_per_plan
-    total = data.responses_per_plan
+    prompts = data.prompts_per_allocation
+    total = data.responses_per_allocation
     least, most = data.sampler.bounds(prompts, total)
     if data.replay is not None:
         return  # recorded groups
@@ -206,10 +206,10 @@ def check_sampler(data: AssembledData, limits: Limits) -> None:
             f"{type(sampler).__name__}.estimates receives prompts, not their ids: rename its"
             " argument to `prompts`, and read `prompt.id`."
         )
-    pilots = sampler.pilots * data.prompts_per_plan
+    pilots = sampler.pilots * data.prompts_per_allocation
     if pilots and limits.max_responses is not None and pilots >= limits.max_responses:
         log.warning(
             f"The {pilots:,} first pilots (sampler.pilots={sampler.pilots} of"
-            f" {data.prompts_per_plan} prompts) are all that limits.max_responses="
+            f" {data.prompts_per_allocation} prompts) are all that limits.max_responses="
             f"{limits.max_responses:,} pays for: the run will end after its first rollout step."
         )

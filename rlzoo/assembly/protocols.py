@@ -26,9 +26,9 @@ class AssembledData(Protocol):
     environment: Environment | None
     params: SamplingParams
     responses_per_prompt: int
-    prompts_per_plan: int
-    responses_per_plan: int
-    steps_per_plan: int
+    prompts_per_allocation: int
+    responses_per_allocation: int
+    steps_per_allocation: int
     partial_rollout_tokens: int | None
     prefetch: bool
     replay: str | None

@@ -75,7 +75,7 @@ def add_data_position(
 
 
 def order_state(data_pass: int, position: int) -> dict[str, Any]:
-    """The state of a `PromptOrder` that has no shard, and starts the next one at a position."""
+    """The state of a `PromptOrder` that has chosen no prompts, and goes on at a position."""
     import torch
 
     places = torch.zeros(0, dtype=torch.long)

@@ -100,7 +100,8 @@ def as_lazy(prompts: Sequence[Prompt]) -> LazyPrompts:
 def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
     """The prompts with these ids, by id; hardly any others are created.
 
-    In a mixture an id is SOURCE/ID, where ID is hashed, and a repeat within a shard is SOURCE/ID#2.
+    In a mixture an id is SOURCE/ID, where ID is hashed, and a repeat within an allocation is
+    SOURCE/ID#2.
     """
     originals = {text: re.sub(r"#\d+$", "", text) for text in ids}
     hashed = {*ids, *originals.values()}

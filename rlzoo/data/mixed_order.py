@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from rlzoo.data.lazy import Array, SourceIndex, check_changes
-from rlzoo.data.order import PromptOrder, Shard
+from rlzoo.data.order import ChosenPrompts, PromptOrder
 from rlzoo.errors import UserError
 from rlzoo.rng import shuffled
 from rlzoo.samplers.base import Sampler
@@ -106,7 +106,7 @@ class SourceOrder(PromptOrder):
 
 @dataclass(eq=False, kw_only=True)
 class MixedOrder(PromptOrder):
-    """Takes the prompts of a shard from the sources alternately, by their shares. A sampler chooses
+    """Takes the prompts from the sources alternately, by their shares. A sampler chooses
     among the prompts of one source at a time, so it cannot change the shares.
 
     Attributes:
@@ -130,9 +130,9 @@ class MixedOrder(PromptOrder):
     def selected(self, indices: Array) -> Array:
         return self.select(indices)  # which a callback may replace later
 
-    def advance(self, plan: int, count: int, sampler: Sampler) -> None:
+    def advance(self, allocation_index: int, count: int, sampler: Sampler) -> None:
         if not self.orders:
-            return super().advance(plan, count, sampler)
+            return super().advance(allocation_index, count, sampler)
         orders = [*self.orders.values()]
         # A curriculum may leave a source without prompts; the others then take its share.
         has_prompts = [len(self.select(order.indices)) > 0 for order in orders]
@@ -142,7 +142,7 @@ class MixedOrder(PromptOrder):
         sources, self.deficits = interleave(shares / shares.sum(), self.deficits, count)
         read = [iter(order.read(sources.count(i), sampler)) for i, order in enumerate(orders)]
         indices, prompts = zip(*(next(read[source]) for source in sources), strict=True)
-        self.shard = Shard(plan, number_repeats(prompts), np.array(indices))
+        self.chosen = ChosenPrompts(allocation_index, number_repeats(prompts), np.array(indices))
 
     def others(
         self, used: set[str], sources: Sequence[str | None], rollout_step: int
@@ -167,7 +167,7 @@ class MixedOrder(PromptOrder):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict({key: value for key, value in state.items() if key != "sources"})
-        self.shard = self.shard._replace(prompts=number_repeats(self.shard.prompts))
+        self.chosen = self.chosen._replace(prompts=number_repeats(self.chosen.prompts))
         if "sources" not in state:
             if not self.weights:
                 self.orders = {}
@@ -181,7 +181,7 @@ class MixedOrder(PromptOrder):
 
 
 def number_repeats(prompts: Iterable[Prompt]) -> list[Prompt]:
-    """The prompts with distinct ids: ID#2 is the second of a shard with the id ID."""
+    """The prompts with distinct ids: ID#2 is the second of them with the id ID."""
     counts = Counter[str]()
     numbered = []
     for prompt in prompts:

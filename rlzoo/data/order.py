@@ -21,24 +21,24 @@ log = logging.getLogger(__name__)
 Position = tuple[int, int]  # pass over the data, index in the order of that pass
 
 
-class Shard(NamedTuple):
-    """The prompts whose budgets are set together."""
+class ChosenPrompts(NamedTuple):
+    """The prompts of an allocation, whose budgets are set together."""
 
-    plan: int  # counted from the start of the run; -1 before the first
+    allocation_index: int  # counted from the start of the run; -1 before the first
     prompts: list[Prompt]
     indices: Array  # [P] in the training prompts
 
 
 @dataclass(eq=False)
 class PromptOrder:
-    """Cuts shards from a seeded permutation of the prompts, a new one for each pass over them.
+    """Takes prompts from a seeded permutation, a new one for each pass over the data.
 
     Attributes:
         max_prompt_tokens: longer prompts are left out.
         responses_per_prompt: for the advice of an error message.
         select: returns those of some indices that are trained on.
-        shard: the last one that was cut.
-        position: where the next shard starts.
+        chosen: the prompts of the last allocation.
+        position: where those of the next allocation start.
     """
 
     prompts: LazyPrompts
@@ -46,13 +46,13 @@ class PromptOrder:
     max_prompt_tokens: int
     responses_per_prompt: int
     select: Callable[[Array], Array] = np.asarray  # all; ddp_spawn pickles no lambda
-    shard: Shard = Shard(-1, [], np.zeros(0, int))
+    chosen: ChosenPrompts = ChosenPrompts(-1, [], np.zeros(0, int))
     position: Position = (0, 0)
 
-    def advance(self, plan: int, count: int, sampler: Sampler) -> None:
-        """Cuts the shard of a plan: `count` prompts that the sampler chooses."""
+    def advance(self, allocation_index: int, count: int, sampler: Sampler) -> None:
+        """Takes the `count` prompts of an allocation, which the sampler chooses."""
         chosen = self.next_prompts(count, sampler)
-        self.shard = Shard(plan, [*chosen.values()], np.array([*chosen]))
+        self.chosen = ChosenPrompts(allocation_index, [*chosen.values()], np.array([*chosen]))
 
     def next_prompts(self, count: int, sampler: Sampler) -> dict[int, Prompt]:
         """The next prompts by index; moves the position behind them."""
@@ -128,16 +128,16 @@ class PromptOrder:
             )
 
     def state_dict(self) -> dict[str, Any]:
-        indices = torch.from_numpy(self.shard.indices)
-        return {"plan": self.shard.plan, "places": indices, "end": [*self.position]}
+        indices = torch.from_numpy(self.chosen.indices)
+        return {"plan": self.chosen.allocation_index, "places": indices, "end": [*self.position]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if "sources" in state:
             check_changes([f"it has the sources {', '.join(state['sources'])}"])
         indices = state["places"].numpy()
         prompts = self.take(indices)
-        shard = [prompts[i] for i in indices.tolist() if i in prompts]
-        self.shard = Shard(state["plan"], shard, indices)
+        chosen = [prompts[i] for i in indices.tolist() if i in prompts]
+        self.chosen = ChosenPrompts(state["plan"], chosen, indices)
         data_pass, position = state["end"]
         self.position = data_pass, position
 

@@ -18,16 +18,16 @@ class Pace:
     """Assumes that the remaining steps cost what those since `start` did on average.
 
     Args:
-        planned: the costs by the settings, with the period of the pilots as an epoch.
+        costs: of a step by the settings, with the period of the pilots as an epoch.
         start: before the first step of this process, since a resume may change sizes and hardware.
         last_step: with which the epochs or the data end, if they do.
     """
 
     def __init__(
-        self, limits: Limits, planned: StepCosts, start: Spent, last_step: int | None = None
+        self, limits: Limits, costs: StepCosts, start: Spent, last_step: int | None = None
     ) -> None:
         self.limits = limits
-        self.costs = planned
+        self.costs = costs
         self.start = start
         self.last_step = last_step
         self.measured_until = start

@@ -13,9 +13,9 @@ def describe_costs(
     tokens = step * data.params.max_response_tokens
     parts = [f"A rollout step generates {step:,} responses (up to {tokens:,} tokens)"]
     if costs.pilots:
-        pilots = data.sampler.pilots * data.prompts_per_plan
+        pilots = data.sampler.pilots * data.prompts_per_allocation
         kind = "pilots that also train" if costs.reused == costs.pilots else "pilots"
-        parts.append(f"new budgets, every {data.steps_per_plan} steps, {pilots:,} {kind}")
+        parts.append(f"new budgets, every {data.steps_per_allocation} steps, {pilots:,} {kind}")
     extra_pilots = costs.pilots - costs.reused
     length = run_length(limits, costs)
     if validation:

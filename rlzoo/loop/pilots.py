@@ -1,4 +1,4 @@
-"""Pilots and gradient norms, which some samplers plan budgets with."""
+"""Pilots and gradient norms, which some samplers set budgets with."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def generate_pilots(
     algo: PolicyAlgorithm,
     repeat: Repeat = run_once,
 ) -> Rollouts:
-    """Generates pilots for every prompt of the next plan and passes them to the sampler.
+    """Generates pilots for every prompt of the next allocation and passes them to the sampler.
 
     Pilots count as costs. The engine sleeps afterwards, also while gradient norms are computed.
     """
-    prompts = data.shard()
+    prompts = data.allocation_prompts()
     budgets = [sampler.pilots] * len(prompts)
     rollouts = run.generator.generate(prompts, budgets, "pilot", data.rollout_step)
     run.sleep_engine()

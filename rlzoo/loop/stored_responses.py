@@ -54,7 +54,7 @@ def find_problem(responses: object, prompt_ids: Collection[str]) -> str | None:
 
 
 def rank_difference(responses: Sequence[StoredResponse]) -> str | None:
-    """As `find_problem`, if ranks have other responses, and so would plan other updates."""
+    """As `find_problem`, if ranks have other responses, and so would make other updates."""
     own = [(x["prompt_id"], hash(tuple(x["token_ids"].tolist()))) for x in responses]
     if all(other == own for other in all_gather(own)):
         return None

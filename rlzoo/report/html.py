@@ -223,39 +223,45 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
     Args:
         prompts: see `rollout_data`.
     """
-    plans = [pq.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")]
+    allocations = [
+        pq.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")
+    ]
     steps = numbered_files(run.folder / "rollouts")
     data = {
         "steps": [step + 1 for step, _ in steps],
         "calibration": [],
-        "by_pass_rate": budgets_by_pass_rate(plans),
-        "plan": explained_budgets(plans[-1], prompts) if plans else [],
+        "by_pass_rate": budgets_by_pass_rate(allocations),
+        "plan": explained_budgets(allocations[-1], prompts) if allocations else [],
     }
     if run.has_verdicts:
-        return data | accuracy_data(steps, plans)
+        return data | accuracy_data(steps, allocations)
     return data | {"responses": count_by_reward([path for _, path in steps])}
 
 
-def budgets_by_pass_rate(plans: Sequence[pyarrow.Table]) -> list[list[float]]:
-    """[estimated pass rate, budget, number of prompts] over all plans; rates are rounded to 5%."""
+def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[float]]:
+    """[estimated pass rate, budget, number of prompts] of all steps; rates are rounded to 5%."""
     counts = Counter[tuple[float, int]]()
-    for plan in plans:
-        if "accept_rate" in plan.column_names:
-            rates = np.round(20 * plan["accept_rate"].to_numpy()) / 20
-            counts.update(zip(rates.tolist(), plan["budget"].to_pylist(), strict=True))
+    for allocation in allocations:
+        if "accept_rate" in allocation.column_names:
+            rates = np.round(20 * allocation["accept_rate"].to_numpy()) / 20
+            counts.update(zip(rates.tolist(), allocation["budget"].to_pylist(), strict=True))
     return sorted([rate, budget, count] for (rate, budget), count in counts.items())
 
 
 def accuracy_data(
-    steps: Sequence[tuple[int, Path]], plans: Sequence[pyarrow.Table]
+    steps: Sequence[tuple[int, Path]], allocations: Sequence[pyarrow.Table]
 ) -> dict[str, Any]:
     """Responses of each step by the accuracy of their prompt, and predicted accuracies."""
-    estimates = {  # pass rate by prompt, by the first rollout step of a plan
-        plan["rollout_step"][0].as_py(): dict(
-            zip(plan["prompt_id"].to_pylist(), plan["accept_rate"].to_pylist(), strict=True)
+    estimates = {  # pass rate by prompt, by the first rollout step of an allocation
+        allocation["rollout_step"][0].as_py(): dict(
+            zip(
+                allocation["prompt_id"].to_pylist(),
+                allocation["accept_rate"].to_pylist(),
+                strict=True,
+            )
         )
-        for plan in plans
-        if "accept_rate" in plan.column_names and len(plan)
+        for allocation in allocations
+        if "accept_rate" in allocation.column_names and len(allocation)
     }
     pairs = []
     responses = np.zeros((len(ACCURACIES), len(steps)), int)
@@ -304,12 +310,12 @@ def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
     return sorted([round(float(value), 3) for value in row] for row in means)
 
 
-def explained_budgets(plan: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
-    """[budget, reason, question] of the prompts of a plan, the largest budgets first."""
+def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
+    """[budget, reason, question] of the prompts of an allocation, the largest budgets first."""
     rows = []
-    for row in plan.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():
+    for row in allocation.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():
         reasons = [text.format(row[name]) for name, text in ESTIMATES.items() if name in row]
-        prompt = prompts.get(row["prompt_id"], row)  # plans of older runs have no questions
+        prompt = prompts.get(row["prompt_id"], row)  # allocations of older runs have no questions
         question = prompt.get("question", row["prompt_id"])
         rows.append([row["budget"], ", ".join(reasons) or "no estimate", question])
     return rows

@@ -318,20 +318,21 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.check_replay(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
-        self.steps_per_plan = 1 if sampler.per_step else self.refresh_every or self.steps_per_epoch
-        self.responses_per_plan = self.steps_per_plan * self.responses_per_step
-        if self.steps_per_epoch % self.steps_per_plan:
+        refresh_every = self.refresh_every or self.steps_per_epoch
+        self.steps_per_allocation = 1 if sampler.per_step else refresh_every
+        self.responses_per_allocation = self.steps_per_allocation * self.responses_per_step
+        if self.steps_per_epoch % self.steps_per_allocation:
             raise UserError(
-                f"datamodule.refresh_every={self.steps_per_plan} does not divide the"
+                f"datamodule.refresh_every={self.steps_per_allocation} does not divide the"
                 f" {self.steps_per_epoch} rollout steps of an epoch."
             )
-        if self.responses_per_plan % responses_per_prompt:
+        if self.responses_per_allocation % responses_per_prompt:
             raise UserError(
-                f"Budgets are set for {self.responses_per_plan} responses at once, which is no"
-                f" multiple of datamodule.responses_per_prompt={responses_per_prompt}. Change"
+                f"Budgets are set for {self.responses_per_allocation} responses at once, which is"
+                f" no multiple of datamodule.responses_per_prompt={responses_per_prompt}. Change"
                 " datamodule.responses_per_step or responses_per_prompt."
             )
-        self.prompts_per_plan = self.responses_per_plan // responses_per_prompt
+        self.prompts_per_allocation = self.responses_per_allocation // responses_per_prompt
 
     # Building
 
@@ -556,7 +557,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             "next_prompt": self.next_prompt,
             "drawn": self.drawn,
             "total_budget": self.total_budget,
-            "steps_per_plan": self.steps_per_plan,
+            "steps_per_plan": self.steps_per_allocation,
             "allocator": self.sampler.state_dict(),
             "has_released_sampler": self.released_defaults is not None,
         }
@@ -571,12 +572,12 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         num_prompts = len(self.train_prompts)
         add_data_position(state, self.steps_per_epoch, self.prompts_per_epoch, num_prompts)
         before = state["total_budget"], state["steps_per_plan"]
-        if before != (self.total_budget, self.steps_per_plan):
+        if before != (self.total_budget, self.steps_per_allocation):
             raise UserError(
                 f"The checkpoint has {before[0]} responses per epoch and {before[1]} rollout steps"
-                f" with the same budgets, this run {self.total_budget} and {self.steps_per_plan}."
-                " Resume with the checkpoint's datamodule settings, or start a new run from its"
-                " weights with init_from=CHECKPOINT."
+                f" with the same budgets, this run {self.total_budget} and"
+                f" {self.steps_per_allocation}. Resume with the checkpoint's datamodule settings,"
+                " or start a new run from its weights with init_from=CHECKPOINT."
             )
         if fingerprint := state["fingerprint"]:
             now = self.fingerprint()

@@ -1,7 +1,8 @@
 """Keeps pilots until the rollout step of their prompt, where they are a part of its budget.
 
-From the second step of a plan on, older weights have sampled them. Their tokens are marked so, as
-in partial rollouts: they get importance weights, and are not compared between trainer and engine.
+From the second step of an allocation on, older weights have sampled them. Their tokens are marked
+so, as in partial rollouts: they get importance weights, and are not compared between trainer and
+engine.
 """
 
 from collections import Counter
@@ -19,7 +20,7 @@ from rlzoo.types import Rollouts
 
 
 class PilotBuffer:
-    """The pilots of the current plan that have yet to train. Every rank holds all."""
+    """The pilots of the current allocation that have yet to train. Every rank holds all."""
 
     def __init__(self) -> None:
         self._pilots: Rollouts | None = None
@@ -41,7 +42,7 @@ class PilotBuffer:
 
     def waiting(self, data: BudgetPosition) -> Rollouts | None:
         if self._saved is not None:
-            self._pilots = restore_rollouts(self._saved, data.shard())
+            self._pilots = restore_rollouts(self._saved, data.allocation_prompts())
             self._saved = None
         return self._pilots
 
@@ -58,7 +59,7 @@ class PilotBuffer:
         pilots = self.waiting(data)
         if not pilots:
             return rollouts
-        due_ids = {prompt.id for prompt in data.shard()[: data.next_prompt]}
+        due_ids = {prompt.id for prompt in data.allocation_prompts()[: data.next_prompt]}
         is_due = torch.tensor([prompt_id in due_ids for prompt_id in prompt_ids(pilots)])
         due = subset(pilots, is_due)
         self._pilots = subset(pilots, ~is_due)

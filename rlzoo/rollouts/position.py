@@ -16,7 +16,7 @@ NUM_CHECKED = 1024  # prompts whose tokens are checked at the start; others when
 class BudgetPosition:
     """The part of `RolloutDataModule` that hands out prompts by their budgets.
 
-    A plan is the rollout steps whose budgets are set together, and its shard is their prompts.
+    An allocation is the budgets that the sampler sets at once, for one or several rollout steps.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -25,23 +25,23 @@ class BudgetPosition:
     num_train: int
     responses_per_step: int
     steps_per_epoch: int
-    steps_per_plan: int
-    prompts_per_plan: int
-    responses_per_plan: int
+    steps_per_allocation: int
+    prompts_per_allocation: int
+    responses_per_allocation: int
     rollout_step: int = 0
     budgets: dict[str, int] | None = None
-    next_prompt: int = 0  # index in the shard
-    drawn: int = 0  # responses of the shard that were generated
+    next_prompt: int = 0  # index in `allocation_prompts`
+    drawn: int = 0  # responses of the allocation that were generated
 
-    # Shards
+    # Prompts
 
-    def shard(self) -> list[Prompt]:
-        """The prompts of the current plan, in the order of sampling."""
-        if self.order.shard.plan != self.plan:
-            self.order.advance(self.plan, self.prompts_per_plan, self.sampler)
+    def allocation_prompts(self) -> list[Prompt]:
+        """The prompts of the current allocation, in the order of sampling."""
+        if self.order.chosen.allocation_index != self.allocation_index:
+            self.order.advance(self.allocation_index, self.prompts_per_allocation, self.sampler)
             if self.num_train > NUM_CHECKED:  # else `setup` has checked all
-                check_prompts(limits_of(self.tokenizer), self.order.shard.prompts)
-        return self.order.shard.prompts
+                check_prompts(limits_of(self.tokenizer), self.order.chosen.prompts)
+        return self.order.chosen.prompts
 
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
         """Replacements for prompts of these sources, whose ids are not in `used`; maybe fewer."""
@@ -50,17 +50,17 @@ class BudgetPosition:
     # Budgets
 
     def set_budgets(self, budgets: dict[str, int]) -> None:
-        """Starts a plan.
+        """Starts an allocation.
 
         Args:
-            budgets: responses of each prompt of the shard, by its id. They sum to
-                `responses_per_plan`, or less if the sampler samples in several rounds.
+            budgets: responses of each of `allocation_prompts`, by its id. They sum to
+                `responses_per_allocation`, or less if the sampler samples in several rounds.
         """
         name = type(self.sampler).__name__
-        if budgets.keys() != {prompt.id for prompt in self.shard()}:
+        if budgets.keys() != {prompt.id for prompt in self.allocation_prompts()}:
             raise UserError(f"{name}.allocate must return a budget for each prompt.")
         total = sum(budgets.values())
-        expected = self.responses_per_plan
+        expected = self.responses_per_allocation
         has_rounds = self.sampler.max_rounds > 1 and not self.sampler.replaces
         if min(budgets.values()) < 0 or total > expected or (total < expected and not has_rounds):
             raise UserError(
@@ -79,12 +79,12 @@ class BudgetPosition:
         return self.rollout_step // self.steps_per_epoch
 
     @property
-    def plan(self) -> int:
-        """The plan of the next rollout step, counted from the start of the run."""
-        return self.rollout_step // self.steps_per_plan
+    def allocation_index(self) -> int:
+        """The allocation of the next rollout step, counted from the start of the run."""
+        return self.rollout_step // self.steps_per_allocation
 
     @property
-    def is_planned(self) -> bool:
+    def has_budgets(self) -> bool:
         """Whether the next rollout step has budgets."""
         return self.budgets is not None
 
@@ -94,10 +94,10 @@ class BudgetPosition:
         Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
         """
         assert self.budgets is not None, "set_budgets was not called"
-        step_of_plan = self.rollout_step % self.steps_per_plan
-        remaining = (step_of_plan + 1) * self.responses_per_step - self.drawn
+        step_of_allocation = self.rollout_step % self.steps_per_allocation
+        remaining = (step_of_allocation + 1) * self.responses_per_step - self.drawn
         budgets = {}
-        for prompt in self.shard()[self.next_prompt :]:
+        for prompt in self.allocation_prompts()[self.next_prompt :]:
             if remaining <= 0:
                 break
             budgets[prompt.id] = self.budgets[prompt.id]
@@ -110,10 +110,10 @@ class BudgetPosition:
         start = self.next_prompt
         self.next_prompt += len(budgets)
         self.drawn += sum(budgets)
-        return self.shard()[start : self.next_prompt], budgets
+        return self.allocation_prompts()[start : self.next_prompt], budgets
 
     def step_drawn(self) -> None:
         """Moves to the next rollout step; called before this one is trained on."""
         self.rollout_step += 1
-        if self.rollout_step % self.steps_per_plan == 0:
+        if self.rollout_step % self.steps_per_allocation == 0:
             self.budgets = None

@@ -92,7 +92,7 @@ def test_a_model_that_brings_no_sizes_is_told_where_they_are():
 
 def data_of(prompts: int, **given: int) -> SimpleNamespace:
     numbers = {"responses_per_step": 1024, "steps_per_epoch": 8, "prompts_per_epoch": 1024}
-    numbers["steps_per_plan"] = 8
+    numbers["steps_per_allocation"] = 8
     params = SimpleNamespace(max_response_tokens=3072)
     return SimpleNamespace(
         val_prompts=[None] * prompts,
@@ -136,7 +136,7 @@ def test_costs_of_step_plan_and_validation_are_logged():
     loop.data, loop.validation = data_of(512), Validation("auto")
     loop.data.sampler = SimpleNamespace(pilots=4)
     loop.data.responses_per_prompt = 8
-    loop.data.prompts_per_plan = 1024
+    loop.data.prompts_per_allocation = 1024
     loop.run, loop.algo = SimpleNamespace(limits=Limits()), SimpleNamespace(updates_per_step=4)
     costs = (
         "A rollout step generates 1,024 responses (up to 3,145,728 tokens), new budgets, every 8"

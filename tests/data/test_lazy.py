@@ -75,9 +75,12 @@ def run(data: RolloutDataModule, steps: int) -> list[list[tuple[str, int]]]:
     """What is drawn in each step, with how many tokens it has, and others in between."""
     seen = []
     for _ in range(steps):
-        if not data.is_planned:
+        if not data.has_budgets:
             begin_epoch(data, [4] * 16)
-        drawn, others = data.next_prompts()[0], data.others({data.shard()[0].id}, [None] * 5)
+        drawn, others = (
+            data.next_prompts()[0],
+            data.others({data.allocation_prompts()[0].id}, [None] * 5),
+        )
         data.step_drawn()
         seen += [[(p.id, len(p.token_ids)) for p in prompts] for prompts in (drawn, others)]
     return seen
@@ -109,7 +112,7 @@ def test_too_long_prompt_is_skipped_when_it_is_read(
     other.load_state_dict(data.state_dict())
     assert run(other, 9) == run(data, 9)
     with pytest.raises(UserError, match="prompts_per_epoch=80, but the data has only 7"):
-        module(path, max_prompt_tokens=40, prompts_per_epoch=80).shard()
+        module(path, max_prompt_tokens=40, prompts_per_epoch=80).allocation_prompts()
 
 
 def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> None:
@@ -132,7 +135,7 @@ def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> No
     data = module(path)
     before = len(made) - len(data.val_prompts)
     assert before < 12 < len(data.train_prompts)
-    data.shard()
+    data.allocation_prompts()
     assert len(made) - len(data.val_prompts) - before == 16
 
 

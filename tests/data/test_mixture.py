@@ -46,40 +46,44 @@ def module(source, sampler=None, prompts: int = 20) -> RolloutDataModule:
 def read(data: RolloutDataModule, steps: int) -> list[list]:
     """The prompts of some rollout steps. Only those of source `a` get correct and wrong responses,
     which a sampler prefers."""
-    shards = []
+    allocations = []
     for _ in range(steps):
-        shards.append(prompts := data.shard())
+        allocations.append(prompts := data.allocation_prompts())
         correct = [[prompt.source == "a", False] for prompt in prompts]
         ids = [prompt.id for prompt in prompts]
         lengths = [[5, 5]] * len(ids)
         step = data.rollout_step
         data.sampler.observe(Observation(ids, correct, None, (), lengths, step, prompts=prompts))
         data.step_drawn()
-    return shards
+    return allocations
 
 
 @pytest.mark.parametrize("sampler", [Uniform, Auto, GRESO])
 def test_every_shard_has_the_shares_of_the_weights(tmp_path, sampler):
     data = module(mixture(tmp_path, a=(30, 5), b=(300, 3), c=(60, 2)), sampler())
-    for shard in read(data, 8):
-        assert Counter(prompt.source for prompt in shard) == {"a": 10, "b": 6, "c": 4}
-        assert Counter(prompt.source for prompt in shard[:10]) == {"a": 5, "b": 3, "c": 2}
+    for chosen in read(data, 8):
+        assert Counter(prompt.source for prompt in chosen) == {"a": 10, "b": 6, "c": 4}
+        assert Counter(prompt.source for prompt in chosen[:10]) == {"a": 5, "b": 3, "c": 2}
 
 
 def test_share_below_one_prompt_a_shard_is_kept_over_time(tmp_path):
     data = module(mixture(tmp_path, a=(99, None), b=(1, None)))
-    assert sum(prompt.source == "b" for shard in read(data, 10) for prompt in shard) == 2
+    assert sum(prompt.source == "b" for chosen in read(data, 10) for prompt in chosen) == 2
 
 
-def test_small_source_repeats_within_a_shard(tmp_path, caplog):
+def test_small_source_repeats_within_an_allocation(tmp_path, caplog):
     with caplog.at_level(logging.INFO):
         data = module(mixture(tmp_path, a=(3, 1), b=(57, 1)))
     assert "a: 50% of the prompts; has 3, and 2 for validation; read 10.00 times" in caplog.text
-    ids = [prompt.id for prompt in data.shard()]
+    ids = [prompt.id for prompt in data.allocation_prompts()]
     assert len({*ids}) == 20
-    counts = Counter(prompt.question for prompt in data.shard() if prompt.source == "a")
+    counts = Counter(
+        prompt.question for prompt in data.allocation_prompts() if prompt.source == "a"
+    )
     assert sorted(counts.values()) == [3, 3, 4]
-    assert find_prompts(data.train_prompts, ids) == dict(zip(ids, data.shard(), strict=True))
+    assert find_prompts(data.train_prompts, ids) == dict(
+        zip(ids, data.allocation_prompts(), strict=True)
+    )
 
 
 @pytest.mark.parametrize("is_lazy", [False, True])
@@ -102,7 +106,7 @@ def test_resumed_mixture_has_the_same_prompts(tmp_path):
 
     first = make()
     read(first, 3)
-    first.shard()
+    first.allocation_prompts()
     torch.save(first.state_dict(), tmp_path / "state")
     second = make()
     second.load_state_dict(torch.load(tmp_path / "state", weights_only=True))
@@ -111,7 +115,7 @@ def test_resumed_mixture_has_the_same_prompts(tmp_path):
 
 def test_replacements_are_of_the_replaced_sources(tmp_path):
     data = module(mixture(tmp_path, a=(12, 1), b=(300, 1)))
-    used = {prompt.id for prompt in data.shard()}
+    used = {prompt.id for prompt in data.allocation_prompts()}
     others = data.others(used, ["a", "b", "a", "a"])
     assert [prompt.source for prompt in others] == ["a", "b", "a"]  # `a` has only two more
     assert not used & {prompt.id for prompt in others}
@@ -122,7 +126,7 @@ def test_source_that_a_curriculum_empties_is_left_out(tmp_path):
     data.restrict(lambda indices: indices[indices < 30])
     assert {prompt.source for prompt in read(data, 1)[0]} == {"a"}
     data.restrict(lambda indices: indices)
-    assert Counter(prompt.source for prompt in data.shard()) == {"a": 10, "b": 10}
+    assert Counter(prompt.source for prompt in data.allocation_prompts()) == {"a": 10, "b": 10}
 
 
 def test_supervised_examples_have_shares_and_templates(tmp_path):
@@ -152,9 +156,9 @@ def with_column(folder: Path, suffix: str = "jsonl", **settings) -> FilePrompts:
 def test_column_names_the_sources(tmp_path, monkeypatch, suffix, weights, expected):
     monkeypatch.setattr("rlzoo.data.prompts.MAX_EAGER", 100 if suffix == "parquet" else 1000)
     data = module(with_column(tmp_path, suffix, weights=weights), Auto())
-    for shard in read(data, 2):
-        assert all(prompt.source == prompt.row["data_source"] for prompt in shard)
-        assert sum(prompt.source == "b" for prompt in shard) == expected
+    for chosen in read(data, 2):
+        assert all(prompt.source == prompt.row["data_source"] for prompt in chosen)
+        assert sum(prompt.source == "b" for prompt in chosen) == expected
     assert {prompt.source for prompt in data.val_prompts} == {"openai/gsm8k"}
 
 

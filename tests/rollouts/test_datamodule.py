@@ -70,9 +70,9 @@ RAGGED = [40, 0, 1, 3, 0, 2, 2, 0, 0, 1, 1, 4, 4, 3, 3, 0]  # the first fills tw
 def test_an_epoch_draws_exactly_its_budgets_in_whole_groups(budgets):
     data, generator = make(), Draws()
     begin_epoch(data, budgets)
-    order = [prompt.id for prompt in data.shard()]
+    order = [prompt.id for prompt in data.allocation_prompts()]
     sizes = [len(draw_step(data, generator)) for _ in range(data.steps_per_epoch)]
-    assert sum(sizes) == 64 and not data.is_planned
+    assert sum(sizes) == 64 and not data.has_budgets
     drawn = {i: n for _, ids, counts in generator.draws for i, n in zip(ids, counts, strict=True)}
     assert drawn == {i: n for i, n in zip(order, budgets, strict=True) if i in drawn}
     for step in range(4):  # what one step overshoots the next gives back
@@ -83,7 +83,7 @@ def test_epochs_have_each_prompt_once_in_a_new_order():
     data = make()
     shards = []
     for _ in range(6):
-        shards.append([prompt.id for prompt in data.shard()])
+        shards.append([prompt.id for prompt in data.allocation_prompts()])
         data.rollout_step += data.steps_per_epoch
     first_pass = sum(shards[:3], [])
     assert len(set(first_pass)) == 48  # of 50: two sit out
@@ -104,7 +104,7 @@ def test_data_set_is_shuffled_once_an_epoch(monkeypatch):
 def test_pilots_that_are_trained_on_leave_less_to_later_rounds():
     data, generator = make(TwoRounds(first=2)), Draws()
     begin_epoch(data, [2] * 4)
-    pilots = {prompt.id: 1 for prompt in data.shard()}
+    pilots = {prompt.id: 1 for prompt in data.allocation_prompts()}
     rollouts = generate_in_rounds(generator, data, data.sampler, lambda part: None, pilots)
     assert len(rollouts) == 12 and [sum(n) for _, _, n in generator.draws] == [4, 8]
 
@@ -122,8 +122,8 @@ def test_a_choice_is_made_of_even_parts_of_a_pass(count, pools):
 
     data = make(First(), num_train=count)
     for _ in range(2):
-        assert len(data.shard()) == 16
-        data.rollout_step += data.steps_per_plan
+        assert len(data.allocation_prompts()) == 16
+        data.rollout_step += data.steps_per_allocation
     assert offered == pools
 
 
@@ -141,7 +141,7 @@ def test_restored_datamodule_continues_with_the_same_prompts():
     found = []
     for module in (data, other):
         found.append(Draws())
-        while module.is_planned:
+        while module.has_budgets:
             draw_step(module, found[-1])
     assert found[0].draws == found[1].draws and found[1].draws
 

@@ -319,7 +319,7 @@ def test_pilots_keep_every_field_over_a_resume(seed, tmp_path):
     buffer.fill(pilots, {"p0": 2, "p1": 2, "p2": 2})
     resumed = PilotBuffer()
     resumed.load_state_dict(through_checkpoint(buffer.state_dict(), tmp_path))
-    data = SimpleNamespace(shard=lambda: PROMPTS, next_prompt=2)
+    data = SimpleNamespace(allocation_prompts=lambda: PROMPTS, next_prompt=2)
     reward = SimpleNamespace(recount_failures=lambda rollouts: None)
     generator = SimpleNamespace(ledger=Ledger(), reward=reward)
     step = resumed.add_to(required_only(pilots).at([]), data, generator)

@@ -189,27 +189,27 @@ def test_invalid_indices_of_a_sampler_are_an_error():
         allocator.picks = picks
         allocator.choose = lambda prompts, count: allocator.picks  # noqa: B023
         with pytest.raises(UserError, match="Choosy.choose was offered 6 prompts"):
-            sampled(allocator).shard()
+            sampled(allocator).allocation_prompts()
 
 
 def test_more_prompts_are_offered_until_enough_are_chosen():
     allocator = Choosy()
-    chosen = sampled(allocator).shard()  # one of each offer
+    chosen = sampled(allocator).allocation_prompts()  # one of each offer
     assert len({prompt.id for prompt in chosen}) == 4
     allocator.picks = []
-    assert len({prompt.id for prompt in sampled(allocator).shard()}) == 4
+    assert len({prompt.id for prompt in sampled(allocator).allocation_prompts()}) == 4
 
 
 def test_a_resumed_shard_does_not_ask_the_allocator_again():
     allocator = Choosy()
     before, after = sampled(allocator), sampled(allocator)
     before.rollout_step = 3
-    first = [prompt.id for prompt in before.shard()]
+    first = [prompt.id for prompt in before.allocation_prompts()]
     allocator.picks = [1, 0, 2]
     after.load_state_dict(before.state_dict())
-    assert [prompt.id for prompt in after.shard()] == first
+    assert [prompt.id for prompt in after.allocation_prompts()] == first
     before.rollout_step = after.rollout_step = 4
-    assert [p.id for p in after.shard()] == [p.id for p in before.shard()]
+    assert [p.id for p in after.allocation_prompts()] == [p.id for p in before.allocation_prompts()]
 
 
 def test_all_rounds_of_a_prompt_are_one_group():

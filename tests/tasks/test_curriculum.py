@@ -40,7 +40,7 @@ def step(callback: Curriculum, data: RolloutDataModule, num_correct: int) -> tup
     Returns:
         The levels of its prompts, and the logged one.
     """
-    prompts = list(data.shard())
+    prompts = list(data.allocation_prompts())
     rollouts = mock.Mock(spec=Rollouts, prompts=prompts)
     rollouts.group_ids = torch.arange(8).repeat_interleave(2)
     rollouts.verdicts = torch.tensor([1, 1] if num_correct == 2 else [num_correct, 0]).repeat(8)
@@ -73,8 +73,8 @@ def test_a_restored_callback_continues_at_its_level():
     other = make(restored)
     restored.load_state_dict(callback.state_dict())
     other.load_state_dict(data.state_dict())
-    assert [p.id for p in other.shard()] == [p.id for p in data.shard()]
-    assert max(prompt.row["level"] for prompt in other.shard()) > 1
+    assert [p.id for p in other.allocation_prompts()] == [p.id for p in data.allocation_prompts()]
+    assert max(prompt.row["level"] for prompt in other.allocation_prompts()) > 1
 
 
 def test_data_without_levels_are_refused():
