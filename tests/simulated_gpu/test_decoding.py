@@ -12,8 +12,11 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.decoding import CachedDecoder, RecomputingDecoder
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
+from rlzoo.memory.formulas import Setting, shape_of
+from rlzoo.memory.inputs import decoder_memory
 from rlzoo_bench._gpu_kernels import decoding_attention, head_sums, state_decoding
 from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
+from rlzoo_bench._tiny_models import tiny_model
 from tests.conftest import make_tiny_model
 from tests.engines.sample_requests import requests
 from tests.engines.state_models import make_policy
@@ -79,3 +82,22 @@ def check_small_gpu(family: str) -> None:
     set_capacity(weights + 1000)
     with pytest.raises(UserError, match="single response"):
         generate()
+
+
+def test_forecast_covers_the_states_of_a_row():
+    run_on_simulated_gpu(check_forecast)
+
+
+def check_forecast() -> None:
+    """With states of Qwen3.5's real size, which outweigh the keys and values."""
+    layers = [*3 * ["linear_attention"], "full_attention"]
+    policy = tiny_model("qwen3_5_text", num_hidden_layers=4, layer_types=layers)
+    engine = TransformersEngine(partial(copy.deepcopy, policy), [-1], 1)
+    engine.version = 0
+    peaks = []
+    for num_rows in (8, 16):
+        torch.cuda.reset_peak_memory_stats()
+        engine.generate([Request((3, 4), (*range(num_rows),))], SamplingParams(1.0, 2), 0)
+        peaks.append(torch.cuda.max_memory_allocated())
+    forecast = decoder_memory(shape_of(policy.config, policy), Setting(), longest=4).row
+    assert 0.4 < (peaks[1] - peaks[0]) / 8 / forecast <= 1, (peaks, forecast)
