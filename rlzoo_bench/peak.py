@@ -171,9 +171,8 @@ def measured(case: Case, folder: str, tokens: int) -> tuple[int, dict[str, float
     with live:
         trainer.fit(algo, datamodule=data)
     setting = case.setting._replace(adapters=adapters)
-    return live.peak, formulas.training(
-        shape, setting, measure_activations(layers, setting), tokens
-    )
+    activations = measure_activations(layers, setting)
+    return live.peak, formulas.training(shape, setting, activations, tokens)
 
 
 def main(argv: list[str]) -> None:

@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from typing import Any
 
 import torch
+from lightning.pytorch.utilities.seed import isolate_rng
 from torch import nn
 from transformers import AutoModelForCausalLM, LlamaConfig, PretrainedConfig, PreTrainedModel
 
@@ -99,7 +100,7 @@ def measure_activations(layers: Layers, setting: Setting, gradient: bool = True)
 
 @functools.lru_cache(maxsize=256)
 def cached_activations(layers: Layers, setting: Setting, gradient: bool) -> Activations:
-    with torch.random.fork_rng(devices=[]), torch.inference_mode(False):
+    with isolate_rng(include_cuda=False), torch.inference_mode(False):
         try:
             return measure_model(layers, setting, gradient)
         except Exception as error:  # a family's code may raise anything
