@@ -101,7 +101,7 @@ def save_model(family: str, folder: Path) -> None:
     depths = {key: depth for key, size in SIZES.items() if "layer" in key and size == 2}
     changes = dict(DEEPER.get(family, {}))
     if types := SPECIAL.get(family, {}).get("layer_types"):
-        changes["layer_types"] = types * (LAYERS // len(types))
+        changes["layer_types"] = types * (depth // len(types))
     with mock.patch.dict(SIZES, depths, n_group=1, topk_group=1):
         tiny_model(family, **changes).save_pretrained(folder)
 
