@@ -49,7 +49,7 @@ def row(paper: str, recipe: str) -> str:
         choices = [f"experiment={paper}/{recipe}{column.model}", f"plan={column.gpu}"]
         with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
             plan = plan_run(hydra.compose("train", overrides=["run_dir=unused", *choices]))
-        hours = [sum(estimate.hours.values()) for estimate in plan.estimates]
+        hours = [sum(by_phase.values()) for by_phase in plan.hours]
         cells.append(f"{hours[0]:.0f} to {hours[-1]:.0f}")
     return f"| {' | '.join(cells)} |"
 
