@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 aten = torch.ops.aten
 
+CPU = torch.device("cpu")
 MAX_VALUES = 2**20  # elements of a tensor that keeps its values
 CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)  # return values and indices
 
@@ -36,7 +37,7 @@ class EmptyTensor(Tensor):
 
     def __new__(cls, meta: Tensor) -> Self:
         tensor = Tensor._make_wrapper_subclass(
-            cls, meta.shape, meta.stride(), meta.storage_offset(), dtype=meta.dtype, device="cpu"
+            cls, meta.shape, meta.stride(), meta.storage_offset(), dtype=meta.dtype, device=CPU
         )
         tensor.meta = meta
         return tensor
