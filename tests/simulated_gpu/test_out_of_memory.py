@@ -1,0 +1,208 @@
+"""A GPU with less memory than the forecast reads: the rehearsal, and errors after it."""
+
+from __future__ import annotations
+
+import gc
+import json
+import math
+import os
+import re
+from pathlib import Path
+from unittest import mock
+
+import lightning
+import pytest
+import torch
+from transformers import modeling_utils
+
+from rlzoo.loop import rehearsal
+from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.workload import trainer_hardware
+from rlzoo.models import probe, vocabulary
+from tests import forked, warm
+from tests.loop.out_of_memory import assert_close_runs, column, initial_weights, saved_reductions
+from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.short_runs import LEARNS, QUICK, STEP, assert_same_run, learn
+from tests.torchrun import variables_of_rank
+
+pytestmark = pytest.mark.slow
+
+RUN = (  # whose activations take more memory than weights, gradients and Adam's states
+    *QUICK,
+    "trainer.precision=32-true",
+    "model.gradient_checkpointing=auto",
+    "datamodule.prompts_per_epoch=16",
+    "datamodule.max_prompt_tokens=48",
+    "datamodule.responses_per_step=32",
+    "limits.max_responses=64",
+    "+algo.optimizer.eps=1e-3",  # else Adam makes whole steps of rounding errors
+    "lr=1e-3",
+)
+STATES = 16 * 895_000  # bytes of the tiny policy's weights, gradients and Adam's states
+
+
+def scale_to_tiny_policy() -> None:
+    probe.LONG_ROW["cuda"] = probe.LONG_ROW["cpu"]
+    vocabulary.TILE_ELEMENTS["cuda"] = vocabulary.TILE_ELEMENTS["cpu"]
+    modeling_utils.caching_allocator_warmup = lambda *_: None  # which keeps 1.2 GiB free
+
+
+def set_capacity(capacity: float) -> None:
+    from tests.simulated_gpu.cuda import set_capacity
+
+    set_capacity(capacity)
+
+
+def forecast_bytes(run_dir: Path) -> float:
+    """Of an update's tensors, without the tiles of logits, which the tiny policy never fills."""
+    parts = json.loads((run_dir / "forecast.json").read_text())["on_paper"]["training"]
+    return sum(parts.values()) - parts["process"] - parts["logits"]
+
+
+def settings_of(run_dir: Path) -> list[str]:
+    return str(Reductions(**saved_reductions(run_dir))).split()
+
+
+def assert_close_to_run_with_its_settings(run_dir: Path, *options: str) -> None:
+    learn(run_dir.with_name("configured"), *options, *settings_of(run_dir))
+    assert_close_runs(run_dir, run_dir.with_name("configured"), initial_weights())
+
+
+def test_rehearsal_changes_no_result(tmp_path):
+    run_on_simulated_gpu(train_with_and_without_rehearsal, tmp_path)
+    assert_same_run(tmp_path / "with", tmp_path / "without")
+    assert column(tmp_path / "with", "time/rehearsal", "ledger.csv")
+    assert not column(tmp_path / "without", "time/rehearsal", "ledger.csv")
+
+
+def train_with_and_without_rehearsal(folder: Path) -> None:
+    scale_to_tiny_policy()
+    options = (*QUICK, "algo=ppo", "+model.lora.r=4", "+model.lora.dropout=0.1", "lr=1e-2")
+    learn(folder / "with", *options)
+    with mock.patch("rlzoo.loop.lightning.rehearse"):
+        learn(folder / "without", *options)
+
+
+def test_card_with_70_percent_of_the_forecast_trains_and_resumes(tmp_path):
+    run_on_simulated_gpu(train_on_a_small_card, tmp_path)
+
+
+def train_on_a_small_card(folder: Path) -> None:
+    scale_to_tiny_policy()
+    learn(folder / "large", *RUN, "limits.max_responses=32")
+    assert not saved_reductions(folder / "large")
+    set_capacity(0.7 * forecast_bytes(folder / "large"))
+    output = learn(folder / "small", *RUN, "limits.max_responses=32")
+    assert "largest update does not fit" in " ".join(output.split())
+    reductions = saved_reductions(folder / "small")
+    assert reductions.keys() == {"tokens_per_microbatch"}
+    assert not column(folder / "small", "out_of_memory", "ledger.csv")
+    set_capacity(1e10)
+    learn(folder / "small", *RUN, "ckpt_path=last")
+    assert saved_reductions(folder / "small") == reductions
+    assert_close_to_run_with_its_settings(folder / "small", *RUN)
+
+
+def test_size_of_the_user_stays_or_is_refused_with_one_that_fits(tmp_path):
+    run_on_simulated_gpu(train_with_a_fixed_size, tmp_path)
+
+
+def train_with_a_fixed_size(folder: Path) -> None:
+    scale_to_tiny_policy()
+    fixed = (*RUN, "limits.max_responses=32", "algo.tokens_per_microbatch=4096")
+    learn(folder / "large", *fixed)
+    set_capacity(0.7 * forecast_bytes(folder / "large"))
+    learn(folder / "recomputes", *fixed)
+    assert saved_reductions(folder / "recomputes") == {"gradient_checkpointing": True}
+    fixed = (*fixed, "model.gradient_checkpointing=false")
+    with mock.patch.object(warm, "SMALL", warm.SMALL[:-1]):  # without the verifier's setting
+        message = warm.refused(folder / "refused", *STEP, *LEARNS, *fixed)
+    assert not (folder / "refused/rollouts").exists()
+    (advice,) = re.findall(r"4096 is set, so it stays. Set (\S+), or auto", message)
+    learn(folder / "advised", *fixed, advice)
+    assert not saved_reductions(folder / "advised")
+
+
+def test_trainer_moves_to_host_memory_if_the_engine_needs_its_room(tmp_path):
+    run_on_simulated_gpu(train_beside_a_large_engine, tmp_path)
+
+
+def train_beside_a_large_engine(folder: Path) -> None:
+    """The engine has room beside the weights, but not beside Adam's states too."""
+    from rlzoo.engines.transformers import TransformersEngine
+
+    def wake(engine):
+        if getattr(engine, "cache", None) is None:
+            engine.cache = torch.empty(4 * STATES, dtype=torch.uint8, device="cuda")
+        original_wake(engine)
+
+    def sleep(engine):
+        engine.cache = None
+        original_sleep(engine)
+
+    scale_to_tiny_policy()
+    original_wake, original_sleep = TransformersEngine.wake, TransformersEngine.sleep
+    TransformersEngine.wake, TransformersEngine.sleep = wake, sleep
+    set_capacity(4.8 * STATES)
+    options = (*QUICK, "trainer.precision=32-true")
+    learn(folder / "rehearsed", *options)
+    gc.collect()
+    with mock.patch("rlzoo.loop.lightning.rehearse"):
+        output = learn(folder / "later", *options)
+    assert "out of GPU memory in a weight sync" in " ".join(output.split())
+    for name in ("rehearsed", "later"):
+        assert saved_reductions(folder / name) == {"offload_trainer": True}
+    assert not column(folder / "rehearsed", "out_of_memory", "ledger.csv")
+
+
+class TakesMemory(lightning.Callback):
+    """Another process takes memory after the rehearsal."""
+
+    def __init__(self, capacity):
+        self.capacity = capacity
+
+    def on_train_epoch_start(self, trainer, algo):
+        set_capacity(self.capacity)
+
+
+def test_memory_that_is_taken_later_loses_nothing(tmp_path):
+    run_on_simulated_gpu(train_while_memory_is_taken, tmp_path)
+
+
+def train_while_memory_is_taken(folder: Path) -> None:
+    scale_to_tiny_policy()
+    options = (*RUN, "algo.kl_coef=0.1", "sampler=gvm", "sampler.pilots=2")
+    taken = (f"+callbacks.other._target_={__name__}.TakesMemory",)
+    learn(folder / "small", *options, *taken, f"+callbacks.other.capacity={1.8 * STATES}")
+    assert column(folder / "small", "out_of_memory", "ledger.csv")
+    set_capacity(1e10)
+    assert_close_to_run_with_its_settings(folder / "small", *options)
+
+
+@pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
+def test_two_ranks_step_down_together_if_one_lacks_memory(sharding, tmp_path):
+    """Sharded ranks do so without any error. FSDP itself needs streams, which the simulation lacks,
+    so the rehearsal is only told that the ranks are sharded."""
+    run_on_simulated_gpu(train_on_unequal_cards, forked.free_port(), sharding, tmp_path, ranks=2)
+    assert saved_reductions(tmp_path / "small").keys() == {"tokens_per_microbatch"}
+    assert_close_runs(tmp_path / "small", tmp_path / "large", initial_weights())
+
+
+def train_on_unequal_cards(rank: int, port: int, sharding: str, folder: Path) -> None:
+    scale_to_tiny_policy()
+    os.environ |= variables_of_rank(rank, port)
+    options = (*RUN, "trainer.devices=2", "limits.max_responses=32")
+    learn(folder / "large", *options)
+    if rank == 1:
+        set_capacity(0.7 * forecast_bytes(folder / "large"))
+    peaks = []
+    measure_peak = rehearsal.measure_peak
+
+    def record_peak(*arguments):
+        peaks.append(measure_peak(*arguments))
+        return peaks[-1]
+
+    rehearsal.measure_peak = record_peak
+    rehearsal.trainer_hardware = lambda x: trainer_hardware(x)._replace(sharding=sharding)
+    learn(folder / "small", *options)
+    assert (math.inf in peaks) == (rank == 1 and sharding == "ddp")
