@@ -23,6 +23,7 @@ from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.auto import missing_build_tools
 from rlzoo.loop import RolloutLoop
 from rlzoo.memory.offload import Offload
+from rlzoo.memory.reductions import Reductions
 from rlzoo.models.allocator import has_expandable_segments
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
@@ -35,7 +36,7 @@ from rlzoo_bench._gpu_speed import (
     update_speed,
     write_random_rollouts,
 )
-from rlzoo_bench._gpu_watch import Coin
+from rlzoo_bench._gpu_watch import Ballast, Coin
 from rlzoo_bench._gpu_workspace import (
     GAP,
     GB,
@@ -373,6 +374,28 @@ def precisions(workspace: Workspace, report: ItemReport, num_tokens: int = 256) 
         report.expect(not algo.logprob_passes.pads, f"sequences are not packed in {name}")
 
 
+def occupied_gpu(workspace: Workspace, report: ItemReport, num_tokens: int = 512) -> None:
+    """A run gets 0.7 of the memory that it takes on a free GPU: from its start, so that the
+    rehearsal steps down, and only after the rehearsal, so that an update is repeated."""
+
+    def fit(ballast: Ballast) -> tuple[Reductions, int]:
+        gc.collect()  # the models of the run before
+        policy = partial(load_policy, str(workspace.policy), gradient_checkpointing="auto")
+        algo = GRPO(policy, lora={"r": 16}, lr=1e-4, updates=1, kl_coef=0.01)
+        trainer = quiet_trainer(workspace, max_steps=1, limit_val_batches=0, callbacks=[ballast])
+        trainer.fit(algo, datamodule=coin_data("transformers", num_tokens))
+        report.expect(algo.ledger.updates == 1, "no update was made")
+        return cast(RolloutLoop, algo.loop).memory.reductions, algo.ledger.counts["out_of_memory"]
+
+    free = Ballast()
+    fit(free)
+    for name, is_late in {"rehearsal": False, "update": True}.items():
+        reductions, repetitions = fit(Ballast(0.7 * free.peak_bytes, is_late))
+        report.figures[name] = str(reductions)
+        report.expect(reductions != Reductions(), f"the {name} reduced nothing")
+        report.expect(bool(repetitions) == is_late, f"{repetitions} passes were repeated ({name})")
+
+
 ITEMS = {
     1: Item(
         "driver, torch, vLLM, flash attention",
@@ -514,6 +537,13 @@ ITEMS = {
         60,
         "Train with trainer.precision=32-true meanwhile, and report the figures.",
         head_sums,
+        gpus=1,
+    ),
+    23: Item(
+        "LoRA on 1.5B with 0.7 of its memory: the rehearsal, and an update that is repeated",
+        600,
+        "Set algo.tokens_per_microbatch and model.gradient_checkpointing, and report the message.",
+        occupied_gpu,
         gpus=1,
     ),
 }

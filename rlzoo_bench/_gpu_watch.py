@@ -68,3 +68,40 @@ class Coin:
         self, prompts: Sequence[Prompt], texts: Sequence[str], truncated: Sequence[bool]
     ) -> list[float]:
         return [float(zlib.crc32(text.encode()) % 2) for text in texts]
+
+
+class Ballast(Callback):
+    """Takes the memory of the GPU, as another process would, except some bytes for the run.
+
+    Args:
+        run_bytes: that the run keeps; None takes nothing.
+        is_late: whether it takes the memory only after the rehearsal.
+
+    Attributes:
+        peak_bytes: of the tensors during training.
+    """
+
+    def __init__(self, run_bytes: float | None = None, is_late: bool = False) -> None:
+        self.run_bytes = run_bytes
+        self.is_late = is_late
+        self.ballast: torch.Tensor | None = None
+        self.peak_bytes = 0
+
+    def take_memory(self) -> None:
+        if self.run_bytes is not None:
+            torch.cuda.empty_cache()
+            size = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - self.run_bytes
+            self.ballast = torch.empty(int(size), dtype=torch.uint8, device="cuda")
+
+    def on_train_start(self, *_: Any) -> None:
+        if not self.is_late:
+            self.take_memory()
+
+    def on_train_epoch_start(self, *_: Any) -> None:
+        torch.cuda.reset_peak_memory_stats()
+        if self.is_late:
+            self.take_memory()
+
+    def on_train_end(self, *_: Any) -> None:
+        self.peak_bytes = torch.cuda.max_memory_allocated()
+        self.ballast = None

@@ -4,20 +4,18 @@ run until it fits. The gradient of these passes is 0, and no optimizer steps."""
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import torch
 from lightning.pytorch.strategies import DeepSpeedStrategy
-from torch import Tensor, nn
+from torch import Tensor
 
 from rlzoo.errors import UserError
 from rlzoo.loop.out_of_memory import Failure, MemoryGuard, free_cached_memory
 from rlzoo.memory.inputs import MOMENTS
 from rlzoo.memory.reductions import Reductions
 from rlzoo.memory.workload import trainer_hardware
-from rlzoo.models.gather import full_shape
+from rlzoo.models.gather import full_shape, replaced_forward
 from rlzoo.models.loading import longest_sequence
 from rlzoo.ranks import all_gather
 from rlzoo.types import BatchRow, EmptyStepBatch, RolloutBatch, collate
@@ -146,20 +144,6 @@ def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
         loss = zero_loss()
         with torch.autocast(algo.device.type, enabled=False):
             loss.backward()
-
-
-@contextmanager
-def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterator[None]:
-    """Context in which a call of the module calls the function."""
-    original = vars(module).get("forward")
-    module.forward = function
-    try:
-        yield
-    finally:
-        if original is None:
-            del module.forward  # uncovers the method of the class
-        else:
-            module.forward = original
 
 
 def reserve_states(algo: PolicyAlgorithm) -> list[Tensor]:

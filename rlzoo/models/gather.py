@@ -199,11 +199,18 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
 
 def as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
     """Calls the function as if it were the module's forward, with all hooks of the module."""
+    with replaced_forward(module, function):
+        result: T = module(*arguments)
+    return result
+
+
+@contextmanager
+def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterator[None]:
+    """Context in which a call of the module calls the function."""
     original = vars(module).get("forward")
     module.forward = function
     try:
-        result: T = module(*arguments)
-        return result
+        yield
     finally:
         if original is None:
             del module.forward  # uncovers the method of the class

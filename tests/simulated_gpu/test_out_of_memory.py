@@ -19,6 +19,8 @@ from rlzoo.loop import rehearsal
 from rlzoo.memory.reductions import Reductions
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models import probe, vocabulary
+from rlzoo_bench._gpu_items import occupied_gpu
+from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests import forked, warm
 from tests.loop.out_of_memory import assert_close_runs, column, initial_weights, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu
@@ -144,14 +146,17 @@ def train_beside_a_large_engine(folder: Path) -> None:
     original_wake, original_sleep = TransformersEngine.wake, TransformersEngine.sleep
     TransformersEngine.wake, TransformersEngine.sleep = wake, sleep
     set_capacity(4.8 * STATES)
-    options = (*QUICK, "trainer.precision=32-true")
+    options = (*QUICK, "trainer.precision=32-true", "datamodule.max_prompt_tokens=48")
     learn(folder / "rehearsed", *options)
     gc.collect()
     with mock.patch("rlzoo.loop.lightning.rehearse"):
         output = learn(folder / "later", *options)
     assert "out of GPU memory in a weight sync" in " ".join(output.split())
-    for name in ("rehearsed", "later"):
-        assert saved_reductions(folder / name) == {"offload_trainer": True}
+    gc.collect()
+    set_capacity(4.4 * STATES)  # no room beside the weights either
+    learn(folder / "start", *options)
+    for name in ("rehearsed", "later", "start"):
+        assert saved_reductions(folder / name)["offload_trainer"]
     assert not column(folder / "rehearsed", "out_of_memory", "ledger.csv")
 
 
@@ -206,3 +211,16 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, folder: Path) ->
     rehearsal.trainer_hardware = lambda x: trainer_hardware(x)._replace(sharding=sharding)
     learn(folder / "small", *options)
     assert (math.inf in peaks) == (rank == 1 and sharding == "ddp")
+
+
+def test_item_of_gpu_check_passes(tmp_path):
+    save_policy(SMALL, tmp_path / "policy", "cpu")
+    run_on_simulated_gpu(run_item, tmp_path / "item")
+
+
+def run_item(folder: Path) -> None:
+    scale_to_tiny_policy()
+    set_capacity(1e9)
+    report = ItemReport()
+    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=4)
+    assert not report.wrong, report
