@@ -389,8 +389,10 @@ def occupied_gpu(workspace: Workspace, report: ItemReport, num_tokens: int = 512
 
     free = Ballast()
     fit(free)
+    run_bytes = 0.7 * free.peak_bytes
+    del free  # which refers to its algorithm
     for name, is_late in {"rehearsal": False, "update": True}.items():
-        reductions, repetitions = fit(Ballast(0.7 * free.peak_bytes, is_late))
+        reductions, repetitions = fit(Ballast(run_bytes, is_late))
         report.figures[name] = str(reductions)
         report.expect(reductions != Reductions(), f"the {name} reduced nothing")
         report.expect(bool(repetitions) == is_late, f"{repetitions} passes were repeated ({name})")

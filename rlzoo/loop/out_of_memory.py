@@ -224,7 +224,7 @@ class MemoryGuard:
         if failure is None:
             return f"{gpu} is out of memory: {first_line(error)} {SMALLER_RUN}"
         name, reductions = failure
-        problem = f"{gpu} is out of memory in {name}, with {self.describe_microbatches()}."
+        problem = f"{gpu} is out of memory in {name}."
         if reductions is None:
             return f"{problem} {self.advice()}"
         if self.run_dir is None:
@@ -234,10 +234,6 @@ class MemoryGuard:
             f"{problem} Add run_dir={self.run_dir} ckpt_path=auto to the same command: it goes on"
             f" from the last checkpoint with {reductions}."
         )
-
-    def describe_microbatches(self) -> str:
-        largest, *_ = self.leeway.microbatch_sizes(self.algo.tokens_per_microbatch)
-        return f"microbatches of up to {largest:,} tokens"
 
     def advice(self, tokens: int | None = None) -> str:
         """What the user can change when the run itself can reduce nothing.

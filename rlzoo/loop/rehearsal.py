@@ -59,7 +59,9 @@ def fit_update(guard: MemoryGuard) -> None:
     tokens = largest_fitting(guard, sizes[::-1])
     if tokens == sizes[0]:
         return
-    problem = f"The run's largest update does not fit the GPU with {guard.describe_microbatches()}"
+    problem = (
+        f"The run's largest update does not fit the GPU in microbatches of {sizes[0]:,} tokens"
+    )
     if tokens and guard.leeway.auto_tokens:
         guard.reduce(Reductions(tokens_per_microbatch=tokens), problem)
     elif guard.can_checkpoint:
@@ -170,7 +172,7 @@ def pending_state_bytes(algo: PolicyAlgorithm) -> list[int]:
     are in host memory, or if the optimizer is unknown."""
     hardware = trainer_hardware(algo.trainer)
     optimizer = algo.trainer.optimizers[0]
-    if optimizer.state or hardware.offload:
+    if any(optimizer.state.values()) or hardware.offload:
         return []
     name = type(getattr(optimizer, "optimizer", optimizer)).__name__  # DeepSpeed wraps it
     ranks = 1 if hardware.sharding == "ddp" else algo.trainer.world_size

@@ -5,10 +5,11 @@ import random
 
 import lightning
 import pytest
+from torch.distributed.tensor import DTensor
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
-from rlzoo.loop.rehearsal import random_microbatch, run_pass
+from rlzoo.loop.rehearsal import pending_state_bytes, random_microbatch, run_pass
 from rlzoo.memory.reductions import FILE, Leeway, Reductions, read_reductions, write_reductions
 from tests import warm
 from tests.forked import Ranks
@@ -24,7 +25,8 @@ from tests.loop.out_of_memory import (
 )
 from tests.supervised.sft_runs import SMALL as SUPERVISED
 
-QUICK = (*SGD, "callbacks.validation=null", "callbacks.export=null")
+ONLY_TRAINING = ("callbacks.validation=null", "callbacks.export=null")
+QUICK = (*SGD, *ONLY_TRAINING)
 GVM = ("sampler=gvm", "sampler.pilots=4", "limits.max_responses=48")
 ALGORITHMS = {
     "grpo": ("algo.kl_coef=0.1",),
@@ -89,7 +91,7 @@ def test_supervised_training_repeats_its_passes(phase, tmp_path):
 @pytest.mark.slow
 def test_checkpointing_follows_the_smallest_microbatch_and_resumes(tmp_path):
     auto = (*QUICK, "model.gradient_checkpointing=auto")
-    first = ("limits.max_responses=16", *planted("training", range(1, 4)))
+    first = ("limits.max_responses=16", *planted("training", [1, 2]))
     warm.passed(tmp_path, *auto, *first)
     reductions = saved_reductions(tmp_path)
     assert reductions.keys() == {"tokens_per_microbatch", "gradient_checkpointing"}
@@ -147,8 +149,8 @@ def test_subclass_in_a_trainer_logs_no_dropped_microbatch(tmp_path):
 # --- several ranks --------------------------------------------------------------------------------
 
 
-def on_two_ranks(run_dir, *overrides):
-    arguments = [f"run_dir={run_dir}", "report=false", *warm.SMALL, *QUICK, *overrides]
+def on_two_ranks(run_dir, *overrides, base=QUICK):
+    arguments = [f"run_dir={run_dir}", "report=false", *warm.SMALL, *base, *overrides]
     ranks = Ranks("rlzoo.run", [*arguments, "trainer.devices=2"], run_dir.with_suffix(".txt"))
     output, _ = ranks.communicate(timeout=300)
     return [program.poll() for program in ranks.programs], output
@@ -177,12 +179,20 @@ def test_two_ranks_end_with_one_message_and_resume_smaller(error, step, tmp_path
 
 
 class Rehearses(lightning.Callback):
-    """Makes the passes of a rehearsal, which a CPU does not need."""
+    """Makes the passes of a rehearsal, which a CPU does not need, and compares the memory that it
+    would reserve with the optimizer's states."""
 
     def on_train_start(self, trainer, algo):
         for tokens in (20, 100):
             run_pass(algo, random_microbatch(algo, tokens, longest=50))
         algo.zero_grad()
+        self.reserved = sum(pending_state_bytes(algo))
+
+    def on_train_end(self, trainer, algo):
+        tensors = [x for state in trainer.optimizers[0].state.values() for x in state.values()]
+        shards = [x.to_local() if isinstance(x, DTensor) else x for x in tensors]
+        assert self.reserved == pytest.approx(sum(x.nbytes for x in shards), rel=0.01)
+        assert not pending_state_bytes(algo)
 
 
 @pytest.mark.slow
@@ -192,7 +202,7 @@ def test_rehearsal_changes_no_sharded_update(strategy, tmp_path):
     options = (f"strategy={strategy}", "algo=ppo", "limits.max_responses=16")
     rehearses = f"+callbacks.rehearsal._target_={__name__}.Rehearses"
     for name, extra in {"plain": (), "rehearsed": (rehearses,)}.items():
-        codes, output = on_two_ranks(tmp_path / name, *options, *extra)
+        codes, output = on_two_ranks(tmp_path / name, *options, *extra, base=ONLY_TRAINING)
         assert codes == [0, 0], output
     assert len(column(tmp_path / "plain", "grad_norm")) == 1
     assert not whole_runs.equal_but_time(*tmp_path.glob("*/metrics.csv"))

@@ -220,7 +220,7 @@ def test_item_of_gpu_check_passes(tmp_path):
 
 def run_item(folder: Path) -> None:
     scale_to_tiny_policy()
-    set_capacity(1e9)
+    set_capacity(1e8)
     report = ItemReport()
-    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=4)
+    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=12)
     assert not report.wrong, report
