@@ -7,6 +7,7 @@ import math
 from typing import TYPE_CHECKING
 
 import torch
+from lightning import Trainer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 from torch import Tensor
 
@@ -38,6 +39,8 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
         UserError: the update does not fit with what is `auto`.
     """
     algo = guard.algo
+    if longest := longest_prompt(algo.trainer):
+        guard.leeway = guard.leeway.shortened(longest + algo.max_response_tokens)
     with (
         algo.ledger.phase("rehearsal"),
         guard.step_metrics.recording(discard=True),
@@ -52,6 +55,15 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
         free_cached_memory()
     if not has_room and (offloading := guard.offloading()):
         guard.reduce(offloading, "The run's engine does not fit beside the optimizer's states")
+
+
+def longest_prompt(trainer: Trainer) -> int | None:
+    """Tokens of the longest training prompt, which may be far fewer than their limit; None if the
+    prompts are not all in memory."""
+    prompts = getattr(vars(trainer)["datamodule"], "train_prompts", None)
+    if not isinstance(prompts, list):
+        return None
+    return max((len(prompt.token_ids) for prompt in prompts), default=None)
 
 
 def fit_update(guard: MemoryGuard) -> None:

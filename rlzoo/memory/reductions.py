@@ -74,6 +74,16 @@ class Leeway(NamedTuple):
             max_rows=reductions.max_rows if self.auto_rows else None,
         )
 
+    def shortened(self, longest: int) -> "Leeway":
+        """The same for sequences of at most so many tokens, if these are shorter."""
+        if self.longest is None or longest >= self.longest:
+            return self
+        return self._replace(
+            longest=longest,
+            min_tokens=self.min_tokens // self.longest * longest,
+            update_tokens=self.update_tokens / self.longest * longest,
+        )
+
     def microbatch_sizes(self, tokens_per_microbatch: int) -> list[int]:
         """Tokens of the largest microbatch that a setting gives, then half as many each time, down
         to `min_tokens`."""

@@ -218,6 +218,12 @@ def test_sizes_halve_from_the_largest_update_to_one_sequence():
     assert leeway.microbatch_sizes(100) == [300]
 
 
+def test_shorter_prompts_than_their_limit_give_smaller_sizes():
+    pairs = Leeway(longest=1000, min_tokens=2000, update_tokens=8000)
+    assert pairs.shortened(100).microbatch_sizes(65_536) == [800, 400, 200]
+    assert pairs.shortened(5000) == pairs
+
+
 def test_settings_of_the_user_are_not_reduced():
     everything = Reductions(512, True, True, 8)
     assert Leeway().allowed(everything) == Reductions()
