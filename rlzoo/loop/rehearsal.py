@@ -58,12 +58,10 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
 
 
 def longest_prompt(trainer: Trainer) -> int | None:
-    """Tokens of the longest training prompt, which may be far fewer than their limit; None if the
-    prompts are not all in memory."""
+    """A bound on the tokens of a training prompt, which may be far below `max_prompt_tokens`; None
+    in supervised training."""
     prompts = getattr(vars(trainer)["datamodule"], "train_prompts", None)
-    if not isinstance(prompts, list):
-        return None
-    return max((len(prompt.token_ids) for prompt in prompts), default=None)
+    return None if prompts is None else int(prompts.hashes.max_tokens.max())
 
 
 def fit_update(guard: MemoryGuard) -> None:
