@@ -313,7 +313,7 @@
 - [microbatches are added one at a time until all fit, pack_balanced, "min(count + 1 + count // 64, len(tokens))", count + 1, tests/learning/test_microbatching.py]
 # Drawing ahead
 - [the engine gets new weights while it draws ahead, RolloutLoop.end_step, run.ahead.complete(), pass, tests/loop/test_pipeline.py]
-- [a step is drawn ahead that a limit leaves untrained, RolloutLoop.next_rollouts, data.has_budgets and run.goes_on(self.algo.updates_per_step), data.has_budgets, tests/loop/test_pipeline.py]
+- [a step is drawn ahead that a limit leaves untrained, RolloutLoop.next_rollouts, data.has_budgets and run.goes_on(updates_per_step(self.algo)), data.has_budgets, tests/loop/test_pipeline.py]
 - [what was drawn ahead is not saved, Run.state_dict, None if self._ahead is None else self._ahead.state_dict(), None, tests/loop/test_pipeline.py]
 - [what was drawn ahead is paid twice, Ledger.move_responses, "self.counts[f'responses/{stream}'] -= len(lengths)", pass, tests/loop/test_pipeline.py]
 - ["the policy's own movement is called a gap", Rollouts.comparable, "not self.replayed and self.lag == 0", not self.replayed, tests/loop/test_pipeline.py]

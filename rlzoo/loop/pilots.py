@@ -57,7 +57,7 @@ def response_norms(
     """[P] mean gradient norm of each prompt's correct responses; needs as much memory as logits."""
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
     run.ledger.record_passes("planning", sum(rollouts.num_tokens(i) for i in indices.tolist()))
-    with run.ledger.phase("planning"), algo.in_training():
+    with run.ledger.phase("planning"), algo.trainer.precision_plugin.forward_context():
         norms = gradient_norms(
             algo.policy,
             rollouts,

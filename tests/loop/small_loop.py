@@ -58,7 +58,8 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
     )
     loop = RolloutLoop(record={})
     set_up(loop, run, LightningModule())
-    loop.algo.updates_per_step = Data.updates_per_step
+    loop.algo.updates = Data.updates_per_step
+    loop.algo.passes = 1
     loop.weight_sync = SimpleNamespace(sync=says("sync"))
     loop.validation = SimpleNamespace(due=lambda *where: ["held out"], validate=validate)
     loop.rollout_log = SimpleNamespace(write=says("log"))
