@@ -78,7 +78,7 @@ class Ballast(Callback):
         is_late: whether it takes the memory only after the rehearsal.
 
     Attributes:
-        peak_bytes: of the tensors during training.
+        peak_bytes: of the tensors in the last update.
     """
 
     def __init__(self, run_bytes: float | None = None, is_late: bool = False) -> None:
@@ -98,9 +98,11 @@ class Ballast(Callback):
             self.take_memory()
 
     def on_train_epoch_start(self, *_: Any) -> None:
-        torch.cuda.reset_peak_memory_stats()
         if self.is_late:
             self.take_memory()
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        torch.cuda.reset_peak_memory_stats()
 
     def on_train_end(self, *_: Any) -> None:
         self.peak_bytes = torch.cuda.max_memory_allocated()

@@ -35,7 +35,7 @@ from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora import adapters_off, engine_weights, lora_of
 from rlzoo.models.rounding import OTHER_KERNELS, Tolerance, number_format, same_random_state
 from rlzoo.models.vocabulary import vocabulary_size
-from rlzoo.ranks import all_gather
+from rlzoo.ranks import all_gather, world
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, collate
 
 MAX_TOKENS = 32  # of a response, that are scored
@@ -105,6 +105,19 @@ def find_cause(
     causes: list[str] = [cause for cause in all_gather(own_cause) if cause]
     if causes:
         return causes[0]
+    try:
+        cause = tested_cause(module, rollouts, mean, probe)
+    except torch.OutOfMemoryError:
+        if world()[1] > 1:  # the other ranks may wait within the pass
+            raise
+        cause = "unknown, since the GPU has no memory left for the tests that find it"
+    return str(all_gather(cause)[0])
+
+
+def tested_cause(
+    module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
+) -> str:
+    """The cause that this rank's passes over a few responses show."""
     cause = "unknown: check the engine's own sampling settings and the prompt's tokens"
     test = rollout_test(module, rollouts, probe)
     if test is not None:
@@ -114,7 +127,7 @@ def find_cause(
             cause = explanation
         elif is_rounding:
             cause = f"precision: {test.formats}, which explains a mean of this size"
-    return str(all_gather(cause)[0])
+    return cause
 
 
 def rollout_test(

@@ -173,7 +173,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
     if setting.compute_dtype != "half":  # which converts all weights after loading
         keep_in_float32(model)
     freeze_other_modalities(model)
-    return model.train()
+    trained: PreTrainedModel = model.train()
+    return trained
 
 
 def keep_in_float32(model: PreTrainedModel) -> None:
@@ -294,5 +295,5 @@ def run_pass(
         if gradient:
             loss = hidden.sum()
             del hidden
-            loss.backward()  # type: ignore[no-untyped-call]
+            loss.backward()
     return stored

@@ -222,5 +222,5 @@ def run_item(folder: Path) -> None:
     scale_to_tiny_policy()
     set_capacity(1e8)
     report = ItemReport()
-    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=12)
+    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=24)
     assert not report.wrong, report
