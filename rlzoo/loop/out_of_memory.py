@@ -210,14 +210,15 @@ class MemoryGuard:
 
         return drop
 
-    def give_up(self, error: BaseException, is_training: bool) -> str:
+    def give_up(self, error: BaseException, is_in_update: bool) -> str:
         """Leaves the next reduction for the next start, and returns the message to end with.
 
         Args:
-            is_training: whether the error is from an update, also if `repeat` has not seen it.
+            is_in_update: whether the error is from the passes of an update, also if `repeat` has
+                not seen it.
         """
         failure = self.failure
-        if failure is None and is_training:
+        if failure is None and is_in_update:
             failure = Failure("an update", self.next_reduction())
         rank, ranks = world()
         gpu = f"The GPU of rank {rank}" if ranks > 1 else "The GPU"
@@ -228,7 +229,7 @@ class MemoryGuard:
         if reductions is None:
             return f"{problem} {self.advice()}"
         if self.run_dir is None:
-            return f"{problem} Resume the last checkpoint with {reductions}."
+            return f"{problem} Start again, or resume a checkpoint, with {reductions}."
         write_reductions(self.run_dir, combine([self.reductions, reductions]))
         return (
             f"{problem} Add run_dir={self.run_dir} ckpt_path=auto to the same command: it goes on"
@@ -276,6 +277,8 @@ def trained_models(module: nn.Module) -> Iterator[PreTrainedModel]:
 
 def free_cached_memory() -> None:
     """Returns to the device what dropped work has left in cycles and caches."""
+    with torch.enable_grad():  # ends the queued steps of a backward pass that has failed
+        torch.zeros((), requires_grad=True).backward()
     gc.collect()
     torch.clear_autocast_cache()
     torch.cuda.empty_cache()

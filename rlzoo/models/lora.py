@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.errors import UserError, import_optional
+from rlzoo.errors import UserError, import_optional, one_line
 from rlzoo.introspection import check_argument
 from rlzoo.models.adapted_linear import adapted_forward, linear_plus, rounds_once
 from rlzoo.models.gather import (
@@ -151,7 +151,14 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
     )
     with torch.random.fork_rng(devices=[]):  # adapters are initialized on the CPU
         torch.default_generator.manual_seed(torch.initial_seed())
-        peft.inject_adapter_in_model(config, policy)
+        try:
+            peft.inject_adapter_in_model(config, policy)
+        except ValueError as error:  # such as for the output projection of Mamba
+            layers = ", ".join(sorted({name.rpartition(".")[2] for name in names}))
+            raise UserError(
+                f"model.lora.target_modules={settings['target_modules']} stands for {layers}, and"
+                f" peft refuses that: {one_line(error)} Set target_modules to the other layers."
+            ) from error
     check_adapted(policy, names)
     prepare_adapters(policy, settings)
 

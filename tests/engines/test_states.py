@@ -18,6 +18,7 @@ from rlzoo.engines import states
 from rlzoo.engines.base import Prefix, Request, Response, SamplingParams
 from rlzoo.engines.decoding import RecomputingDecoder, StateDecoder
 from rlzoo.engines.transformers import TransformersEngine
+from rlzoo.errors import UserError
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora import merged_weights
 from rlzoo.models.source import PolicySource
@@ -152,3 +153,11 @@ def test_missing_kernels_are_named(family, installed, packages, caplog, monkeypa
         make_engine(policy)
     lines = [line for line in caplog.messages if "optional kernels" in line]
     assert [x.partition("isolation ")[2] for x in lines] == ([packages] if packages else [])
+
+
+@pytest.mark.slow
+def test_layers_that_peft_refuses_are_named(tmp_path):
+    make_policy("mamba").save_pretrained(tmp_path)
+    with pytest.raises(UserError, match="stands for .*in_proj.*'out_proj'.*Set target_modules"):
+        PolicySource(str(tmp_path), {"r": 2}).build()
+    assert PolicySource(str(tmp_path), {"r": 2, "target_modules": ["in_proj"]}).build()

@@ -2,6 +2,7 @@
 
 import json
 import random
+from unittest import mock
 
 import lightning
 import pytest
@@ -19,6 +20,7 @@ from tests.loop.out_of_memory import (
     RunOutOfMemory,
     assert_close_runs,
     column,
+    fail,
     initial_weights,
     planted,
     saved_reductions,
@@ -112,6 +114,14 @@ def test_checkpointing_follows_the_smallest_microbatch_and_resumes(tmp_path):
 def test_run_that_can_reduce_nothing_names_the_fix(options, advice, tmp_path):
     message = warm.refused(tmp_path, *QUICK, *options, *planted("training", range(1, 20)))
     assert "The GPU is out of memory in an update" in message and advice in message
+
+
+@pytest.mark.slow
+def test_error_in_the_optimizer_step_is_not_repeated(tmp_path):
+    with mock.patch("torch.optim.sgd.sgd", side_effect=fail) as step:
+        message = warm.refused(tmp_path, *QUICK)
+    assert step.call_count == 1
+    assert "use model.lora" in message and not (tmp_path / FILE).exists()
 
 
 class CountsTokens(GRPO):
