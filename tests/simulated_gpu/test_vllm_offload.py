@@ -49,6 +49,7 @@ class FillsGpu(Callback):
 
 def check_full_gpu(run_dir: Path) -> None:
     fills = f"+callbacks.fills._target_={__name__}.FillsGpu"
-    message = warm.refused(run_dir, *STEP, *QUICK, *VLLM, fills, "limits.max_responses=16")
+    options = (fills, "limits.max_responses=16", "offload_trainer=false")  # auto would turn it on
+    message = warm.refused(run_dir, *STEP, *QUICK, *VLLM, *options)
     assert "The engine cannot wake" in message and "optimizer states: 1.6; free: 0.4" in message
     assert "Set engine.kv_cache_gb below 0.1, or offload_trainer=true." in message
