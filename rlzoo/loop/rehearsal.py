@@ -4,6 +4,7 @@ run until it fits. The gradient of these passes is 0, and no optimizer steps."""
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import torch
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
 
 MARGIN = 0.02  # of the memory, for the loss and for microbatches of other shapes
+SHORTEST = 2  # tokens of a pass: one of a prompt, and one of a response
 NUM_TOKEN_IDS = 256  # that the sequences are made of; every vocabulary has the first ones
 
 
@@ -66,7 +68,7 @@ def longest_prompt(trainer: Trainer) -> int | None:
 
 def fit_update(guard: MemoryGuard) -> None:
     sizes = guard.leeway.microbatch_sizes(guard.algo.tokens_per_microbatch)
-    tokens = largest_fitting(guard, sizes[::-1])
+    tokens = largest_fitting(guard, sizes)
     if tokens == sizes[0]:
         return
     problem = (
@@ -82,44 +84,51 @@ def fit_update(guard: MemoryGuard) -> None:
 
 
 def largest_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
-    """The largest of some ascending sizes whose pass fits on all ranks; 0 if none does.
+    """The largest of some descending sizes whose pass fits on all ranks; 0 if none does."""
+    if trainer_hardware(guard.algo.trainer).sharding != "ddp":
+        return grow_while_fitting(guard, sizes[::-1])
+    fits(guard, SHORTEST)  # allocates the gradients, as an update's first microbatch does
+    return next((tokens for tokens in sizes if all(all_gather(fits(guard, tokens)))), 0)
 
-    Sharded ranks cannot go on after an error within a pass. So they try a size only if the peaks of
-    the smaller ones, extrapolated, leave room for it.
-    """
-    is_sharded = trainer_hardware(guard.algo.trainer).sharding != "ddp"
-    small = max(2, sizes[0] // 2)
-    measure_peak(guard, small, is_sharded)  # allocates the gradients
-    small_peak = measure_peak(guard, small, is_sharded)
+
+def fits(guard: MemoryGuard, tokens: int) -> bool:
+    """Whether a pass of so many tokens fits on this rank, whose model is not sharded."""
+    with suppress(torch.OutOfMemoryError):
+        measure_peak(guard, tokens)
+        return True
+    free_cached_memory()
+    return False
+
+
+def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
+    """`largest_fitting` for ascending sizes and sharded ranks, which cannot go on after an error
+    within a pass. They try a size only if the peaks of smaller ones, extrapolated, leave room."""
+    small = max(SHORTEST, sizes[0] // 2)
+    tokens = small
     fitting = 0
-    bytes_per_token = 0.0
-    for tokens in sizes:
-        if is_sharded and fitting:
+    try:
+        measure_peak(guard, SHORTEST)  # allocates the gradients
+        small_peak = measure_peak(guard, small)
+        bytes_per_token = 0.0
+        for tokens in sizes:
             expected = small_peak + bytes_per_token * (tokens - small)
-            if any(all_gather(expected > torch.cuda.memory_reserved() + free_bytes())):
+            if fitting and any(all_gather(expected > torch.cuda.memory_reserved() + free_bytes())):
                 break
-        peak = measure_peak(guard, tokens, is_sharded)
-        if math.inf in all_gather(peak):
-            break
-        fitting = tokens
-        bytes_per_token = (peak - small_peak) / max(1, tokens - small)
+            bytes_per_token = (measure_peak(guard, tokens) - small_peak) / max(1, tokens - small)
+            fitting = tokens
+    except torch.OutOfMemoryError:
+        guard.failure = Failure("the rehearsal of an update", guard.next_reduction(tokens))
+        raise
     return fitting
 
 
-def measure_peak(guard: MemoryGuard, tokens: int, is_sharded: bool) -> float:
-    """Peak bytes of a pass of so many tokens; infinite if it runs out of memory."""
+def measure_peak(guard: MemoryGuard, tokens: int) -> int:
+    """Peak bytes of a pass of so many tokens."""
     assert guard.leeway.longest is not None, "only runs with a forecast are rehearsed"
     batch = random_microbatch(guard.algo, tokens, guard.leeway.longest)
     torch.cuda.reset_peak_memory_stats()
-    try:
-        run_pass(guard.algo, batch)
-        return torch.cuda.max_memory_allocated()
-    except torch.OutOfMemoryError:
-        if is_sharded:
-            guard.failure = Failure("the rehearsal of an update", guard.next_reduction(tokens))
-            raise
-    free_cached_memory()
-    return math.inf
+    run_pass(guard.algo, batch)
+    return torch.cuda.max_memory_allocated()
 
 
 def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> RolloutBatch:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import json
-import math
 import os
 import re
 from pathlib import Path
@@ -200,17 +199,20 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, folder: Path) ->
     learn(folder / "large", *options)
     if rank == 1:
         set_capacity(0.7 * forecast_bytes(folder / "large"))
-    peaks = []
-    measure_peak = rehearsal.measure_peak
+    errors = []
+    run_pass = rehearsal.run_pass
 
-    def record_peak(*arguments):
-        peaks.append(measure_peak(*arguments))
-        return peaks[-1]
+    def record_error(*arguments):
+        try:
+            run_pass(*arguments)
+        except torch.OutOfMemoryError as error:
+            errors.append(str(error))
+            raise
 
-    rehearsal.measure_peak = record_peak
+    rehearsal.run_pass = record_error
     rehearsal.trainer_hardware = lambda x: trainer_hardware(x)._replace(sharding=sharding)
     learn(folder / "small", *options)
-    assert (math.inf in peaks) == (rank == 1 and sharding == "ddp")
+    assert bool(errors) == (rank == 1 and sharding == "ddp")
 
 
 def test_item_of_gpu_check_passes(tmp_path):

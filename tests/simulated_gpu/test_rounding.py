@@ -46,7 +46,10 @@ def train_pretrained(number_format):
         torch.set_float32_matmul_precision("high")
     lora = {"r": 4} if number_format == "bfloat16" else None
     model = "HuggingFaceTB/SmolLM2-135M-Instruct"
-    with mock.patch.dict(LONG_ROW, cuda=LONG_ROW["cpu"]):  # 640 tokens would take minutes
+    with (  # 640 tokens would take minutes, and so would the largest microbatch
+        mock.patch.dict(LONG_ROW, cuda=LONG_ROW["cpu"]),
+        mock.patch("rlzoo.loop.lightning.rehearse"),
+    ):
         assert train_one_step(model, number_format, "gpu", lora=lora) == Paths()
 
 
