@@ -25,7 +25,7 @@ CHECKS = {
     "loading": "rlzoo.models.checks.check_policy",
     "packing": "rlzoo.models.checks.pack_if_supported",
     "cache": "rlzoo.engines.decoding.is_cache_correct",
-    "fast_paths": "rlzoo.algos.module.choose_fast_paths",
+    "fast_paths": "rlzoo.algos.base.choose_fast_paths",
     "engine": "rlzoo.diagnosis.causes.probe_mismatch",
     "first_step": "rlzoo.diagnosis.causes.find_cause",
 }

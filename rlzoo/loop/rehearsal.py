@@ -137,7 +137,7 @@ def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> Rollo
     longest = int(min(longest, longest_sequence(config) or math.inf))
     num_rows = math.ceil(tokens / longest)
     length = tokens // num_rows
-    start = max(1, length - algo.max_response_tokens)
+    start = max(1, length - vars(algo.trainer)["datamodule"].max_response_tokens)
     num_ids = min(NUM_TOKEN_IDS, config.get_text_config().vocab_size)
     ids = torch.randint(num_ids, (num_rows, length), generator=torch.Generator().manual_seed(0))
     batch = collate([BatchRow(row[:start].tolist(), row[start:]) for row in ids])
