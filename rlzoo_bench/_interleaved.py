@@ -25,9 +25,14 @@ def turns(names: Iterable[str], repeat: int) -> list[str]:
 def interleaved(
     runs: Mapping[str, Callable[[], object]],
     repeats: int,
-    clock: Callable[[], float] = time.perf_counter,
+    clock: Callable[[], float] | None = None,
 ) -> dict[str, list[float]]:
-    """Seconds of `repeats` calls of each run, by its name; one more call of each is not timed."""
+    """Seconds of `repeats` calls of each run, by its name; one more call of each is not timed.
+
+    Args:
+        clock: None is the wall clock.
+    """
+    clock = clock or time.perf_counter
     for run in runs.values():
         run()
     seconds: dict[str, list[float]] = {name: [] for name in runs}

@@ -45,6 +45,7 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
     "test_api.py",
     "test_saving.py",
     "test_quantization.py",
+    "test_out_of_memory.py",
     "test_rank_failures.py",
     "test_preemption.py",
     "test_vllm_ranks.py",

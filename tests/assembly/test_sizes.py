@@ -137,7 +137,8 @@ def test_costs_of_step_plan_and_validation_are_logged():
     loop.data.sampler = SimpleNamespace(pilots=4)
     loop.data.responses_per_prompt = 8
     loop.data.prompts_per_allocation = 1024
-    loop.run, loop.algo = SimpleNamespace(limits=Limits()), SimpleNamespace(updates_per_step=4)
+    loop.run = SimpleNamespace(limits=Limits())
+    loop.algo = SimpleNamespace(updates=4, passes=1)
     costs = (
         "A rollout step generates 1,024 responses (up to 3,145,728 tokens), new budgets, every 8"
         " steps, 4,096 pilots, a validation, every 24 steps, 4,096 responses."

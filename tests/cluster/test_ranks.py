@@ -340,7 +340,7 @@ def test_ranks_that_were_suspended_together_blame_none(monkeypatch):
         return passed is None
 
     watch.done = SimpleNamespace(wait=wait)
-    watch.store = SimpleNamespace(set=lambda key, word: None)
+    watch.store = SimpleNamespace(set=lambda key, word: None, check=lambda keys: False)
     monkeypatch.setattr(rank_watch, "time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr(watch, "last_heartbeat", lambda other: f"{min(now[0], 2.0)}|1|drawing")
     monkeypatch.setattr(watch, "stop", blamed.append)
