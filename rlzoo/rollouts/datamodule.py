@@ -2,10 +2,12 @@
 
 import logging
 import os
+import shutil
+import tempfile
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Literal, cast
 
 import lightning
@@ -380,8 +382,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     def assemble(self, algo: Algorithm, model: Model) -> Resolved:
         """Resolves the settings and builds the parts, as `rlzoo run` does."""
-        self._folder = TemporaryDirectory(prefix="rlzoo-data-")  # with the program's rows
-        folder = Path(self._folder.name)
+        folder = Path(tempfile.mkdtemp(prefix="rlzoo-data-"))  # with the program's rows
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
         names = attribute_parameters(self, RolloutDataModule).keys() - {*Choices._fields, "model"}
         arguments = {name: getattr(self, name) for name in sorted(names - {"tokenizer"})}
         context = run_settings(cast(lightning.Trainer, self.trainer), arguments, model)

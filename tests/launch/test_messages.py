@@ -50,12 +50,11 @@ NOT_SETTINGS = {  # `name=value` of something else
     *("trainer.test", "trainer.validate", "trainer.predict"),  # methods of Lightning's Trainer
     *("key", "s", "n", "charset", "content", "report.html"),
 }
-OTHER_PROGRAMS = {
-    "--no-build-isolation",  # options of torchrun, srun, submitit, hf, docker, vllm serve and Hydra
+OTHER_PROGRAMS = {  # options of torchrun, srun, submitit, hf, docker, pip, vllm serve and Hydra
     *("--nproc-per-node", "--nnodes", "--master-port"),
     *("--nodes", "--ntasks", "--ntasks-per-node", "--gpus-per-node", "--gpus-per-task"),
     *("--signal", "--signals-to-handle", "--shutdown-timeout"),
-    *("--repo-type", "--local-dir", "--shm-size"),
+    *("--repo-type", "--local-dir", "--shm-size", "--no-build-isolation"),
     *("--max-model-len", "--logprobs-mode", "--middleware", "--weight-transfer-config"),
     *("--multirun", "--cfg", "--help"),
     "--config",  # of rlzoo run, which reads it before Hydra does

@@ -57,9 +57,10 @@ def test_engine_gets_the_update_of_a_short_training(tmp_path):
         weight.data.copy_(weight.bfloat16())
     fit(tmp_path, algo=algo, precision="bf16-mixed")
     weights = PolicyWeights.of(algo.policy)
+    for_engine = engine_weights(algo, algo.loop.run.engine.dtype)
     base, exact, synced = (
         torch.cat([weight.flatten().float() for _, weight in named])
-        for named in (weights.base(), weights.merged(), engine_weights(algo, "auto"))
+        for named in (weights.base(), weights.merged(), for_engine)
     )
     assert kept_share(exact.bfloat16() - base, exact - base) < 0.5
     assert kept_share(synced.bfloat16() - base, exact - base) == pytest.approx(1, abs=0.05)
