@@ -47,7 +47,7 @@ class RunOutOfMemory(Callback):
         output.register_hook(fail)
 
 
-def fail(*_):
+def fail(*_, **__):
     raise torch.OutOfMemoryError("CUDA out of memory. Planted.")
 
 
