@@ -31,6 +31,7 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
     "test_runs.py",
     "test_rounding.py",
     "test_vllm_offload.py",
+    "test_offload.py",
     "test_lightning.py",
     "test_vllm_families.py",
     "test_users_model.py",
