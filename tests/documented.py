@@ -38,8 +38,13 @@ def with_generated_tables(page: str) -> str:
 
 
 def note_outputs(run_dir: Path) -> None:
-    """Adds the files of a run, and the columns of its tables, to what is checked."""
-    names = [path.name for path in run_dir.glob("*") if not path.name.startswith(".")]
+    """Adds the files of a run, and the columns of its tables, to what is checked.
+
+    A file that is being written, as by the heartbeat of a run that goes on or was killed, counts
+    under the name that it will have.
+    """
+    paths = [path for path in run_dir.glob("*") if not path.name.startswith(".")]
+    names = [path.name.removesuffix(".partial") for path in paths]
     for table in ("metrics.csv", "ledger.csv"):
         if (run_dir / table).is_file():
             with (run_dir / table).open() as file:
