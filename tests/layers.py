@@ -5,6 +5,7 @@ from __future__ import annotations
 LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "compatibility",  # names, settings and stored formats of released versions
     "errors",  # the one exception a user reads
+    "outages",  # which exceptions the policy has not caused
     "private_names",  # of other libraries
     "values",  # what a setting may hold
     "introspection",  # the arguments of a class
