@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenizer_name
+from rlzoo.environments.xml_values import read_value
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
@@ -191,14 +192,9 @@ class ToolFormat:
         return self._checked(call["name"], call.get("arguments", call.get("parameters", {})))
 
     def _parse_xml(self, name: str, body: str) -> Call:
-        arguments: dict[str, Any] = {}
-        for key, value in XML_ARGUMENT.findall(body):
-            arguments[key] = value
-            if self.parameters.get(name, {}).get(key, {}).get("type") != "string":
-                try:
-                    arguments[key] = json.loads(value)
-                except INVALID:
-                    continue
+        schemas = self.parameters.get(name, {})
+        pairs = XML_ARGUMENT.findall(body)
+        arguments = {key: read_value(text, schemas.get(key, {})) for key, text in pairs}
         return self._checked(name, arguments)
 
     def _checked(self, name: str, arguments: Any) -> Call:
