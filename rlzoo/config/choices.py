@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from rlzoo.config import local
 from rlzoo.config.composition import algorithm_file, model_file_for
 from rlzoo.config.config_file import sum_rewards
-from rlzoo.config.environment_class import check_environment_class
+from rlzoo.config.environment_class import check_environment_class, tool_name
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import declared_defaults, defaults_of_config
@@ -98,7 +98,8 @@ def tool_choice(tools: Sequence[Any], environment: Any) -> dict[str, Any]:
         target = local.path_of(environment, "environment")
         chosen = {"environment": "tools", "environment.target": target}
     if tools:
-        chosen["environment.tools"] = [local.path_of(tool) for tool in tools]
+        names = [tool_name(tool).strip("<>") for tool in tools]
+        chosen["environment.tools"] = [*map(local.path_of, tools, names)]
     return chosen
 
 

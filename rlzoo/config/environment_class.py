@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from rlzoo.errors import UserError
@@ -22,6 +23,12 @@ def import_path(path: str) -> Any:
         is_elsewhere = path.startswith("__main__.")
         fix = " Move it from the program that defines it to a module." if is_elsewhere else ""
         raise UserError(f"environment: {error}{fix}") from error
+
+
+def tool_name(tool: Any) -> str:
+    """The name by which the policy calls a function, a `partial` or a callable object."""
+    default = tool_name(tool.func) if isinstance(tool, partial) else type(tool).__name__
+    return str(getattr(tool, "__name__", default))
 
 
 def check_environment_class(target: Any) -> None:

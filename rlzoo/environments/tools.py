@@ -2,18 +2,22 @@
 
 import inspect
 import logging
+import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_type_hints
 
 from transformers.utils.chat_template_utils import get_json_schema
 
-from rlzoo.config.environment_class import check_environment_class, import_path
+from rlzoo.config.environment_class import check_environment_class, import_path, tool_name
 from rlzoo.environments.chat import Call, ToolFormat
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import UserError, one_line
 from rlzoo.introspection import checked
+from rlzoo.outages import is_outage
 from rlzoo.ranks import world
 from rlzoo.rewards.inputs import copy_prompt
 from rlzoo.rewards.threads import in_background, wait_for
@@ -25,7 +29,8 @@ log = logging.getLogger(__name__)
 
 Tool = Callable[..., Any]
 NOT_TOOLS = ("reset", "get_reward", "close")  # public methods of an environment class
-OUTAGES = (ConnectionError, TimeoutError)  # errors of a tool that the policy did not cause
+MIN_ERRORS = 10  # a tool is named if it raises in so many calls before it returns once
+COUNTING = threading.Lock()  # tools run in threads
 
 
 class EnvironmentFailure(Exception):
@@ -36,6 +41,7 @@ class ToolResult(NamedTuple):
     name: str  # of the tool
     text: str  # that the policy reads
     returned: Any = None  # what the message has as content in TRL, if it is not the text
+    raised: bool = False  # whether the text is an exception of the tool
 
     def message(self) -> dict[str, Any]:
         """The message for rewards. `call_trl` replaces its content by `returned`."""
@@ -51,7 +57,8 @@ class ToolRunner:
         target: a class as TRL's trainers take it: `reset(**row)`, which may return text that is
             added to the question; public methods are tools; `get_reward()` is optional. Each
             response has its own instance; see `Instances`.
-        tools: functions with type annotations and a docstring with `Args:`.
+        tools: functions with type annotations and a docstring with `Args:`; also a `partial` of
+            one, or a callable object.
     """
 
     def __init__(
@@ -68,7 +75,8 @@ class ToolRunner:
         self.target = import_path(target) if isinstance(target, str) else target
         if self.target is not None:
             check_environment_class(self.target)
-        self.functions = [import_path(tool) if isinstance(tool, str) else tool for tool in tools]
+        tools = [import_path(tool) if isinstance(tool, str) else tool for tool in tools]
+        self.functions = [as_function(tool) for tool in tools]
         self.max_turns = max_turns
         self.describe = describe
         self.max_result_chars = max_result_chars
@@ -76,6 +84,8 @@ class ToolRunner:
         self.threads = threads
         self.max_failures = max_failures
         self.long_results = set[str]()  # tools whose results were too long
+        self.working = set[str]()  # tools that have returned
+        self.num_errors = Counter[str]()  # by tool
         self.format: ToolFormat | None = None  # set by `Environment.prepare`
         self.instances = Instances(self.target, self.name) if self.target is not None else None
         instance = self.create()
@@ -107,6 +117,12 @@ class ToolRunner:
         methods = inspect.getmembers(type(instance), inspect.isfunction)
         names = [name for name, _ in methods if name[0] != "_" and name not in NOT_TOOLS]
         tools = [*self.functions, *(getattr(instance, name) for name in names)]
+        for name, count in Counter(tool.__name__ for tool in tools).items():
+            if count > 1:
+                raise UserError(
+                    f"environment: two tools are named {name}, so the policy could call only one."
+                    ' Rename one, for example with tool.__name__ = "other_name".'
+                )
         return {tool.__name__: tool for tool in tools}
 
     def start(self, prompt: Prompt) -> tuple[Any, str | None]:
@@ -138,7 +154,7 @@ class ToolRunner:
             seed: of its random numbers.
 
         Raises:
-            EnvironmentFailure: the tool has no connection, or did not return in time.
+            EnvironmentFailure: the tool had an outage (`is_outage`), or did not return in time.
         """
         name = call.name
         problem = call.error
@@ -146,10 +162,12 @@ class ToolRunner:
         try:
             if problem is None:
                 returned = self.call(tools[name], call.arguments, seed)
-        except OUTAGES as error:
-            reason = f"{type(error).__name__}: {one_line(error)}"
-            raise EnvironmentFailure(f"The tool {name} raised {reason}") from error
+                self.working.add(name)
         except (Exception, SystemExit) as error:
+            reason = f"{type(error).__name__}: {one_line(error)}"
+            if is_outage(error):
+                raise EnvironmentFailure(f"The tool {name} raised {reason}") from error
+            self.count_error(name, reason)
             problem = one_line(error) or type(error).__name__
         text = str(returned)
         content: Any = returned if isinstance(returned, list) else None
@@ -159,7 +177,19 @@ class ToolRunner:
         if (omitted := len(text) - self.max_result_chars) > 0:
             self.warn_of_length(name, len(text))
             text = f"{text[: self.max_result_chars]}... ({omitted} characters omitted)"
-        return ToolResult(name, text, content)
+        return ToolResult(name, text, content, raised=problem is not None and call.error is None)
+
+    def count_error(self, name: str, reason: str) -> None:
+        """Logs once for each tool that it has raised in all of its first calls."""
+        with COUNTING:
+            self.num_errors[name] += 1
+            is_broken = self.num_errors[name] == MIN_ERRORS and name not in self.working
+        if is_broken and world()[0] == 0:
+            log.warning(
+                f"The tool {name} has raised in all of its first {MIN_ERRORS} calls, last"
+                f" {reason}. The policy reads this as its own mistake, and trains on it. Check the"
+                " tool, and the arguments that the policy gives it."
+            )
 
     def shorten(self, result: ToolResult) -> ToolResult:
         """A message that a result does not fit into the response, unless the result is shorter."""
@@ -167,7 +197,7 @@ class ToolRunner:
         if len(result.text) <= len(text):
             return result
         self.warn_of_length(result.name, len(result.text))
-        return ToolResult(result.name, text)
+        return result._replace(text=text, returned=None)
 
     def warn_of_length(self, name: str, length: int) -> None:
         """Logs once for each tool that the policy cannot read all of a result."""
@@ -194,6 +224,31 @@ class ToolRunner:
                 raise
             message = f"no result within environment.seconds={self.seconds:g}"
             raise TimeoutError(message) from None
+
+
+def as_function(tool: Tool) -> Tool:
+    """A function with the name, description and open parameters of a `partial` or an object."""
+    if inspect.isroutine(tool) or inspect.isclass(tool) or not callable(tool):
+        return tool
+    inner = tool.func if isinstance(tool, partial) else tool
+    source = inner if inspect.isroutine(inner) else type(inner).__call__
+    bound = tool.keywords if isinstance(tool, partial) else {}
+    signature = inspect.signature(partial(inner, *tool.args) if isinstance(tool, partial) else tool)
+    parameters = {name: x for name, x in signature.parameters.items() if name not in bound}
+
+    def function(**arguments: Any) -> Any:
+        if fixed := sorted(bound.keys() & arguments.keys()):
+            raise TypeError(f"{function.__name__} has no parameter {fixed[0]}")
+        return tool(**arguments)
+
+    hints = get_type_hints(source)
+    function.__name__ = tool_name(tool)
+    function.__doc__ = (
+        getattr(tool, "__dict__", {}).get("__doc__") or source.__doc__ or inner.__doc__
+    )
+    function.__annotations__ = {k: x for k, x in hints.items() if k in {*parameters, "return"}}
+    function.__signature__ = signature.replace(parameters=[*parameters.values()])  # type: ignore[attr-defined]
+    return function
 
 
 def make_schema(tool: Tool) -> dict[str, Any]:

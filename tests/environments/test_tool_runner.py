@@ -1,0 +1,95 @@
+"""What can be a tool, and what becomes of its exceptions."""
+
+import asyncio
+from functools import partial, update_wrapper
+
+import pytest
+import requests
+
+from rlzoo.config.choices import tool_choice
+from rlzoo.environments import Environment
+from rlzoo.environments.chat import Call
+from rlzoo.environments.tools import EnvironmentFailure
+from rlzoo.errors import UserError
+
+ERRORS = {"down": requests.ConnectionError("refused"), "bug": NameError("no index")}
+
+
+def search(index: str, query: str, limit: int = 3) -> str:
+    """Searches.
+
+    Args:
+        index: Where.
+        query: What.
+        limit: How many.
+    """
+    if query in ERRORS:
+        raise ERRORS[query]
+    return f"{index} {query} {limit}"
+
+
+class Lookup:
+    """Looks up.
+
+    Args:
+        query: What.
+    """
+
+    async def __call__(self, query: "str") -> str:
+        await asyncio.sleep(0)
+        return f"wiki {query} 1"
+
+
+def run(environment: Environment, query: str, name: str = "search"):
+    return environment.run_tool(environment.tools, Call(name, {"query": query}))
+
+
+@pytest.mark.parametrize(
+    ("tool", "name"),
+    [
+        (partial(search, "wiki", limit=1), "search"),
+        (partial(search, index="wiki", limit=1), "search"),
+        (update_wrapper(partial(search, "wiki", limit=1), search), "search"),
+        (Lookup(), "Lookup"),
+        (partial(Lookup()), "Lookup"),
+    ],
+)
+def test_partial_or_object_is_a_tool(tool, name):
+    environment = Environment(tools=[tool])
+    (schema,) = (schema["function"] for schema in environment.schemas)
+    assert (schema["name"], [*schema["parameters"]["properties"]]) == (name, ["query"])
+    assert run(environment, "owls", name).text == "wiki owls 1"
+    overriding = Call(name, {"query": "owls", "limit": 9})
+    assert environment.run_tool(environment.tools, overriding).raised
+
+
+def test_tools_need_different_names():
+    tools = [partial(search, "wiki"), partial(search, "news")]
+    with pytest.raises(UserError, match=r"two tools are named search.*__name__"):
+        Environment(tools=tool_choice(tools, None)["environment.tools"])
+    tools[1].__name__ = "news"
+    environment = Environment(tools=tool_choice(tools, None)["environment.tools"])
+    assert [run(environment, "a", name).text for name in environment.tools] == [
+        "wiki a 3",
+        "news a 3",
+    ]
+
+
+def test_outage_of_a_client_library_is_no_message():
+    with pytest.raises(EnvironmentFailure, match="search raised ConnectionError: refused"):
+        run(Environment(tools=[partial(search, "wiki")]), "down")
+
+
+def test_result_says_whether_the_tool_raised():
+    environment = Environment(tools=[partial(search, "wiki")])
+    assert [run(environment, query).raised for query in ("bug", "owls")] == [True, False]
+    assert not environment.run_tool(environment.tools, Call(error="no JSON")).raised
+
+
+@pytest.mark.parametrize(("first", "num_warnings"), [("bug", 1), ("owls", 0)])
+def test_tool_that_always_raises_is_named_once(first, num_warnings, caplog):
+    environment = Environment(tools=[partial(search, "wiki")])
+    for query in [first] + ["bug"] * 30:
+        run(environment, query)
+    assert caplog.text.count("The tool search has raised") == num_warnings
+    assert caplog.text.count("NameError: no index") == num_warnings
