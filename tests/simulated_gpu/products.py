@@ -26,6 +26,17 @@ def round_to_tf32(x: Tensor) -> Tensor:
     return bits.bitwise_and_(-(2**13)).view(torch.float32)
 
 
+def rounded_product(left: Tensor, right: Tensor) -> Tensor:
+    """left @ right. Half precision is summed in float32 and rounded once, as on tensor cores.
+    PyTorch's own kernels for it are many times slower on a CPU without AVX-512."""
+    dtype = left.dtype
+    if dtype == right.dtype and dtype in (torch.bfloat16, torch.float16):
+        left = left.float()
+        right = right.float()
+    multiply = aten.mm.out if left.ndim == 2 else aten.bmm.out
+    return multiply(left, right, out=left.new_empty(0)).to(dtype)
+
+
 def summed_parts(left: Tensor, right: Tensor) -> Tensor:
     """left @ right, in at least float32. Each part of a split sum is rounded to the dtype of the
     factors, as PyTorch allows by default (`allow_bf16_reduced_precision_reduction`)."""
@@ -35,9 +46,8 @@ def summed_parts(left: Tensor, right: Tensor) -> Tensor:
         left = round_to_tf32(left)  # a single row does not use tensor cores
         right = round_to_tf32(right)
     num_parts = 1 + (num_rows.bit_length() + right.shape[-1].bit_length()) % MAX_PARTS
-    multiply = aten.mm.out if left.ndim == 2 else aten.bmm.out
     pairs = zip(left.chunk(num_parts, -1), right.chunk(num_parts, -2), strict=True)
-    first, *others = (multiply(*pair, out=left.new_empty(0)) for pair in pairs)
+    first, *others = (rounded_product(*pair) for pair in pairs)
     return sum(others, first.to(torch.promote_types(left.dtype, torch.float32)))
 
 
