@@ -22,7 +22,14 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.rewards.base import Verdict, is_correct
 from rlzoo.types import Prompt, Rollouts
-from rlzoo.types.fields import Declaration, Named, ObjectPerResponse, PerResponse, PerToken
+from rlzoo.types.fields import (
+    Declaration,
+    Named,
+    ObjectPerResponse,
+    PerResponse,
+    PerToken,
+    TuplePerResponse,
+)
 from rlzoo.types.rollouts import FIELDS
 
 REQUIRED = (  # columns that a replay needs
@@ -109,9 +116,11 @@ def to_columns(
             return {column: to_lists(value, declared.saved_dtype)}
         case PerResponse():
             return {column: pyarrow.array(value.to(declared.saved_dtype).numpy())}
+        case TuplePerResponse() if all(x is None for x in value):
+            return {}
         case ObjectPerResponse():
             items = (declared.item(value, i) for i in range(num_rows))
-            texts = [json.dumps(x) if isinstance(x, dict) else x for x in items]
+            texts = [json.dumps(x) if isinstance(x, dict | list) else x for x in items]
             return {column: pyarrow.array(texts, pyarrow.string())}
     return {column: pyarrow.repeat(pyarrow.scalar(value), num_rows)}
 

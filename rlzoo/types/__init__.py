@@ -27,6 +27,7 @@ from rlzoo.types.rollouts import (
     StoredResponse,
     join_rollouts,
 )
+from rlzoo.types.turns import Turn, turn_tokens
 
 __all__ = [
     "ACCEPTED",
@@ -48,8 +49,10 @@ __all__ = [
     "Rollouts",
     "SchedulerFactory",
     "StoredResponse",
+    "Turn",
     "Update",
     "collate",
     "get_cell",
     "join_rollouts",
+    "turn_tokens",
 ]

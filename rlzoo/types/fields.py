@@ -273,6 +273,23 @@ class ObjectPerResponse(Declaration):
         return [self.type_(*x) if isinstance(x, tuple | list) else x for x in saved]
 
 
+class TuplePerResponse(ObjectPerResponse):
+    """A tuple of NamedTuples, or None, for each response: a list of N. The files have its column
+    only if a response has a tuple."""
+
+    def item(self, value: Sequence[Any], i: int) -> list[dict[str, Any]] | None:
+        return None if value[i] is None else [x._asdict() for x in value[i]]
+
+    def from_items(self, items: Sequence[Any], sizes: Sizes) -> list[Any]:
+        return self.load(items)
+
+    def save(self, value: Sequence[Any]) -> list[Any]:
+        return [self.item(value, i) for i in range(len(value))]
+
+    def load(self, saved: Sequence[Any]) -> list[Any]:
+        return [None if item is None else tuple(self.type_(**x) for x in item) for item in saved]
+
+
 @dataclass(frozen=True)
 class Named(Declaration):
     """Several values of one kind: a dict by name. The files have them as `COLUMN/NAME`."""

@@ -17,9 +17,11 @@ from rlzoo.types.fields import (
     PerToken,
     StepSet,
     StepTotal,
+    TuplePerResponse,
     read_declarations,
 )
 from rlzoo.types.prompts import Prompt
+from rlzoo.types.turns import Turn
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -153,6 +155,8 @@ class Rollouts:
     stored_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column=None)] = None
     # What has trained, if the algorithm added stored responses; set by `prepare_updates`
     with_stored: Annotated[Rollouts | None, PerStep(temporary=True)] = None
+    # [N] the calls of the policy in each episode, in their order; None for a plain response
+    turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
 
     right = renamed_attribute("correct")
     sampler_logprobs = renamed_attribute("engine_logprobs")

@@ -25,7 +25,7 @@ from rlzoo.rollouts.pilot_buffer import PilotBuffer
 from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
 from rlzoo.rollouts.segments import Group, PartialResponse, pack_groups, unpack_groups
 from rlzoo.servers.process import convert_tensors
-from rlzoo.types import Prompt, Rollouts, StoredResponse, collate, join_rollouts
+from rlzoo.types import Prompt, Rollouts, StoredResponse, Turn, collate, join_rollouts
 from rlzoo.types.fields import (
     Named,
     ObjectPerResponse,
@@ -34,6 +34,7 @@ from rlzoo.types.fields import (
     PerToken,
     StepSet,
     StepTotal,
+    TuplePerResponse,
     read_declarations,
 )
 from rlzoo.types.rollouts import FIELDS
@@ -45,7 +46,7 @@ TOKENIZER = SimpleNamespace(decode=lambda ids: " ".join(str(int(i)) for i in ids
 each_seed = pytest.mark.parametrize("seed", range(3))
 
 
-class Turn(NamedTuple):
+class Visit(NamedTuple):
     count: int = 0
     state: str = ""
 
@@ -55,7 +56,7 @@ class Extended(Rollouts):
     echoes: Annotated[list[Tensor] | None, PerToken("int64", saved_as="int32")] = None
     entropies: Annotated[list[Tensor] | None, PerToken("float32", fill=-1)] = None
     depths: Annotated[Tensor | None, PerResponse("int16", fill=3)] = None
-    turns: Annotated[list[Turn | None], ObjectPerResponse(Turn)] = ()
+    visits: Annotated[list[Visit | None], ObjectPerResponse(Visit)] = ()
     probes: Annotated[dict, Named(PerToken("float32"))] = field(default_factory=dict)
     num_retries: Annotated[int, StepTotal()] = 0
 
@@ -74,6 +75,13 @@ def added_fields(monkeypatch):
     add_fields(monkeypatch)
 
 
+def made_up_turns(size, rng):
+    """A turn for each token, all in the sequence that follows the prompt."""
+    rewards = [None, rng.random()]
+    states = [None, f'"{rng.random()}" ü']
+    return tuple(Turn(i, i + 1, None, rng.choice(rewards), rng.choice(states)) for i in range(size))
+
+
 def made_up(declared, default, sizes, rng):
     """A random value of a declared field. Integers are 0 to 2, which suits ids and verdicts."""
 
@@ -90,6 +98,9 @@ def made_up(declared, default, sizes, rng):
             return [numbers(size) for size in sizes]
         case PerResponse():
             return numbers(len(sizes))
+        case TuplePerResponse():
+            turns = [made_up_turns(size, rng) for size in sizes]
+            return [None, *turns[1:]] if turns else []
         case ObjectPerResponse():
             objects = [declared.type_(rng.randrange(99)) for _ in sizes]
             return [None, *objects[1:]] if objects else []

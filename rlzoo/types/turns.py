@@ -1,0 +1,47 @@
+"""The calls of the policy in an episode, and the sequences that they form.
+
+An episode is one response. Its tokens hold all its sequences, one after the other:
+
+    prompt  | response
+    p p p p | a a r r b b | s s s c c
+              ---     ---         ---
+              Turn(0, 2)          Turn(9, 11, context=6)
+                      Turn(4, 6)
+
+The second call continues the first, so both belong to the sequence that follows the prompt. The
+third read only `s s s`, such as a summary, and begins a sequence of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+class Turn(NamedTuple):
+    """One call of the policy in an episode. Positions count the tokens of the response.
+
+    The call sampled `[start:stop]`. It read `[context:start]` and nothing else; with
+    `context=None` it read the prompt and `[0:start]`. Turns with equal `context` form one sequence.
+    """
+
+    start: int
+    stop: int
+    context: int | None = None
+    reward: float | None = None  # of this call; the reward of the episode includes it
+    state: str | None = None  # in which the call began
+
+
+def turn_tokens(
+    prompt_ids: Sequence[int], response_ids: Sequence[int] | Tensor, turn: Turn
+) -> tuple[list[int], list[int]]:
+    """The token ids that a turn read, and those that it wrote."""
+    part = response_ids[turn.context or 0 : turn.stop]
+    ids: list[int] = part.tolist() if hasattr(part, "tolist") else [*part]
+    if turn.context is None:
+        ids = [*prompt_ids, *ids]
+    num_read = len(ids) - (turn.stop - turn.start)
+    return ids[:num_read], ids[num_read:]
