@@ -75,8 +75,8 @@ class ToolRunner:
         self.target = import_path(target) if isinstance(target, str) else target
         if self.target is not None:
             check_environment_class(self.target)
-        tools = [import_path(tool) if isinstance(tool, str) else tool for tool in tools]
-        self.functions = [as_function(tool) for tool in tools]
+        callables = [import_path(tool) if isinstance(tool, str) else tool for tool in tools]
+        self.functions = [as_function(tool) for tool in callables]
         self.max_turns = max_turns
         self.describe = describe
         self.max_result_chars = max_result_chars
