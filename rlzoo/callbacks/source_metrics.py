@@ -4,7 +4,10 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
-from rlzoo.types import Rollouts
+from torch import Tensor
+
+from rlzoo.logs.scores import scored_mean
+from rlzoo.types import UNVERIFIABLE, Rollouts
 
 Metrics = dict[str, float]
 
@@ -43,8 +46,19 @@ def training_columns(rollouts: Rollouts, sources: Sequence[str]) -> Metrics:
 
 
 def training_scores(rollouts: Rollouts) -> Metrics:
-    scores = {"reward": float(rollouts.rewards.double().mean())}
+    scores = {"reward": mean_reward(rollouts)}
     return scores | accept_rate(rollouts) | {"length": float(rollouts.lengths.double().mean())}
+
+
+def mean_reward(rollouts: Rollouts) -> float:
+    """See `scored_mean`."""
+    return scored_mean(rollouts.rewards.double(), rollouts.verdicts == UNVERIFIABLE)
+
+
+def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
+    """[P] float64, the `scored_mean` of each prompt, from rewards and verdicts [P, k]."""
+    means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE)
+    return rewards.double().new_tensor([*means])
 
 
 def accept_rate(rollouts: Rollouts) -> Metrics:

@@ -42,6 +42,7 @@ def suite_metrics(
     num_questions, k = responses.verdicts.shape
     correct = responses.correct
     lengths = responses.lengths.double()
+    unverifiable = float(responses.verdicts.eq(Verdict.UNVERIFIABLE).double().mean())
     if responses.rewards is not None:
         return {
             "questions": num_questions,
@@ -49,6 +50,7 @@ def suite_metrics(
             "reward": estimate_reward(responses.scores)._asdict(),
             "length": float(lengths.mean()),
             "truncated": float(responses.truncated.double().mean()),
+            "unverifiable": unverifiable,
             "by": {column: group_metrics(responses, column) for column in by},
         }
     scores = question_scores(correct)
@@ -60,7 +62,7 @@ def suite_metrics(
         "length_right": float(lengths[correct].mean()),
         "length_wrong": float(lengths[~correct].mean()),
         "truncated": float(responses.truncated.double().mean()),
-        "unverifiable": float(responses.verdicts.eq(Verdict.UNVERIFIABLE).double().mean()),
+        "unverifiable": unverifiable,
     }
     return {
         "questions": num_questions,
@@ -146,13 +148,15 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
 
 def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:
     """Mean rewards of suites, and of the groups of their columns `by`."""
-    rows = [["suite", "questions", "k", "mean reward", "95% interval", "tokens", "truncated"]]
+    head = ["suite", "questions", "k", "mean reward", "95% interval"]
+    rows = [[*head, "tokens", "truncated", "unverifiable"]]
     for name, metrics in suites.items():
-        size = [f"{metrics['length']:.0f}", percent(metrics["truncated"])]
+        shares = [percent(metrics[share]) for share in ("truncated", "unverifiable")]
+        size = [f"{metrics['length']:.0f}", *shares]
         rows.append([name, str(metrics["questions"]), str(metrics["k"]), *reward(metrics), *size])
         for column, values in metrics["by"].items():
             for value, group in values.items():
-                cells = [str(group["questions"]), str(metrics["k"]), *reward(group), "", ""]
+                cells = [str(group["questions"]), str(metrics["k"]), *reward(group), "", "", ""]
                 rows.append([f"{name}, {column}={value}", *cells])
     return markdown_table(rows)
 

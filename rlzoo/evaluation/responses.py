@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.callbacks.source_metrics import prompt_rewards
 from rlzoo.data.rollout_files import (
     MEDIA,
     RolloutWriter,
@@ -61,8 +62,10 @@ class SuiteResponses(NamedTuple):
 
     @property
     def scores(self) -> Tensor:
-        """[Q] float64, the share of correct responses, or the mean reward without verdicts."""
-        return (self.correct if self.rewards is None else self.rewards).double().mean(1)
+        """[Q] float64, the share of correct responses, or without verdicts the `scored_mean`."""
+        if self.rewards is None:
+            return self.correct.double().mean(1)
+        return prompt_rewards(self.rewards, self.verdicts)
 
 
 class StoredResponses(NamedTuple):

@@ -6,10 +6,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 
 from rlzoo.errors import UserError
+from rlzoo.logs.scores import scored_mean
 
 CURRENT = "_asked.json"  # ids of the current questions; the folder may have others
 
@@ -70,9 +72,15 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
     for row in table.to_pylist():
         groups.setdefault(row["prompt_id"], []).append(row)
     k = k or min(map(len, groups.values()))
-    scores = {"reward": {id_: fmean(x["reward"] for x in rows[:k]) for id_, rows in groups.items()}}
+    scores = {"reward": {id_: question_reward(rows[:k]) for id_, rows in groups.items()}}
     if all(table["verdict"].to_pylist()):
         correct = {id_: [x["verdict"] == "right" for x in rows[:k]] for id_, rows in groups.items()}
         scores["avg"] = {id_: fmean(values) for id_, values in correct.items()}
         scores["pass"] = {id_: float(any(values)) for id_, values in correct.items()}
     return Scores(scores, k)
+
+
+def question_reward(rows: Sequence[dict[str, Any]]) -> float:
+    """The `scored_mean` of the responses to a question."""
+    unscored = np.array([row["verdict"] == "unverifiable" for row in rows])
+    return scored_mean(np.array([row["reward"] for row in rows], float), unscored)

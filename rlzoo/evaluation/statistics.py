@@ -115,10 +115,15 @@ def estimate_reward(rewards: ArrayLike) -> Estimate:
     """The mean reward over questions, whose range is unknown, with Student's interval.
 
     Args:
-        rewards: [Q] float64, mean reward of the responses to each question.
+        rewards: [Q] float64, mean reward of the responses to each question; NaN if none has a
+            score, which leaves the question out.
     """
-    mean, margin = mean_and_margin(rewards)
-    return Estimate(mean, mean - margin, mean + margin, standard_error(rewards))
+    scores = np.asarray(rewards, float)
+    scores = scores[~np.isnan(scores)]
+    if not len(scores):
+        return Estimate(math.nan, math.nan, math.nan, math.nan)
+    mean, margin = mean_and_margin(scores)
+    return Estimate(mean, mean - margin, mean + margin, standard_error(scores))
 
 
 def standard_error(values: ArrayLike) -> float:
@@ -136,10 +141,13 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
 
     Args:
         first, second: [Q] float64 in [0, 1], scores of the same questions, or of the same seeds, in
-            the same order; Q > 1.
+            the same order; Q > 1. A pair with a NaN, which is no score, is left out.
     """
     differences = np.asarray(first, float) - np.asarray(second, float)
+    differences = differences[~np.isnan(differences)]
     count = len(differences)
+    if not count:
+        return Difference(math.nan, math.nan, math.nan, math.nan)
     value = float(differences.mean())
     stderr = standard_error(differences)
     if np.ptp(differences) < 1e-12:  # the t-test needs a variance

@@ -1,6 +1,7 @@
 """Evaluation suites: questions with reference answers, and how responses to them are sampled."""
 
 import logging
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,6 +12,7 @@ from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.assembly.templates import Template, difference
+from rlzoo.callbacks.source_metrics import mean_reward, prompt_rewards
 from rlzoo.callbacks.validation import part_means
 from rlzoo.cluster.processes import is_first
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
@@ -56,7 +58,7 @@ class PreparedSuite(NamedTuple):
             metrics = {name: float(values.mean()) for name, values in scores.items()}
             metrics |= {"low": avg.low, "high": avg.high, "stderr": avg.stderr}
         return metrics | {
-            "reward": float(rollouts.rewards.double().mean()),
+            "reward": mean_reward(rollouts),
             **part_means(rollouts),
             "length": float(rollouts.lengths.double().mean()),
             "truncated": float(rollouts.truncated.double().mean()),
@@ -66,11 +68,16 @@ class PreparedSuite(NamedTuple):
     def group_scores(self, rollouts: Rollouts) -> dict[str, float]:
         """avg@k, or without verdicts the mean reward, for each value of the columns `by`."""
         name = f"avg_at_{self.k}" if rollouts.has_verdicts else "reward"
-        values = rollouts.correct if rollouts.has_verdicts else rollouts.rewards
-        scores = values.double().view(-1, self.k).mean(1).tolist()
+        if rollouts.has_verdicts:
+            scores = rollouts.correct.double().view(-1, self.k).mean(1)
+        else:
+            verdicts = rollouts.verdicts.view(-1, self.k)
+            scores = prompt_rewards(rollouts.rewards.view(-1, self.k), verdicts)
         groups: dict[str, list[float]] = {}
         for column in self.by:
-            for prompt, score in zip(self.prompts, scores, strict=True):
+            for prompt, score in zip(self.prompts, scores.tolist(), strict=True):
+                if math.isnan(score):
+                    continue
                 value = " ".join(str(prompt.row.get(column)).split())
                 groups.setdefault(f"{column}/{value}/{name}", []).append(score)
         return {column: fmean(group) for column, group in sorted(groups.items())}

@@ -1,9 +1,23 @@
-"""What the first, the final and the best score of a run are."""
+"""The mean of scores, and what the first, the final and the best score of a run are."""
 
 import math
 from collections.abc import Iterable
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+
+def scored_mean(rewards: Any, unscored: Any) -> float:
+    """The mean reward of the responses that have a score; NaN if none has.
+
+    An accuracy is no such mean. It counts an unverifiable response as not correct, or a policy
+    could raise it with answers that exceed the verifier's limits.
+
+    Args:
+        rewards: [N] float64, a tensor or an array.
+        unscored: [N] bool, the unverifiable responses.
+    """
+    scores = rewards[~unscored]
+    return float(scores.mean()) if len(scores) else math.nan
 
 
 class ScoreHistory(NamedTuple):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rlzoo.logs.scores import scored_mean
 from rlzoo.report.comparison.curves import Curve
 from rlzoo.report.comparison.results import KINDS, Benchmark, Result, score_column
 
@@ -126,5 +127,6 @@ def make_benchmark(k: int, scores: dict[str, dict[str, float]], ids: Iterable[st
     """A benchmark of some questions, in the order of their ids, from scores by kind and id."""
     order = sorted(ids)
     by_question = {kind: {id_: values[id_] for id_ in order} for kind, values in scores.items()}
-    means = {kind: fmean(values.values()) for kind, values in by_question.items()}
+    arrays = {kind: np.array([*values.values()]) for kind, values in by_question.items()}
+    means = {kind: scored_mean(values, np.isnan(values)) for kind, values in arrays.items()}
     return Benchmark(k, means, by_question)
