@@ -1,8 +1,9 @@
 """Terminal output of a run: progress bars for its phases, and a table with a line for each step."""
 
 import math
+import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from threading import Event, Thread
 from typing import Any
@@ -24,6 +25,8 @@ from rlzoo.logs.pace import RunProgress
 from rlzoo.ranks import rank_status
 
 HEADER_EVERY = 20  # lines, so that the header stays on the screen
+MAX_PARTS = 4  # of the reward, in the table
+PART_COLUMN = re.compile(r"(?:val/)?reward/(?!failed$)([^/]+)")
 NOTEBOOK_SECONDS = 0.5  # between two updates
 HEARTBEAT_SECONDS = 60  # without a terminal, between two lines at most
 DURATION = "duration"  # the format of `format_duration`
@@ -74,6 +77,18 @@ def step_line(metrics: Mapping[str, float], k: int, has_verdicts: bool = True) -
     return " ".join(cells).rstrip()
 
 
+def logged_parts(columns: Iterable[str]) -> list[str]:
+    """The parts of the reward that have one of the columns, of training or of validation."""
+    matches = (PART_COLUMN.fullmatch(column) for column in columns)
+    return [match[1] for match in matches if match]
+
+
+def append_parts(line: str, width: int, cells: Mapping[str, str]) -> str:
+    """A line of the table, which has some width, with a cell for each part of the reward."""
+    texts = (text.rjust(max(7, len(part) + 1)) for part, text in cells.items())
+    return " ".join([line.ljust(width), *texts]).rstrip()
+
+
 def describe_progress(progress: RunProgress) -> str:
     """Such as "step 4 of 6, about 2 min left"."""
     step, total_steps, seconds_left = progress
@@ -112,6 +127,7 @@ class ProgressBars:
         self._live = enabled and self._console.is_terminal
         self._depth = 0
         self._steps = 0
+        self._parts: list[str] = []  # of the reward, in the table
         self._last_line = time.monotonic()
         self._progress = Progress(
             TextColumn("{task.description}"),
@@ -182,12 +198,19 @@ class ProgressBars:
             self.k = k
         if "reward" in metrics or "val/reward" in metrics:
             self.has_verdicts = "accept_rate" in metrics or bool(validated_ks(metrics))
-        if self._steps % HEADER_EVERY == 0:
-            self.print_line(step_header(self.k, self.has_verdicts), style="bold")
+        parts = [*dict.fromkeys([*self._parts, *logged_parts(metrics)])][:MAX_PARTS]
+        header = step_header(self.k, self.has_verdicts)
+        if self._steps % HEADER_EVERY == 0 or parts != self._parts:
+            titles = {part: part for part in parts}
+            self.print_line(append_parts(header, len(header), titles), style="bold")
+        self._parts = parts
         self._steps += 1
         fields = (progress or RunProgress())._asdict()
         estimates = {name: value for name, value in fields.items() if value}
-        self.print_line(step_line({**metrics, **estimates}, self.k, self.has_verdicts))
+        line = step_line({**metrics, **estimates}, self.k, self.has_verdicts)
+        means = {part: metrics.get(f"reward/{part}") for part in parts}
+        cells = {part: "" if mean is None else f"{mean:.3f}" for part, mean in means.items()}
+        self.print_line(append_parts(line, len(header), cells))
 
     def print_responses(self, table: Mapping[str, Sequence[Any]], count: int) -> None:
         """Prints some responses of a rollout step.
