@@ -376,7 +376,7 @@
 - [a study forgets the runs of earlier commands, study.finished_jobs, "seed.isdecimal()", "False", tests/report/test_comparison.py]
 - [labels of the figure are not wrapped, figure.wrap, "num_letters < 1", "True", tests/report/test_figure.py]
 - [equal rewards count as no advantage, diagnosis.missing_signal, "wasted >= 0.5", "True", tests/report/test_report.py]
-- [runs of other settings are seeds, run_labels, "len({*labels}) == len({*settings})", "True", tests/report/test_report.py]
+- [runs of other settings are seeds, setting_labels, "len({*labels}) == len({*settings})", "True", tests/report/test_report.py]
 - [a study takes results of other settings, study.check_settings, "sorted(old) != sorted(new)", "False", tests/cli/test_study.py]
 - [questions that were taken out count, read_responses, "responses[responses['prompt_id'].isin(current)]", responses, tests/evaluation/test_evaluate.py]
 - [what nobody could verify is blamed, plus_minus_one, rollouts.verdicts == int(Verdict.WRONG), ~rollouts.correct, tests/algos/test_algorithms.py]

@@ -11,6 +11,7 @@ checkpoint:
   every: ${sizes.checkpoint_every}  # blocks between two checkpoints; model= sets it; null: by seconds only
   every_seconds: 1800.0  # also save after this many seconds; null: by steps only
   monitor: null          # no best checkpoint, only the last
+  keep_every_n_steps: null  # also keep the checkpoint of every Nth block; null: only the last one
 preemption:
   _target_: rlzoo.callbacks.Preemption
 export:

@@ -1,9 +1,11 @@
 """Finds what gives validation scores another meaning after a resume."""
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
 from rlzoo.config.changes import change_rule
+from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 from rlzoo.values import leaves
 
 SCORE_SETTINGS = (  # prefixes of the settings that a score depends on
@@ -17,6 +19,7 @@ SCORE_SETTINGS = (  # prefixes of the settings that a score depends on
     "datamodule.top_k",
 )
 SUITE_SCHEDULE = (".every", ".k")  # settings of a suite that leave its expected score as it is
+AMOUNTS = ("weight", "wrong")  # settings of a part that say what it pays, not what is correct
 
 
 class ScoreBasis(NamedTuple):
@@ -32,8 +35,11 @@ class ScoreBasis(NamedTuple):
         return cls(fingerprint.get("val"), (record or {}).get("config"))
 
 
-def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> list[str]:
-    """Names what makes earlier scores incomparable; empty if they can be compared.
+def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> dict[str, list[str]]:
+    """Names what makes earlier scores incomparable, by the column of metrics.csv that marks it.
+
+    The accuracy depends on fewer settings than the reward: a part that does not decide correctness
+    may come and go, and so may weights. Empty if all scores can be compared.
 
     Args:
         monitor: the column that chooses the best checkpoint. If it belongs to a suite, the settings
@@ -42,20 +48,51 @@ def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> list[str
     changes = []
     if before.questions and now.questions and before.questions != now.questions:
         changes.append("the validation questions")
+    reward_changes = []
     if before.config and now.config:
-        keys = changed_keys(before.config, now.config)
+        keys = changed_keys(before.config, now.config, only_verdicts=True)
         changes += [key for key in keys if affects_score(key, monitor)]
-    return changes
+        keys = changed_keys(before.config, now.config, only_verdicts=False)
+        reward_changes = [key for key in keys if affects_score(key, monitor)]
+    if changes:
+        return {RESTARTED: changes}
+    return {REWARD_RESTARTED: reward_changes} if reward_changes else {}
 
 
-def changed_keys(before: dict[str, Any], now: dict[str, Any]) -> list[str]:
+def changed_keys(before: dict[str, Any], now: dict[str, Any], only_verdicts: bool) -> list[str]:
     """Keys with different values. A key that only one side has counts if it names a class; other
     such keys come from another version of rlzoo."""
-    old = comparable_values(before)
-    new = comparable_values(now)
+    old = comparable_values(normalize_rewards(before, only_verdicts))
+    new = comparable_values(normalize_rewards(now, only_verdicts))
     changed = {key for key in old.keys() & new.keys() if old[key] != new[key]}
     classes = {key for key in old.keys() ^ new.keys() if key.endswith("._target_")}
     return sorted(changed | classes)
+
+
+def normalize_rewards(node: Any, only_verdicts: bool) -> Any:
+    """Settings in which each weighted reward has a list as `verdict`, and a weight for each part.
+
+    Args:
+        only_verdicts: leaves out all of a reward that does not decide correctness.
+    """
+    if not isinstance(node, Mapping):
+        return node
+    if not isinstance(node.get("parts"), Mapping):
+        return {key: normalize_rewards(child, only_verdicts) for key, child in node.items()}
+    verdict = node.get("verdict") or "accuracy"
+    deciding = [verdict] if isinstance(verdict, str) else [*verdict]
+    parts = {
+        name: {"weight": 1.0, **part}
+        for name, part in node["parts"].items()
+        if isinstance(part, Mapping)
+    }
+    if only_verdicts:
+        parts = {
+            name: {key: value for key, value in part.items() if key not in AMOUNTS}
+            for name, part in parts.items()
+            if name in deciding
+        }
+    return {**node, "verdict": deciding, "parts": parts}
 
 
 def comparable_values(config: dict[str, Any]) -> dict[str, Any]:

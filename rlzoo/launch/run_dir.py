@@ -211,7 +211,12 @@ def saved_checkpoints(folder: Path) -> list[Path]:
     return sorted(paths, key=lambda path: int(path.stem.removeprefix("step_")))
 
 
-def describe(run_dir: Path, cfg: DictConfig, resumed: dict[str, Any] | None = None) -> None:
+def describe(
+    run_dir: Path,
+    cfg: DictConfig,
+    resumed: dict[str, Any] | None = None,
+    fork: dict[str, Any] | None = None,
+) -> None:
     """Writes `config.yaml` (resolved) and `environment.json` (versions, commit, hardware).
 
     A resume keeps them and adds `config.resume-1.yaml` and `environment.resume-1.json`, with the
@@ -219,6 +224,7 @@ def describe(run_dir: Path, cfg: DictConfig, resumed: dict[str, Any] | None = No
 
     Args:
         resumed: the configuration in the checkpoint that the run resumes.
+        fork: `checkpoint` and `rollout_step` of another run, from which this one branches.
     """
     import torch
 
@@ -239,6 +245,7 @@ def describe(run_dir: Path, cfg: DictConfig, resumed: dict[str, Any] | None = No
         "threads": torch.get_num_threads(),
         "gpus": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())],
         "command": sys.argv,
+        **({"fork": fork} if fork else {}),
     }
     (run_dir / f"environment{suffix}.json").write_text(json.dumps(environment, indent=2) + "\n")
 

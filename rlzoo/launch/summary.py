@@ -219,10 +219,11 @@ def validation_scores(run_dir: Path) -> dict[str, ScoreHistory]:
     as they can be compared with the last ones."""
     metrics = read_metrics(run_dir)
     names = [VAL_REWARD, *(f"{AVG}{k}" for k in validated_ks(metrics))]
-    first_row = first_comparable_row(metrics)
-    columns = {name: metrics[name][first_row:] for name in names if name in metrics}
-    steps = metrics.get("rollout_step", np.zeros(0))[first_row:]
-    histories = {name: score_history(steps, values) for name, values in columns.items()}
+    first_rows = {name: first_comparable_row(metrics, name) for name in names if name in metrics}
+    histories = {
+        name: score_history(metrics["rollout_step"][first:], metrics[name][first:])
+        for name, first in first_rows.items()
+    }
     return {name: history for name, history in histories.items() if history.scores}
 
 

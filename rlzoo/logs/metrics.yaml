@@ -15,6 +15,8 @@ panels:
   pass@k: {unit: "%", scale: 100}
   Validation by task: {unit: "%", scale: 100}
   Parts of the reward: {unit: ""}
+  Parts of the reward in validation: {unit: ""}
+  Longest response: {unit: tokens}
   Loss: {unit: nats per token}
   Entropy: {unit: nats per token}
   KL: {unit: nats per token}
@@ -56,8 +58,11 @@ sections:
       meaning: mean reward, and that of each part if there are several
       curves:
         val/reward: {panel: Reward, label: validation, position: 1}
+        val/reward/PART: {panel: Parts of the reward in validation, label: "{}"}
     - names: [val/length]
       meaning: mean length of the responses, in tokens
+      curves:
+        val/length: {panel: Response length, label: validation, position: 1}
     - names: [val/task/TASK]
       meaning: accuracy on each generated task
       curves:
@@ -73,10 +78,11 @@ sections:
       meaning: >-
         the same for each benchmark of `eval=`
         ([evaluation.md](evaluation.md#validation-during-training))
-    - names: [val/restarted]
+    - names: [val/restarted, val/reward_restarted]
       meaning: >-
-        1 in the first row after a resume that [changed what the score
-        means](resuming.md#changing-settings-on-resume)
+        1 in the first row after a resume that [changed what the scores
+        mean](resuming.md#scores-after-a-change): all of them, or only the reward. This row repeats
+        the `rollout_step` of the checkpoint
     - names: [val/loss]
       meaning: loss on held-out examples (`algo=sft`)
       curves:
@@ -106,8 +112,8 @@ sections:
     - names: [length/mean, length/max]
       meaning: length in tokens
       curves:
-        length/mean: {panel: Response length, label: mean, position: 1}
-        length/max: {panel: Response length, label: maximum, position: 2}
+        length/mean: {panel: Response length, label: training, position: 2}
+        length/max: {panel: Longest response, label: Longest response}
     - names: [num_rollouts, num_groups, budget/min, budget/mean, budget/max]
       meaning: >-
         number of responses; number of prompts that got a response; responses per such prompt.

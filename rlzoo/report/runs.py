@@ -42,8 +42,9 @@ READ_BY = {  # settings whose value counts, the later one first, and the setting
     "algo.critic_lr": "critic_lr",
     "callbacks.validation.every": "val_every",
 }
-IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "report", "debug")  # not compared
+IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "resume", "report", "debug")  # not compared
 SUMMARY_TOTALS = ("responses", "tokens", "updates", "seconds", "planning_share", "pilot_share")
+PART_KEY = re.compile(r"reward\.parts\.[^.]+")  # the beginning of the settings of a reward's part
 MAX_RANK_STEPS = 50  # rollout steps with seconds by rank
 
 Column = list[float | None]  # a value for each row of metrics.csv, None where a cell is empty
@@ -103,6 +104,13 @@ def read_groups(path: Path) -> list[Group]:
     return [Group(*row) for row in rows]
 
 
+class Fork(NamedTuple):
+    """Where a branch leaves its trunk, whose rows of metrics.csv it has up to there."""
+
+    trunk: str  # its name
+    rollout_step: int
+
+
 class Run(NamedTuple):
     """A run, finished or not."""
 
@@ -115,6 +123,16 @@ class Run(NamedTuple):
     @property
     def name(self) -> str:
         return self.folder.resolve().name
+
+    @property
+    def fork(self) -> Fork | None:
+        """None unless the run began with a checkpoint of another one."""
+        fork = self.environment.get("fork")
+        if not fork:
+            return None
+        checkpoint = Path(fork["checkpoint"])
+        is_in_run = checkpoint.parent.name == "checkpoints"
+        return Fork(checkpoint.parts[-3 if is_in_run else -1], fork["rollout_step"])
 
     @property
     def choices(self) -> dict[str, str]:
@@ -151,8 +169,8 @@ class Run(NamedTuple):
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """The same, since the last resume that changed what the validation score means."""
-        values = self.metrics.get(name, [])[first_comparable_row(self.metrics) :]
+        """The same, since the last resume that changed what the column means."""
+        values = self.metrics.get(name, [])[first_comparable_row(self.metrics, name) :]
         return [value for value in values if value is not None]
 
     def score(self) -> str:
@@ -162,14 +180,16 @@ class Run(NamedTuple):
 
     def history(self) -> ScoreHistory:
         """The validation scores that can be compared with the last one."""
-        first = first_comparable_row(self.metrics)
+        first = first_comparable_row(self.metrics, self.score())
         steps, scores = (self.metrics.get(x, [])[first:] for x in ("rollout_step", self.score()))
         return score_history(steps, scores)
 
     def result(self, labels: Labels) -> Result:
         """The costs and scores of these validations, for a comparison."""
-        steps = {*self.history().steps}
-        rows = [i for i, step in enumerate(self.metrics["rollout_step"]) if step in steps]
+        first = first_comparable_row(self.metrics, self.score())
+        cells = zip(self.metrics["rollout_step"], self.metrics.get(self.score(), []), strict=False)
+        by_step = {step: i for i, (step, x) in enumerate(cells) if i >= first and x is not None}
+        rows = [*by_step.values()]  # of a step that was validated again after a resume, the later
         costs = [COST_COLUMNS.get(name, name) for name in COST_NAMES]
         columns = [*costs, f"{AVG}{self.k}", f"{PASS}{self.k}", VAL_REWARD]
         curve = {
@@ -177,6 +197,10 @@ class Run(NamedTuple):
             for name in columns
             if name in self.metrics
         }
+        if "reward" in curve:
+            first = first_comparable_row(self.metrics, VAL_REWARD)
+            rewards = zip(rows, curve["reward"], strict=True)
+            curve["reward"] = [reward if row >= first else math.nan for row, reward in rewards]
         totals = {name: self.summary[name] for name in SUMMARY_TOTALS if name in self.summary}
         return Result(labels, self.config.get("seed"), curve, totals, has_ended=bool(self.summary))
 
@@ -250,8 +274,8 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
     """The value in each run, for all settings that are not equal in all runs.
 
     A setting that belongs to an algorithm, a sampler, a model or data only counts if it differs
-    between runs with the same choice of these. Of several keys with the same name and values, which
-    are copies of one setting, the shortest counts.
+    between runs with the same choice of these, and so it is with a part of the reward. Of several
+    keys with the same name and values, which are copies of one setting, the shortest counts.
     """
     configs = [used_settings(run) for run in runs]
     choices = {name: [run.choices[name] for run in runs] for name in CHOICES}
@@ -264,6 +288,8 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
             continue
         values = [config.get(key) for config in configs]
         choice = choices.get(choice_of_key(key), [""] * len(runs))
+        if (part := PART_KEY.match(key)) and key != (target := f"{part[0]}._target_"):
+            choice = [str(config.get(target)) for config in configs]
         identity = key.rpartition(".")[2], str(values)
         is_different = len({*zip(choice, map(str, values), strict=True)}) > len({*choice})
         if is_different and identity not in copies:
@@ -295,11 +321,25 @@ def choice_of_key(key: str) -> str:
 
 
 def run_labels(runs: Sequence[Run]) -> list[str]:
-    """A label for each run from its differing settings; runs that differ in the seed share it."""
+    """A label for each run from its differing settings; runs that differ in the seed share it.
+
+    Trunks and branches have the names of their folders, unless they are such seeds.
+    """
+    labels = setting_labels(runs)
+    names = [run.name for run in runs]
+    are_distinct = len({*labels}) == len({*names}) == len(runs)
+    return names if are_distinct and any(run.fork for run in runs) else labels
+
+
+def setting_labels(runs: Sequence[Run]) -> list[str]:
+    """The first few settings that tell all runs with different settings apart."""
     columns = []
     for key, values in differing_settings(runs).items():
         name = key.removesuffix("._target_").rpartition(".")[2]
-        columns.append([str(v) if key in CHOICES else f"{name}={v}" for v in values])
+        if PART_KEY.fullmatch(key.removesuffix("._target_")) and len({*values} - {None}) == 1:
+            columns.append([f"with {name}" if v else f"without {name}" for v in values])
+        else:
+            columns.append([str(v) if key in CHOICES else f"{name}={v}" for v in values])
     if not columns:
         return ["equal settings"] * len(runs)
     settings = [*zip(*columns, strict=True)]

@@ -54,13 +54,13 @@ def test_best_and_summary_restart_with_other_questions(tmp_path):
     assert rlzoo.load(run_dir).summary["val_avg_at_2_best"] > 0
     best = (run_dir / "checkpoints" / "best.ckpt").read_bytes()
     output = warm.passed(run_dir, *settings, *RESUME, f"data.val_path={hard}", small=False)
-    assert best_step(run_dir) == 3
+    assert best_step(run_dir) == 2, "the resumed weights, validated on the new questions"
     (earlier,) = run_dir.glob("checkpoints/earlier_best_*")
     assert earlier.read_bytes() == best
     summary = rlzoo.load(run_dir).summary
     assert summary["val_avg_at_2_first"] == summary["val_avg_at_2_best"] == 0
     assert "(the validation questions)" in output
-    assert "Since rollout step 3" in output
+    assert "Since rollout step 2" in output
     assert "from 0.0% to 0.0%, best 0.0%" in str(diagnose(read_run(run_dir)))
 
 
