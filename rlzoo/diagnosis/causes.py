@@ -354,7 +354,8 @@ class HypothesisTest:
 
 
 def first_tokens(row: BatchRow, count: int) -> BatchRow:
-    """A row with the first tokens of its response."""
+    """A row with the first tokens of its response, or of an episode's first sequence."""
+    row = row.sequences()[0]
     generated = None if row.generated is None else row.generated[:count]
     engine_logprobs = torch.as_tensor(row.tokens["engine_logprobs"])[:count]
     tokens = {"engine_logprobs": engine_logprobs}

@@ -302,14 +302,14 @@ def microbatch(
 
 def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
     """Tokens of a microbatch, as `pack` counts them against its budget."""
-    lengths = batch.prompt_lengths + batch.response_lengths
-    return batch.input_ids.numel() if padded else int(lengths.sum())
+    lengths = batch.read_sequences().lengths
+    if not padded:
+        return int(lengths.sum())
+    return len(lengths) * int(lengths.max()) if batch.has_cuts else batch.input_ids.numel()
 
 
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
-    """Tokens of each rollout in the training passes, prompt and response, and of its response
-    alone."""
-    prompts = torch.tensor([len(prompt.token_ids) for prompt in rollouts.prompts])
-    responses = rollouts.lengths
-    lengths = prompts[rollouts.group_ids] + torch.tensor([len(r) for r in rollouts.responses])
-    return lengths[rollouts.needs_forward], responses[rollouts.needs_forward]
+    """Tokens of each sequence in the training passes, and generated tokens of each rollout."""
+    indices = torch.arange(len(rollouts))[rollouts.needs_forward].flatten().tolist()
+    lengths = [length for i in indices for length in rollouts.sequence_lengths(i)]
+    return torch.tensor(lengths, dtype=torch.long), rollouts.lengths[indices]

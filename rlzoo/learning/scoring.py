@@ -54,9 +54,9 @@ def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[int]]])
     """Tokens of a pass that computes each prompt of a microbatch once."""
     tokens = 0
     for batch in itertools.chain(*batches):
-        prompts = {rollouts.prompts[int(rollouts.group_ids[i])].input_key for i in batch}
-        tokens += sum(len(prompt.token_ids) for prompt in prompts)
-        tokens += sum(len(rollouts.responses[i]) for i in batch)
+        rows = [sequence for row in rollouts.rows(batch) for sequence in row.sequences()]
+        tokens += sum(len(prompt.token_ids) for prompt in {row.input_key for row in rows})
+        tokens += sum(len(row.response_ids) for row in rows)
     return tokens
 
 

@@ -89,10 +89,11 @@ def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> 
     """Tokens of the passes over some microbatches of this rank, with a shared prompt once."""
     tokens = 0
     for batch in microbatches:
-        lengths = batch.prompt_lengths + batch.response_lengths
+        _, lengths, prompt_lengths, _ = batch.read_sequences()
+        has_response = lengths > prompt_lengths
         if shares_prompts(algo.policy):
             lengths = lengths - shared_lengths(batch)
-        tokens += int(lengths[batch.response_lengths > 0].sum())
+        tokens += int(lengths[has_response].sum())
     return tokens
 
 

@@ -2,7 +2,8 @@
 
 The [tokens, V] logits never exist at once. All rows of a microbatch form one sequence, with
 attention only within each row, if `rlzoo.models.checks` found that the family supports it. Rows
-with the same prompt then share its tokens. Other families are padded.
+with the same prompt then share its tokens. Other families are padded. An episode of several
+sequences is cut into a row for each, here and nowhere else.
 `rlzoo.models.fast_paths` switches off what is wrong on a device.
 """
 
@@ -411,9 +412,25 @@ def packed_hidden(
 
 
 def shared_lengths(batch: RolloutBatch) -> Tensor:
-    """[B] tokens of the prompt if an earlier row has it too, else 0."""
-    rows = torch.arange(len(batch.prompt_rows), device=batch.prompt_rows.device)
-    return batch.prompt_lengths * (batch.prompt_rows != rows)
+    """[Q] tokens of each sequence's prompt if an earlier sequence has it too, else 0."""
+    sequences = batch.read_sequences()
+    rows = torch.arange(len(sequences.starts), device=sequences.starts.device)
+    return sequences.prompt_lengths * (sequences.prompt_rows != rows)
+
+
+def sequence_inputs(batch: RolloutBatch) -> tuple[Tensor, tuple[Tensor, Tensor]]:
+    """[Q, S] token ids with a row for each sequence, padded on the right with its last token or as
+    the microbatch is; and the [M] rows and [M] positions in them that predict response tokens."""
+    rows, offsets = batch.response_mask.nonzero(as_tuple=True)
+    positions = batch.prompt_lengths[rows] - 1 + offsets
+    if not batch.has_cuts:
+        return batch.input_ids, (rows, positions)
+    starts, lengths, *_ = batch.read_sequences()
+    columns = torch.arange(int(lengths.max()), device=lengths.device)
+    input_ids = batch.input_ids.flatten()[starts[:, None] + columns.minimum(lengths[:, None] - 1)]
+    indices = rows * batch.input_ids.shape[1] + positions
+    sequences = torch.searchsorted(starts, indices, right=True) - 1
+    return input_ids, (sequences, indices - starts[sequences])
 
 
 def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
@@ -421,16 +438,13 @@ def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
 
     Rows that are not packed are padded on the right, where causal attention hides the padding.
     """
-    rows, offsets = batch.response_mask.nonzero(as_tuple=True)
-    positions = batch.prompt_lengths[rows] - 1 + offsets
-    if is_packed(policy):
-        lengths = batch.prompt_lengths + batch.response_lengths
-        is_shared = shares_prompts(policy)
-        shared = (shared_lengths(batch), batch.prompt_rows) if is_shared else None
-        return packed_hidden(policy, batch.input_ids, lengths, (rows, positions), shared)
-    outputs = backbone_of(policy)(input_ids=batch.input_ids, use_cache=False)
-    hidden: Tensor = outputs.last_hidden_state
-    return hidden[rows, positions]
+    input_ids, wanted = sequence_inputs(batch)
+    if not is_packed(policy):
+        hidden: Tensor = backbone_of(policy)(input_ids=input_ids, use_cache=False).last_hidden_state
+        return hidden[wanted]
+    sequences = batch.read_sequences()
+    shared = (shared_lengths(batch), sequences.prompt_rows) if shares_prompts(policy) else None
+    return packed_hidden(policy, input_ids, sequences.lengths, wanted, shared)
 
 
 def response_scores(

@@ -3,12 +3,13 @@
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.vllm_base import read_prompt_logprobs
 from rlzoo.errors import UserError
+from rlzoo.models.logprobs import scatter, sequence_inputs
 from rlzoo.servers.http import Replicas, read_key
 from rlzoo.types import RolloutBatch
 
@@ -54,20 +55,18 @@ class ScoringServer:
 
     def response_logprobs(self, batch: RolloutBatch) -> Tensor:
         """[B, T] log-probs of the generated tokens of a microbatch, 0 elsewhere."""
-        lengths = batch.response_lengths
-        ends = (batch.prompt_lengths + lengths).tolist()
-        ids = batch.input_ids.clamp(max=self.last_token)  # the server may have less padding
-        rows = zip(ids.tolist(), ends, strict=True)
-        logprobs = torch.zeros(batch.response_mask.shape)
-        for i, scores in enumerate(self.score([row[:end] for row, end in rows])):
-            length = int(lengths[i])
-            logprobs[i, :length] = scores[len(scores) - length :]
+        batch = batch.to("cpu")
+        ids, wanted = sequence_inputs(batch)
+        ids = ids.clamp(max=self.last_token)  # the server may have less padding
+        rows = zip(ids.tolist(), batch.read_sequences().lengths.tolist(), strict=True)
+        scores = pad_sequence(self.score([row[:end] for row, end in rows]), batch_first=True)
+        logprobs = scatter(scores[wanted].float(), batch.response_mask)
         if not logprobs.isfinite().all():
             raise ServerError(
                 "algo.teacher: the server's log-probs are not finite. Start it in another"
                 " dtype, such as bfloat16."
             )
-        return logprobs * batch.response_mask.cpu()
+        return logprobs
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
         """Log-probs at temperature 1, nats, of every token but the first of each sequence."""

@@ -496,7 +496,7 @@ def count_targets(row: BatchRow) -> int:
 
 def end_tokens(row: BatchRow) -> list[int]:
     """The last token of each target of a sequence."""
-    spans = [(0, len(row.response_ids))] if row.generated is None else answer_spans(row.generated)
+    spans = target_spans(row)
     return [int(row.response_ids[stop - 1]) for _, stop in spans]
 
 
@@ -529,6 +529,11 @@ def check_example(limits: TokenLimits, name: str, row: BatchRow) -> None:
         )
 
 
+def target_spans(row: BatchRow) -> Sequence[tuple[int, int]]:
+    """Start and stop of each run of tokens in a row's response that trains."""
+    return [(0, len(row.response_ids))] if row.generated is None else answer_spans(row.generated)
+
+
 def correct_responses(
     path: str, key: str, tokenizer: PreTrainedTokenizerBase | None = None
 ) -> list[tuple[Sequence[int], Sequence[int]]]:
@@ -537,10 +542,10 @@ def correct_responses(
     for file in rollout_files(path, key):
         rollouts = read_rollouts(file, 0, tokenizer)
         for i in rollouts.correct.nonzero()[:, 0].tolist():
-            token_ids = rollouts.prompts[int(rollouts.group_ids[i])].token_ids
-            for start, stop in answer_spans(rollouts.masks[i]):
-                response = tuple(rollouts.responses[i].tolist())
-                pairs.append(((*token_ids, *response[:start]), response[start:stop]))
+            for row in rollouts.rows([i])[0].sequences():
+                response = tuple(row.response_ids.tolist())
+                for start, stop in target_spans(row):
+                    pairs.append(((*row.prompt_ids, *response[:start]), response[start:stop]))
     if not pairs:
         raise UserError(f"{key}={path} has no correct response to train on.")
     return pairs

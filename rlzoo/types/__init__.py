@@ -27,7 +27,7 @@ from rlzoo.types.rollouts import (
     StoredResponse,
     join_rollouts,
 )
-from rlzoo.types.turns import Turn, turn_tokens
+from rlzoo.types.turns import Span, Turn, turn_tokens
 
 __all__ = [
     "ACCEPTED",
@@ -48,6 +48,7 @@ __all__ = [
     "RolloutBatch",
     "Rollouts",
     "SchedulerFactory",
+    "Span",
     "StoredResponse",
     "Turn",
     "Update",

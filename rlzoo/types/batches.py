@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from rlzoo.compatibility import renamed_attribute
 from rlzoo.errors import UserError
 from rlzoo.types.prompts import InputKey
+from rlzoo.types.turns import Span
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
+
+CUTS = "cuts"  # [4, Q] the `Sequences` of a microbatch, if they are not its rows
 
 
 class BatchRow(NamedTuple):
@@ -22,11 +25,40 @@ class BatchRow(NamedTuple):
     tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
     generated: Tensor | None = None  # [L] bool, see `Rollouts.generated`
     media_hash: str = ""  # of the prompt
+    spans: tuple[Span, ...] = ()  # the sequences of an episode, unless all tokens follow the prompt
 
     @property
     def input_key(self) -> InputKey:
         """See `Prompt.input_key`."""
         return InputKey(tuple(self.prompt_ids), self.media_hash)
+
+    def sequence(self, span: Span) -> BatchRow:
+        """One sequence of an episode as a row of its own."""
+        from torch import Tensor
+
+        part = slice(span.start, span.stop)
+        prompt_ids = self.prompt_ids
+        if span.context is not None:
+            prompt_ids = self.response_ids[span.context : span.start].tolist()
+        tokens = {
+            name: values[part] if isinstance(values, Tensor) and values.ndim else values
+            for name, values in self.tokens.items()
+        }
+        generated = None if self.generated is None else self.generated[part]
+        return BatchRow(prompt_ids, self.response_ids[part], tokens, generated, self.media_hash)
+
+    def sequences(self) -> list[BatchRow]:
+        """Each sequence as a row of its own."""
+        return [self.sequence(span) for span in self.spans] or [self]
+
+
+class Sequences(NamedTuple):
+    """The Q sequences that a forward pass reads of a microbatch; each [Q] int64."""
+
+    starts: Tensor  # index of its first token in the flattened `input_ids`, ascending
+    lengths: Tensor  # tokens, prompt included
+    prompt_lengths: Tensor
+    prompt_rows: Tensor  # the first sequence whose prompt has the same `input_key`
 
 
 class Credit(NamedTuple):
@@ -59,6 +91,9 @@ class RolloutBatch:
     The loss also gets `rewards` (float32, before `shape_rewards`) and `correct` (bool). Like
     `advantages` they are [B, T]: the value of a response on each of its tokens, and 0 elsewhere.
 
+    A row is a whole episode, however many sequences it has. Only a forward pass needs to know them:
+    see `read_sequences`.
+
     It is no dataclass, since precision plugins cast the tensors of a dataclass to half precision.
     A microbatch without rollouts has one row of weight 0, so that its loss has a gradient of 0.
 
@@ -88,7 +123,7 @@ class RolloutBatch:
         """Raises the error for a missing attribute."""
         if name.startswith("_"):
             raise AttributeError(name)  # `copy` and `pickle` look for such names
-        computed = ", ".join(n for n in self.tensors() if n not in self.ALWAYS) or "none"
+        computed = ", ".join(n for n in self.tensors() if n not in (*self.ALWAYS, CUTS)) or "none"
         raise NoSuchScore(
             f"The loss reads batch.{name}, which was not computed (computed scores: {computed})."
             " Declare it in the algorithm's `scores`, for example"
@@ -99,6 +134,21 @@ class RolloutBatch:
         from torch import Tensor
 
         return {name: value for name, value in vars(self).items() if isinstance(value, Tensor)}
+
+    @property
+    def has_cuts(self) -> bool:
+        """Whether some row of `input_ids` is not one sequence."""
+        return CUTS in vars(self)
+
+    def read_sequences(self) -> Sequences:
+        import torch
+
+        if self.has_cuts:
+            return Sequences(*vars(self)[CUTS])
+        count, width = self.input_ids.shape
+        starts = torch.arange(0, count * width, width, device=self.input_ids.device)
+        lengths = self.prompt_lengths + self.response_lengths
+        return Sequences(starts, lengths, self.prompt_lengths, self.prompt_rows)
 
     def to(self, device: torch.device | str, **_: object) -> RolloutBatch:
         """The microbatch on a device. Tensors of equal type and shape are copied together, since
@@ -188,6 +238,7 @@ def collate(
     count = max(1, len(rows))
     width = max((len(row.response_ids) for row in rows), default=1)
     total = max((len(row.prompt_ids) + len(row.response_ids) for row in rows), default=2)
+    total = max(1, total)  # an episode without a call may have no token at all
     row_names = (name for row in rows for name in row.tokens)
     per_token = dict.fromkeys(("weights", "advantages", "engine_logprobs", *names, *row_names))
     tensors = {name: torch.zeros(count, width) for name in per_token} | {
@@ -212,4 +263,23 @@ def collate(
         tensors["response_mask"][i, :length] = mask
         for name, values in {"weights": 1.0, **row.tokens}.items():
             tensors[name][i, :length] = values * mask
+    if any(row.spans or not len(row.prompt_ids) for row in rows):
+        tensors[CUTS] = torch.tensor(cut_rows(rows, total)).T.contiguous()
     return RolloutBatch(tensors, divisor)
+
+
+def cut_rows(rows: Sequence[BatchRow], width: int) -> list[tuple[int, int, int, int]]:
+    """The values of `Sequences` for each sequence of rows that are padded to `width` tokens."""
+    table: list[tuple[int, int, int, int]] = []
+    first_rows: dict[InputKey, int] = {}
+    for i, row in enumerate(rows):
+        if not len(row.response_ids):
+            continue
+        start = i * width + len(row.prompt_ids)  # of the response
+        for span in row.spans or [Span(None, 0, len(row.response_ids))]:
+            sequence = row.sequence(span)
+            prompt_length = len(sequence.prompt_ids)
+            length = prompt_length + len(sequence.response_ids)
+            prompt_row = first_rows.setdefault(sequence.input_key, len(table))
+            table.append((start + span.start - prompt_length, length, prompt_length, prompt_row))
+    return table or [(0, 1, 1, 0)]  # as in a microbatch without rows

@@ -21,7 +21,7 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.prompts import Prompt
-from rlzoo.types.turns import Turn
+from rlzoo.types.turns import Span, Turn, sequence_spans
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -259,7 +259,24 @@ class Rollouts:
 
     def num_tokens(self, i: int) -> int:
         """Tokens of rollout i, prompt and response."""
-        return len(self.prompts[int(self.group_ids[i])].token_ids) + len(self.responses[i])
+        return len(self.prompt_ids(i)) + len(self.responses[i])
+
+    def prompt_ids(self, i: int) -> Sequence[int]:
+        """The tokens of rollout i before its response; none if no turn of an episode read them."""
+        turns = self.turns[i]
+        if turns is not None and all(turn.context is not None for turn in turns):
+            return ()
+        return self.prompts[int(self.group_ids[i])].token_ids
+
+    def spans(self, i: int) -> tuple[Span, ...]:
+        """The sequences of episode i; () if all its tokens follow the prompt."""
+        return sequence_spans(self.turns[i], len(self.responses[i]))
+
+    def sequence_lengths(self, i: int) -> list[int]:
+        """Tokens of each sequence of rollout i; their sum is `num_tokens`."""
+        first = -len(self.prompt_ids(i))  # position of the prompt
+        lengths = [x.stop - (first if x.context is None else x.context) for x in self.spans(i)]
+        return lengths or [self.num_tokens(i)]
 
     def store(self, i: int) -> StoredResponse:
         """Response i for a later rollout step. Its tensors are copies, since a view would keep the
@@ -322,9 +339,8 @@ class Rollouts:
             prompt = self.prompts[int(self.group_ids[i])]
             tokens = {name: values[i] for name, values in per_token.items()}
             generated = None if self.generated is None else self.generated[i]
-            rows.append(
-                BatchRow(prompt.token_ids, self.responses[i], tokens, generated, prompt.media_hash)
-            )
+            ids = self.prompt_ids(i), self.responses[i]
+            rows.append(BatchRow(*ids, tokens, generated, prompt.media_hash, self.spans(i)))
         return rows
 
 

@@ -35,6 +35,33 @@ class Turn(NamedTuple):
     state: str | None = None  # in which the call began
 
 
+class Span(NamedTuple):
+    """One sequence of an episode. Positions count the tokens of the response.
+
+    It has `[context:start]` as its prompt, or the episode's prompt if `context` is None, and
+    `[start:stop]` as its response.
+    """
+
+    context: int | None
+    start: int
+    stop: int
+
+
+def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
+    """The sequences of a response of `size` tokens, in the order of its tokens; () if all of them
+    follow the prompt."""
+    starts: dict[int, int] = {}  # by context
+    for turn in turns or ():
+        if turn.context is not None:
+            starts.setdefault(turn.context, turn.start)
+    if not starts:
+        return ()
+    contexts = sorted(starts)
+    stops = [*contexts[1:], size]
+    spans = [Span(x, starts[x], stop) for x, stop in zip(contexts, stops, strict=True)]
+    return (Span(None, 0, contexts[0]), *spans) if contexts[0] else tuple(spans)
+
+
 def turn_tokens(
     prompt_ids: Sequence[int], response_ids: Sequence[int] | Tensor, turn: Turn
 ) -> tuple[list[int], list[int]]:
