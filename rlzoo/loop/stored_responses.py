@@ -14,16 +14,23 @@ from rlzoo.ranks import all_gather
 from rlzoo.types import Rollouts, StoredResponse, join_rollouts
 
 
-def add_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts:
-    """The rollouts, followed by the responses of `algo.stored_responses`; collective."""
+def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts | None:
+    """The responses of `algo.stored_responses`, or None if it has none; collective."""
     if not len(rollouts):
-        return rollouts
+        return None
     responses = algo.stored_responses(rollouts)
     prompt_ids = {prompt.id for prompt in rollouts.prompts}
     if problem := find_problem(responses, prompt_ids) or rank_difference(responses):
         raise UserError(f"{type(algo).__name__}.stored_responses returned {problem}")
-    stored = as_rollouts(responses, rollouts).included()
-    if not len(stored):
+    return as_rollouts(responses, rollouts).included() or None
+
+
+def add_stored_responses(
+    algo: PolicyAlgorithm, rollouts: Rollouts, stored: Rollouts | None
+) -> Rollouts:
+    """The rollouts, followed by the stored responses whose reward counts."""
+    stored = stored and stored.included().without_totals()
+    if not stored:
         return rollouts
     algo.ledger.record_responses("stored", stored.lengths.tolist())
     group_ids = torch.cat([rollouts.group_ids, stored.group_ids])

@@ -24,7 +24,7 @@ from rlzoo.learning.selection import (
 )
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.step_records import at_indices, record_costs, record_results
-from rlzoo.loop.stored_responses import add_stored_responses
+from rlzoo.loop.stored_responses import add_stored_responses, get_stored_responses
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, DeclaredScores, RolloutBatch, Rollouts, Update
 
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
 
 SCORING = "a scoring pass"
+ScoreGroups = Callable[[Sequence[Rollouts]], None]  # as `RolloutGenerator.score_groups`
 
 
 def ignore_progress(n: int) -> None:
@@ -44,15 +45,16 @@ def prepare_updates(
     on_progress: Callable[[int], None] = ignore_progress,
     sampler: Sampler | None = None,
     repeat: Repeat = run_once,
+    score_groups: ScoreGroups | None = None,
 ) -> list[Update]:
     """This rank's microbatches of each update of a rollout step. The sampler may exclude responses
-    from training and weight the others; `repeat` runs the scoring passes."""
+    from training and weight the others; `repeat` runs the scoring passes. `score_groups` is given
+    if the reward compares the responses of a group."""
     sampler = sampler or Sampler()
     passes = algo.logprob_passes
 
     # The responses: those whose reward counts, then stored ones.
-    batch, indices = filter_rollouts(rollouts, algo, sampler)
-    batch = add_stored_responses(algo, batch)
+    batch, indices = collect_responses(rollouts, algo, sampler, score_groups)
     begin_step(algo, batch)
 
     # Those that train, and their weights.
@@ -83,6 +85,18 @@ def prepare_updates(
     record_results(rollouts, batch, indices, advantages)
     record_costs(rollouts, batch, indices, groups, updates, algo)
     return updates
+
+
+def collect_responses(
+    rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler, score_groups: ScoreGroups | None
+) -> tuple[Rollouts, list[int]]:
+    """The result of `filter_rollouts`, with the algorithm's stored responses after the new ones."""
+    batch, indices = filter_rollouts(rollouts, algo, sampler)
+    stored = get_stored_responses(algo, batch)
+    if stored and score_groups:  # they change the rewards of the groups that they join
+        score_groups([rollouts, stored])
+        batch, indices = filter_rollouts(rollouts, algo, sampler)
+    return add_stored_responses(algo, batch, stored), indices
 
 
 def filter_rollouts(

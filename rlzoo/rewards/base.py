@@ -39,15 +39,21 @@ class Scores(NamedTuple):
 class Reward(Protocol):
     """Any callable with this signature: a function, or an object with `__call__` (docs/rewards.md).
 
+    It gets whole groups: all responses to a prompt, side by side. It is called again for a group
+    that gets further responses, and only its last scores train.
+
     A parameter with one of these names receives::
 
         token_ids: list of N tensors [L], the tokens of each response.
         lengths: list of [N] int, tokens of each response.
         global_step: optimizer steps taken by the weights that generated the responses.
+        group_ids: list of [N] int, which count the groups of the call from 0.
+        is_training: False in a validation or an evaluation.
         verdicts: list of [N] Verdict from the part that decides correctness.
         on_progress: a function to call with the number of responses scored so far.
         messages: with tools, what follows the prompt of each response; the last one is its text.
-        environments: with an environment, the instance of each response after its end.
+        environments: with an environment, the instance of each response after its end. Such a
+            reward gets each response once, on the rank of its episode, and so no whole groups.
 
     Optional attributes::
 
@@ -57,6 +63,8 @@ class Reward(Protocol):
         by_response: True if each response is scored independently of the others. Such a reward is
             called with a few responses at a time while others are still being generated. A subclass
             with its own `__call__` must set it again.
+        after_generation: True if a reward `by_response` is to wait until the engine has finished.
+        by_group: True if it is to get one group a call.
         wrong: reward of a wrong response, if every correct one gets 1.
         excludes: True if responses that it gives no reward are excluded from training, also if
             another part decides correctness.

@@ -8,10 +8,11 @@ import torch
 
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Scores
-from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.calling import ScoreTable, Stage
 from rlzoo.rewards.weighted import Progress, WeightedReward
 from rlzoo.sources import source_keys
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.types.score_records import ScoreRecord
 
 # The attributes of a `ScoreTable` that reward functions read
 INPUTS = ("texts", "truncated", "token_ids", "messages", "transcripts", "environments")
@@ -59,6 +60,11 @@ class RewardBySource(WeightedReward):
         )
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
+        self.grouped = [self.label(s, name) for s, x in members for name in x.grouped]
+
+    def split_stages(self) -> list[list[str]]:
+        """None yet: the parts of a source wait for the verdicts of that source only."""
+        return [[] for _ in Stage]
 
     def label(self, source: str | None, part: str) -> str:
         """The name of a part of a source's reward among all parts."""
@@ -77,7 +83,7 @@ class RewardBySource(WeightedReward):
         if not table.subtables:
             for source, rows in self.split(table.prompts).items():
                 prompts = [table.prompts[i] for i in rows]
-                table.subtables[source] = ScoreTable(prompts, table.step), rows
+                table.subtables[source] = ScoreTable(prompts, table.step, table.is_training), rows
         return table.subtables
 
     def connect(self, tokenizer: Any) -> None:
@@ -102,15 +108,24 @@ class RewardBySource(WeightedReward):
             for name in INPUTS:
                 values = getattr(table, name)
                 setattr(subtable, name, [values[i] for i in rows] if values else [])
-            own = [
-                x for x in (*reward.streamed, *reward.deferred) if self.label(source, x) in names
-            ]
+            own = [x for x in reward.call_order if self.label(source, x) in names]
 
             def report(done: int, num_before: int = num_done) -> None:
                 on_progress(num_before + done)
 
             reward.score(subtable, positions, own, report)
             num_done += len(positions)
+
+    def suspend(self, table: ScoreTable) -> list[ScoreRecord]:
+        records: dict[int, ScoreRecord] = {}
+        for source, (subtable, rows) in self.subtables(table).items():
+            records |= zip(rows, self.rewards[source].suspend(subtable), strict=True)
+        self.collect_problems(table)
+        return [records[i] for i in range(len(table.prompts))]
+
+    def resume(self, table: ScoreTable, records: Sequence[ScoreRecord]) -> None:
+        for source, (subtable, rows) in self.subtables(table).items():
+            self.rewards[source].resume(subtable, [records[i] for i in rows])
 
     def total(self, table: ScoreTable) -> Scores:
         rewards = torch.zeros(len(table.prompts))
@@ -122,12 +137,19 @@ class RewardBySource(WeightedReward):
                 table.answers[i] = answer
             for name, values in subtable.values.items():
                 table.column(self.label(source, name))[rows] = values
+        self.collect_problems(table)
+        return Scores(rewards, table.verdicts, table.answers, dict(table.values))
+
+    def collect_problems(self, table: ScoreTable) -> None:
+        """Notes in a table what its sources' rewards have failed on or could not judge."""
+        for source, (subtable, rows) in self.subtables(table).items():
             for name, count in subtable.failed.items():
                 table.failed[self.label(source, name)] = count
+            for i, names in zip(rows, subtable.failed_parts, strict=True):
+                table.failed_parts[i] = [self.label(source, name) for name in names]
             table.unparsed_references += subtable.unparsed_references
             table.has_verdicts &= subtable.has_verdicts
             table.sources_without_verdicts |= subtable.sources_without_verdicts
-        return Scores(rewards, table.verdicts, table.answers, dict(table.values))
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
         """The reason of any reward: a small source must not fail unnoticed among the others."""

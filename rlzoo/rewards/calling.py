@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from functools import partial
 from inspect import signature
 from pkgutil import resolve_name
@@ -16,7 +17,13 @@ from torch import Tensor
 from rlzoo.errors import UserError, describe_raised, one_line
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
 from rlzoo.rewards.frameworks import adapt
-from rlzoo.rewards.inspection import accepted, columns_read, framework, is_model
+from rlzoo.rewards.inspection import (
+    accepted,
+    columns_read,
+    framework,
+    is_model,
+    takes_environments,
+)
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.types import Prompt
 from rlzoo.values import Positive
@@ -31,6 +38,14 @@ class CallTimeout(Exception):
     """A reward did not return within its time limit."""
 
 
+class Stage(IntEnum):
+    """When a part of the reward is called, and with which responses."""
+
+    STREAMED = 0  # with a few at a time, while others are being generated
+    DEFERRED = 1  # with all that a rank has generated, once the engine has finished
+    GROUPED = 2  # with whole groups, after the ranks have exchanged their responses
+
+
 @dataclass
 class Part:
     """A reward function in the sum. Its fields are keys of its node beside those of its target."""
@@ -38,6 +53,7 @@ class Part:
     reward: Callable[..., Any]  # see `Reward`; or a function of TRL or verl
     weight: float = 1.0
     seconds: Positive = 600.0  # wall time of a call; not used if the reward `limits_itself`
+    by_group: bool = False  # one group a call; also if the reward has this attribute
     num_timeouts: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
@@ -60,6 +76,19 @@ class Part:
         self.framework = framework(self.reward)
         self.columns = columns_read(self.reward)
         self.limits_itself = bool(getattr(self.reward, "limits_itself", False))
+        self.by_group = self.by_group or bool(self.mark("by_group"))
+        self.takes_environments = takes_environments(self.reward)
+        if self.by_group and self.takes_environments:
+            raise UserError(
+                f"The reward {self.name} has by_group=True and takes `environments`. An instance"
+                " stays in the process of its episode, and a group may span processes. Read the"
+                " instances in another part of the reward, or read `messages`."
+            )
+        if self.by_group and self.framework == "verl" and not self.takes_lists:
+            raise UserError(
+                f"The reward {self.name} has by_group=True, but takes one response a call. Let it"
+                " take lists, such as `solution_strs` or `completions`, or leave out by_group."
+            )
 
     @property
     def name(self) -> str:
@@ -69,18 +98,39 @@ class Part:
         )
         return f"{named.__module__}.{named.__qualname__}"
 
-    @property
-    def by_response(self) -> bool:
-        """Whether each response is scored independently of the others.
+    def mark(self, name: str) -> bool | None:
+        """An attribute of the reward that says how it is called; None if it has none.
 
-        A subclass with its own `__call__` may compare responses, so it does not inherit the mark.
+        A subclass with its own `__call__` may compare responses, so it inherits no mark.
         """
         for owner in (self.function, *type(self.function).__mro__):
-            if "by_response" in vars(owner):
-                return bool(vars(owner)["by_response"])
+            if name in vars(owner):
+                return bool(vars(owner)[name])
             if "__call__" in vars(owner):
                 break
-        return self.framework == "verl" and "solution_strs" not in signature(self.reward).parameters
+        return None
+
+    @property
+    def takes_lists(self) -> bool:
+        return self.framework != "verl" or "solution_strs" in signature(self.reward).parameters
+
+    @property
+    def by_response(self) -> bool:
+        """Whether each response is scored independently of the others."""
+        mark = self.mark("by_response")
+        return not self.by_group and (not self.takes_lists if mark is None else mark)
+
+    @property
+    def compares(self) -> bool:
+        """Whether the part says that it compares the responses of a group."""
+        return self.by_group or "group_ids" in signature(self.reward).parameters
+
+    @property
+    def stage(self) -> Stage:
+        """The earliest stage in which the part can be called."""
+        if self.by_response:
+            return Stage.DEFERRED if self.mark("after_generation") else Stage.STREAMED
+        return Stage.DEFERRED if self.takes_environments else Stage.GROUPED
 
     def call(self, arguments: Sequence[object], keywords: Mapping[str, object]) -> object:
         """What the reward returns; it runs in a thread that is abandoned after `seconds`.
@@ -152,6 +202,7 @@ class ScoreTable:
 
     prompts: Sequence[Prompt]  # [N] of each response
     step: int = 0  # optimizer steps taken by the weights that generated the responses
+    is_training: bool = False  # whether they are for training, not for a validation or evaluation
 
     def __post_init__(self) -> None:
         count = len(self.prompts)
@@ -168,13 +219,13 @@ class ScoreTable:
         self.answers: list[str | None] = [None] * count
         self.values: dict[str, Tensor] = {}  # by part: [N] float32, NaN without a score
         self.failed: Counter[str] = Counter()  # by part: responses that it failed on
+        self.failed_parts: list[list[str]] = [[] for _ in range(count)]  # of each response
         self.errors: dict[tuple[str, str], str] = {}  # by part and exception: the first message
         self.unparsed_references: list[str] = []  # prompt id of each response it concerns
         self.has_verdicts = True  # see `Rollouts.has_verdicts`
         self.sources_without_verdicts = set[str | None]()
         # By source with its own reward: its responses, and their indices in this table
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
-        self.compared = set[str]()  # deciding parts that returned no verdicts
 
     def column(self, name: str) -> Tensor:
         """[N] float32, the unweighted scores of a part."""
@@ -184,7 +235,7 @@ class ScoreTable:
         """Removes all other responses, which no part may have scored."""
         rows = torch.tensor(indices, dtype=torch.long)
         texts = ("texts", "messages", "transcripts", "answers")
-        for name in ("prompts", "truncated", "token_ids", "environments", *texts):
+        for name in ("prompts", "truncated", "token_ids", "environments", "failed_parts", *texts):
             column = getattr(self, name)
             setattr(self, name, [column[i] for i in indices])
         self.verdicts = self.verdicts[rows]

@@ -10,6 +10,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.rewards.inspection import deciding_parts, mentions, reads_answer
+from rlzoo.rewards.made_up import GROUP_SIZES, made_up_table, try_groups, try_part
 from rlzoo.rewards.math.grading import unusable_reference
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.sources import naming_source
@@ -24,9 +25,17 @@ FORMATTED = (  # in the formats that rewards ask for, after the opening tag
 log = logging.getLogger(__name__)
 
 
-def try_reward(reward: WeightedReward, prompts: Sequence[Prompt], environment: Any = None) -> None:
+def try_reward(
+    reward: WeightedReward,
+    prompts: Sequence[Prompt],
+    environment: Any = None,
+    group_sizes: Sequence[int] = GROUP_SIZES,
+) -> None:
     """Calls custom parts once, with the environment of a policy that has tools, and checks
     reference answers from the whole data set.
+
+    Args:
+        group_sizes: the usual number of responses to a prompt, then others that the run may have.
 
     Raises:
         UserError: a part fails, or more than `reward.max_unverifiable` of the answers cannot be
@@ -35,10 +44,11 @@ def try_reward(reward: WeightedReward, prompts: Sequence[Prompt], environment: A
     if isinstance(reward, RewardBySource):
         for source, indices in reward.split(prompts).items():
             with naming_source(source):
-                try_reward(reward.rewards[source], [prompts[i] for i in indices], environment)
+                own = [prompts[i] for i in indices]
+                try_reward(reward.rewards[source], own, environment, group_sizes)
         return
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
-    check_parts(reward, checked, environment)
+    check_parts(reward, checked, environment, group_sizes)
     if rivals := rival_parts(reward):
         log.warning(
             f"Several parts of the reward could decide whether a response is correct:"
@@ -90,23 +100,27 @@ def describe_verdict(reward: WeightedReward) -> str:
     )
 
 
-def check_parts(reward: WeightedReward, prompts: Sequence[Prompt], environment: Any = None) -> None:
-    """Calls custom parts with made-up responses to three prompts."""
-    table = ScoreTable(prompts[:3])
-    table.texts = [rf"\boxed{{{prompt.answer}}}" for prompt in table.prompts]
-    table.token_ids = [torch.zeros(len(text), dtype=torch.long) for text in table.texts]
+def check_parts(
+    reward: WeightedReward,
+    prompts: Sequence[Prompt],
+    environment: Any = None,
+    group_sizes: Sequence[int] = GROUP_SIZES,
+) -> None:
+    """Calls custom parts with made-up responses: two whole groups, or one response to each of
+    three prompts if a part gets no groups."""
+    table = made_up_table(prompts[:3], 1, has_tools=environment is not None)
     if environment is not None:
         table.environments = [environment.start(prompt)[0] for prompt in table.prompts]
         check_get_reward(reward, table.environments)
-        table.messages = [[{"role": "assistant", "content": text}] for text in table.texts]
-    table.verdicts[:] = int(Verdict.RIGHT)
     for name, part in reward.parts.items():
-        if table.prompts and not part.limits_itself:
-            reward.score_part(table, range(len(table.prompts)), name, lambda done: None)
-            if table.failed[name] == len(table.prompts):
-                raise UserError(next(m for (n, _), m in table.errors.items() if n == name))
-            if environment is None and table.prompts[0].opens_think:
-                check_opening_tag(reward, name, table.prompts[0])
+        if not prompts or part.limits_itself:
+            continue
+        if name in reward.grouped:
+            try_groups(reward, name, prompts, group_sizes, has_tools=environment is not None)
+        else:
+            try_part(reward, name, table)
+        if environment is None and prompts[0].opens_think:
+            check_opening_tag(reward, name, prompts[0], group_sizes[0])
     for instance in table.environments if environment is not None else ():
         environment.release(instance)
 
@@ -123,16 +137,18 @@ def check_get_reward(reward: WeightedReward, instances: Sequence[Any]) -> None:
         )
 
 
-def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt) -> None:
+def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
     """Warns if a part only rewards responses that begin with `<think>`, which the prompt has."""
     openings = ("", "[think]", "<think>")  # the second one is as long as the third
     texts = [opening + text for text in FORMATTED for opening in openings]
+    count = len(texts)
+    texts += texts[:1] * (-count % group_size if name in reward.grouped else 0)
     table = ScoreTable([prompt] * len(texts))
     table.texts = texts
     table.token_ids = [torch.zeros(len(text)).long() for text in texts]
     table.verdicts[:] = int(Verdict.RIGHT)
     reward.score_part(table, range(len(texts)), name, lambda done: None)
-    without, other, tagged = table.column(name).view(-1, len(openings)).unbind(1)
+    without, other, tagged = table.column(name)[:count].view(-1, len(openings)).unbind(1)
     if ((without == other) & (tagged > without)).any():
         reward.warn_once(
             ("opening tag", name),

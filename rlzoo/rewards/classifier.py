@@ -39,6 +39,8 @@ class Classifier:
         UserError: there is no such model or label.
     """
 
+    by_response = True
+    after_generation = True  # it shares the GPU with the engine, and its batches decide rounding
     limits_itself = True  # an error, such as a full GPU, ends the run
     label_hint = "Set reward.label to the one whose probability is the reward."
 

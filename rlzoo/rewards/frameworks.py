@@ -65,6 +65,7 @@ def call_trl(
     trainer_state: TrainerState,
     messages: Sequence[list[dict[str, Any]] | None],
     environments: Sequence[Any],
+    group_ids: Sequence[int],
 ) -> Scores:
     """Calls a function of TRL, which returns a number or None for each response.
 
@@ -96,6 +97,7 @@ def call_trl(
         "log_extra": log_extra,
         "log_metric": log_metric,
     }
+    keywords = named_group_ids(function, group_ids) | keywords  # a column may have the name
     if token_ids:
         keywords["completion_ids"] = [ids.tolist() for ids in token_ids]
     if any(instance is not None for instance in environments):
@@ -170,6 +172,7 @@ def call_verl(
     *,
     messages: Sequence[list[dict[str, Any]] | None],
     transcripts: Sequence[str | None],
+    group_ids: Sequence[int],
 ) -> Scores:
     """Calls a function of verl for each response, or once with lists if it takes `solution_strs`.
 
@@ -197,7 +200,7 @@ def call_verl(
     if "solution_strs" in names:
         plural = {"extra_info": "extra_infos"}
         columns = {plural.get(key, f"{key}s"): [call[key] for call in calls] for key in calls[0]}
-        (returned,) = call_all(function, [columns])
+        (returned,) = call_all(function, [columns | named_group_ids(function, group_ids)])
     else:
         returned = call_all(function, calls)
     results = [r if isinstance(r, dict) else {"score": r} for r in returned]
@@ -215,6 +218,8 @@ def call_openrlhf(
     prompts: Sequence[Prompt],
     texts: Sequence[str],
     truncated: Sequence[bool],
+    *,
+    group_ids: Sequence[int],
 ) -> Scores:
     """Calls a function of OpenRLHF, which reads each response after its prompt.
 
@@ -226,12 +231,19 @@ def call_openrlhf(
         "prompts": questions,
         "labels": [ground_truth(prompt) for prompt in prompts],
     }
-    (returned,) = call_all(function, [columns])
+    (returned,) = call_all(function, [columns | named_group_ids(function, group_ids)])
     result = returned if isinstance(returned, Mapping) else {"rewards": returned}
     verdicts: Any = None
     logged = {name: torch.as_tensor(x).float() for name, x in result.get("extra_logs", {}).items()}
     logged = {name: x if x.ndim else x.repeat(len(texts)) for name, x in logged.items()}
     return Scores(result["rewards"], verdicts, parts=logged)
+
+
+def named_group_ids(function: Callable[..., Any], group_ids: Sequence[int]) -> dict[str, Any]:
+    """The keyword `group_ids` if a function has that parameter. Other frameworks do not pass it, so
+    a function that passes its `**kwargs` on may not expect it."""
+    is_named = "group_ids" in inspect.signature(function).parameters
+    return {"group_ids": list(group_ids)} if is_named else {}
 
 
 def call_all(function: Callable[..., Any], calls: Sequence[Mapping[str, Any]]) -> list[Any]:

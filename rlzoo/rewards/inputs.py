@@ -1,7 +1,7 @@
 """What a reward reads: a response without its stop string, and its own copy of the data."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -23,6 +23,20 @@ def without_stop(text: str, stop_strings: Sequence[str]) -> str:
     string = text[start:end].strip()
     closes = CLOSING.match(string) or (string in PAIRED and text.count(string, 0, start) % 2)
     return text[: end if closes else start]
+
+
+def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[list[int]]:
+    """The indices of the responses to each prompt; `prompts` [N] has that of each response."""
+    groups: dict[str, list[int]] = {}
+    for i in indices:
+        groups.setdefault(prompts[i].id, []).append(i)
+    return [*groups.values()]
+
+
+def number_groups(prompts: Sequence[Prompt]) -> list[int]:
+    """[N] the group of each response, counted from 0; `prompts` [N] has its prompt."""
+    numbers: dict[str, int] = {}
+    return [numbers.setdefault(prompt.id, len(numbers)) for prompt in prompts]
 
 
 def copy_containers(value: Any) -> Any:

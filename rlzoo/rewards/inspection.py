@@ -15,12 +15,13 @@ from typing import Any, TypeVar
 VERL_RESPONSES = ("solution_str", "model_output", "predict_str")  # names for a response
 ONE_RESPONSE = ("completion", "response")  # the same in verifiers and NeMo-RL
 ALL_RESPONSES = {"texts", "completions", "completion_ids", "queries", "solution_strs"}
-# What TRL passes besides the columns of the data
+# What a function of TRL gets besides the columns of the data
 TRL_ARGUMENTS = {
     "prompts",
     "completions",
     "completion_ids",
     "environments",
+    "group_ids",
     "trainer_state",
     "log_extra",
     "log_metric",
@@ -81,6 +82,13 @@ def is_for_swift(reward: object) -> bool:
 def is_model(reward: object) -> bool:
     """Whether a reward is a loaded model of transformers, also a compiled one or one of PEFT."""
     return hasattr(reward, "config") and hasattr(reward, "save_pretrained")
+
+
+def takes_environments(reward: Any) -> bool:
+    """Whether a reward has the parameter `environments`, or takes that key from `**kwargs`."""
+    codes = nested_codes(code_of(reward))
+    is_key = any("environments" in code.co_consts for code in codes)
+    return is_key or "environments" in inspect.signature(reward).parameters
 
 
 def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from queue import Empty, SimpleQueue
 from typing import Any, Self
 
+import torch
 from torch import Tensor
 
 from rlzoo.rewards.base import Scores
@@ -28,9 +29,9 @@ class StreamingScorer:
     """Decodes and scores responses in a thread as they finish.
 
     Parts of the reward that score each response independently (`WeightedReward.streamed`) are
-    called in the thread, with all responses that finished since the last call. The other parts are
-    called once with all responses, in `scores`. How responses are split into calls depends on
-    timing; their scores do not.
+    called in the thread, with all responses that finished since the last call. How responses are
+    split into calls depends on timing; their scores do not. Deferred parts are called once, in
+    `scores`. Parts that get whole groups are left to `rlzoo.rollouts.groups.score_groups`.
 
     Use it as a context manager: leaving it ends the thread.
     """
@@ -41,9 +42,10 @@ class StreamingScorer:
     before_scoring: Callable[[], None] = lambda: None  # called in the thread
     step: int = 0  # optimizer steps taken by the weights that generate
     stop_strings: Sequence[str] = ()
+    is_training: bool = False  # see `ScoreTable`
 
     def __post_init__(self) -> None:
-        self.table = ScoreTable(self.prompts, self.step)
+        self.table = ScoreTable(self.prompts, self.step, self.is_training)
         self.num_received = 0
         self.num_scored = 0
         # The arguments of `add` for each response; None at the end
@@ -87,6 +89,8 @@ class StreamingScorer:
     ) -> Scores:
         """The scores of all N responses in the order of `prompts`; waits for missing ones.
 
+        If parts need whole groups, rewards and verdicts are 0 until these are scored.
+
         Args:
             advance: called with the number of newly scored responses.
             added: the indices of the responses to score, if the others have not ended.
@@ -111,6 +115,8 @@ class StreamingScorer:
                 " call on_response once for each (rlzoo.engines.base.Engine)."
             )
         self.reward.score(self.table, range(count), self.reward.deferred, report)
+        if self.reward.grouped:
+            return Scores(torch.zeros(count), torch.zeros(count, dtype=torch.int8))
         return self.reward.total(self.table)
 
     def _run(self) -> None:

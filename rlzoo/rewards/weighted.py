@@ -12,10 +12,10 @@ from torch import Tensor
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.introspection import checked
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict, is_correct, is_graded
-from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, check_scores
+from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
 from rlzoo.rewards.failures import counted_scores, failure_column
-from rlzoo.rewards.inputs import copy_containers, copy_prompt
+from rlzoo.rewards.inputs import copy_containers, copy_prompt, group_indices, number_groups
 from rlzoo.rewards.inspection import (
     accepted,
     deciding_parts,
@@ -24,9 +24,11 @@ from rlzoo.rewards.inspection import (
     missing_arguments,
     reads_answer,
 )
+from rlzoo.rewards.records import load_scores, to_records
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.targets import Node, build, target_of
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.types.score_records import ScoreRecord
 from rlzoo.values import Share, plain_value
 
 UNNAMED = ""  # the part of a reward that is a single function
@@ -46,7 +48,7 @@ class WeightedReward:
     kind is logged, and the run continues until `reason_to_stop` gives a reason.
 
     Args:
-        parts: by name: a node with `_target_`, its arguments, `weight` and `seconds`; or a `Part`.
+        parts: by name: a node with `_target_`, its arguments and the fields of `Part`; or a `Part`.
             Null is left out.
         verdict: the part that decides correctness. It is called before parts that take `verdicts`.
             Of several, the first that applies to a response decides.
@@ -61,8 +63,7 @@ class WeightedReward:
         on_verifier_trouble: "ignore" never stops it.
 
     Attributes:
-        streamed, deferred: the parts that are called while responses are still being generated, and
-            those that are called once with all responses.
+        streamed, deferred, grouped: the parts of each `Stage`, in the order of their calls.
     """
 
     def __init__(
@@ -90,17 +91,37 @@ class WeightedReward:
         self.whole_text = whole_text
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
-        self.streamed: list[str] = []
-        self.deferred: list[str] = []
-        for name in dict.fromkeys([*self.deciding, *self.parts]):
-            part = self.parts[name]
-            needs_verdicts = accepted(part.adapted, {"verdicts": None})
-            waits = needs_verdicts and {*self.deciding} & {*self.deferred}
-            (self.streamed if part.by_response and not waits else self.deferred).append(name)
+        self.streamed, self.deferred, self.grouped = self.split_stages()
+        self.compared = set[str]()  # deciding parts that have returned no verdicts
         self.logged: set[object] = set()  # keys of `warn_once`
         self.tokenizer: Any = None  # see `connect`
         self.run_length: RunLength | None = None  # set by the training loop
         self.has_totals = False  # whether `total` was called
+
+    def split_stages(self) -> list[list[str]]:
+        """The names of the parts of each `Stage`. A part that takes verdicts waits for them."""
+        stages: list[list[str]] = [[] for _ in Stage]
+        verdict_stage = Stage.STREAMED
+        for name in dict.fromkeys([*self.deciding, *self.parts]):
+            part = self.parts[name]
+            stage = part.stage
+            if accepted(part.adapted, {"verdicts": None}):
+                stage = max(stage, verdict_stage)
+            if stage == Stage.GROUPED and part.takes_environments:
+                raise UserError(
+                    f"The reward {part.name} takes `environments` and `verdicts`, but the instances"
+                    f" are gone when reward.parts.{self.verdict} has judged whole groups. Set"
+                    " `by_response = True` on that function, if it scores each response alone."
+                )
+            if name in self.deciding:
+                verdict_stage = max(stage, verdict_stage)
+            stages[stage].append(name)
+        return stages
+
+    @property
+    def call_order(self) -> list[str]:
+        """The names of all parts."""
+        return [*self.streamed, *self.deferred, *self.grouped]
 
     def connect(self, tokenizer: Any) -> None:
         """Takes the policy's tokenizer, without which `whole_text` has questions as text."""
@@ -118,7 +139,7 @@ class WeightedReward:
         table.texts = list(texts)
         table.truncated = list(truncated)
         table.token_ids = list(token_ids)
-        self.score(table, range(len(prompts)), [*self.streamed, *self.deferred])
+        self.score(table, range(len(prompts)), self.call_order)
         return self.total(table)
 
     def score(
@@ -135,16 +156,44 @@ class WeightedReward:
             on_progress: called with the number of responses that a part has scored so far.
         """
         for name in names:
+            if self.parts[name].stage == Stage.GROUPED:
+                self.score_whole_groups(table, indices, name, on_progress)
+                continue
             remaining = indices
             if name in self.deciding and self.truncated == "wrong":
                 cut_off = [i for i in indices if table.truncated[i]]
                 remaining = [i for i in indices if not table.truncated[i]]
-                zeros = torch.zeros(len(cut_off))
-                wrong = zeros + getattr(self.parts[name].reward, "wrong", 0.0)
-                self.write(table, cut_off, name, Scores(wrong, zeros.char()))
+                self.write_wrong(table, cut_off, name)
             if remaining:
                 self.score_part(table, remaining, name, on_progress)
         on_progress(len(indices))
+
+    def score_whole_groups(
+        self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
+    ) -> None:
+        """Calls a part with groups side by side, or with one at a time."""
+        groups = group_indices(table.prompts, indices)
+        calls = groups if self.parts[name].by_group else [[i for group in groups for i in group]]
+        num_done = 0
+        for members in filter(None, calls):
+
+            def report(done: int, num_before: int = num_done) -> None:
+                on_progress(num_before + done)
+
+            self.score_part(table, members, name, report)
+            num_done += len(members)
+            on_progress(num_done)
+        if name in self.deciding and self.truncated == "wrong":  # it needs them for whole groups
+            cut_off = [i for i in indices if table.truncated[i]]
+            rank = self.deciding.index(name)
+            table.deciders[[i for i in cut_off if table.deciders[i] == rank]] = torch.inf
+            self.write_wrong(table, cut_off, name)
+
+    def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
+        """Gives responses the score that a part has for a wrong one."""
+        zeros = torch.zeros(len(indices))
+        wrong = zeros + getattr(self.parts[name].reward, "wrong", 0.0)
+        self.write(table, indices, name, Scores(wrong, zeros.char()))
 
     def score_part(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
@@ -161,6 +210,8 @@ class WeightedReward:
         keywords: dict[str, object] = {
             "verdicts": [Verdict(v) for v in table.verdicts[list(indices)].tolist()],
             "global_step": table.step,
+            "group_ids": number_groups(arguments[0]),
+            "is_training": table.is_training,
             "trainer_state": TrainerState(table.step, self.run_length),
             "on_progress": on_progress,
             "messages": [copy_containers(table.messages[i]) for i in indices],
@@ -183,6 +234,8 @@ class WeightedReward:
                     self.score_part(table, half, name, on_progress)
                 return
             table.failed[name] += len(indices)
+            for i in indices:
+                table.failed_parts[i].append(name)
             table.column(failure_column(name))[list(indices)] = 1.0
             table.errors.setdefault((name, type(error).__name__), self.message(name, error))
             unknown = torch.full((len(indices),), torch.nan)
@@ -221,7 +274,7 @@ class WeightedReward:
             unjudged = rows[decides & missing & ~is_verdict].tolist()
             table.has_verdicts &= not unjudged
             table.sources_without_verdicts |= {table.prompts[i].source for i in unjudged}
-            table.compared.add(name)
+            self.compared.add(name)
         table.verdicts[rows[decides]] = verdicts[decides]
         table.deciders[rows[decides]] = rank
         for i, answer in zip(indices, scores.answers, strict=False):
@@ -242,14 +295,26 @@ class WeightedReward:
             )
         return is_graded(rewards, reads_answer(part.columns)) | has_answer
 
-    def total(self, table: ScoreTable) -> Scores:
-        """The weighted sums, once all parts have scored all responses; logs failures of parts."""
+    def suspend(self, table: ScoreTable) -> list[ScoreRecord]:
+        """[N] what `resume` needs of a table whose groups are yet to be scored; logs failures."""
+        self.log_failures(table)
+        return to_records(table)
+
+    def resume(self, table: ScoreTable, records: Sequence[ScoreRecord]) -> None:
+        """Gives a new table the scores that its responses had in `suspend`."""
+        load_scores(table, records, [*self.parts])
+
+    def log_failures(self, table: ScoreTable) -> None:
         for key, message in table.errors.items():
             self.warn_once(
                 key,
                 f"{message} The responses of that call get no score from it, which counts as its"
                 " worst score.",
             )
+
+    def total(self, table: ScoreTable) -> Scores:
+        """The weighted sums, once all parts have scored all responses; logs failures of parts."""
+        self.log_failures(table)
         undecided = table.deciders.isinf()
         if all(self.parts[n].framework == "trl" and not table.failed[n] for n in self.deciding):
             # TRL trains on a response as long as one function returns a number for it
@@ -314,7 +379,7 @@ class WeightedReward:
 
     def warn_of_low_rewards(self, table: ScoreTable) -> None:
         """Names the limit for a correct response if rewards differ, but none reaches it."""
-        for name in table.compared:
+        for name in sorted(self.compared):
             part = self.parts[name]
             rewards = table.column(name)
             levels = rewards[rewards.isfinite()].unique().tolist()  # sorted
@@ -389,7 +454,7 @@ def make_part(name: str, part: Any) -> Part:
         )
     node = part if isinstance(part, dict) else plain_value(part)
     node = {"_convert_": "all"} | node  # lists, for code that does not know OmegaConf
-    settings = {key: node.pop(key) for key in ("weight", "seconds") if key in node}
+    settings = {key: node.pop(key) for key in ("weight", "seconds", "by_group") if key in node}
     return Part(make_reward(node), **settings)
 
 

@@ -513,6 +513,16 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         order = shuffled(len(self.train_prompts), self.seed, "golds")
         return [*self.train_prompts.create(np.sort(order[:MAX_ANSWERS])), *self.val_prompts]
 
+    def group_sizes(self) -> list[int]:
+        """The usual number of responses to a prompt, then others that the reward may get."""
+        usual = self.responses_per_prompt
+        sizes = [usual, self.val_responses if self.val_prompts else usual]
+        least, most = self.sampler.bounds(
+            self.prompts_per_allocation, self.responses_per_allocation
+        )
+        sizes += [self.sampler.pilots, max(least, usual - 1), min(most, usual + 1)]
+        return [size for size in dict.fromkeys(sizes) if size > 0]
+
     def replayed(self) -> Rollouts:
         """The recorded rollouts of this rollout step."""
         step = self.rollout_step

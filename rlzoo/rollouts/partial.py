@@ -4,7 +4,7 @@
     every response that has not ended gets up to `partial_rollout_tokens` new tokens
     groups whose responses have all ended are scored and train; the others stay open
 
-Every rank holds all open groups. Within a step, one rank generates and scores a whole group.
+Every rank holds all open groups. Within a step, one rank generates a whole group.
 """
 
 import time
@@ -91,6 +91,7 @@ class PartialRollouts:
             open_groups = remaining_groups(groups, results)
         unparsed_references = [i for result in results for i in result.unparsed_references]
         generator.accept(rollouts, "train", unparsed_references)
+        generator.score_groups([rollouts])
         rollouts.follows_empty_steps = not generator.ledger.has_trained
         record_costs(generator.ledger, params, groups, open_groups, results)
         self.groups = [*open_groups.values()]
@@ -178,7 +179,7 @@ def advance_groups(
     keys = [(i, k) for i, group in groups.items() for k in range(len(group.responses))]
     row_of = {key: row for row, key in enumerate(keys)}
     prompts = [groups[i].prompt for i, _ in keys]
-    scorer = generator.scorer(prompts, params, version)
+    scorer = generator.scorer(prompts, params, version, "train")
 
     def score_group(i: int) -> None:
         for k, response in enumerate(groups[i].responses):

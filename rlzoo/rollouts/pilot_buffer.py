@@ -46,6 +46,11 @@ class PilotBuffer:
             self._saved = None
         return self._pilots
 
+    def pieces(self, data: BudgetPosition) -> list[Rollouts]:
+        """The pilots, if there are any, for the scoring of the groups that they belong to."""
+        pilots = self.waiting(data)
+        return [pilots] if pilots else []
+
     def counts(self, data: BudgetPosition) -> Counter[str]:
         """The number of pilots by prompt id."""
         pilots = self.waiting(data)
@@ -67,6 +72,7 @@ class PilotBuffer:
         if age := rollouts.policy_version - due.policy_version:
             due = with_age(due, age)
         rollouts = concatenate([due, rollouts])
+        generator.score_groups([rollouts])  # those that keep only some of their pilots
         if rollouts.parts:
             generator.reward.recount_failures(rollouts)
         return rollouts

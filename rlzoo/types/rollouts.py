@@ -21,6 +21,7 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.prompts import Prompt
+from rlzoo.types.score_records import ScoreRecord
 from rlzoo.types.turns import Span, Turn, sequence_spans
 
 if TYPE_CHECKING:
@@ -157,6 +158,11 @@ class Rollouts:
     with_stored: Annotated[Rollouts | None, PerStep(temporary=True)] = None
     # [N] the calls of the policy in each episode, in their order; None for a plain response
     turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
+    # [N] what is needed to score a group again; None if no part of the reward compares responses
+    score_records: Annotated[
+        Sequence[ScoreRecord | None],
+        ObjectPerResponse(ScoreRecord, key="score_record", column=None),
+    ] = ()
 
     right = renamed_attribute("correct")
     sampler_logprobs = renamed_attribute("engine_logprobs")

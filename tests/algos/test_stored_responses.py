@@ -99,7 +99,7 @@ def test_wrong_result_of_the_hook_is_explained(result, message, monkeypatch):
     monkeypatch.setattr(stored_responses, "all_gather", lambda own: [own, []])
     algo = replaying("grpo", result, configure=False)
     with pytest.raises(UserError, match=f"GRPO.stored_responses returned .*{message}"):
-        stored_responses.add_stored_responses(algo, recorded_rollouts())
+        stored_responses.get_stored_responses(algo, recorded_rollouts())
 
 
 class Kills(Callback):

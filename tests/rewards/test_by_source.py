@@ -29,6 +29,7 @@ def length(prompts, texts, truncated):
     return [len(text) / 10 for text in texts]
 
 
+exact.by_response = True
 length.by_response = True
 
 

@@ -161,7 +161,7 @@ def test_response_without_a_verdict_trains_as_in_trl():
 def has_verdicts(functions, prompts):
     reward, table = as_reward(functions), ScoreTable(prompts)
     table.texts = TEXTS
-    reward.score(table, range(3), [*reward.streamed, *reward.deferred])
+    reward.score(table, range(3), reward.call_order)
     return table.has_verdicts
 
 

@@ -223,7 +223,7 @@ def compute_score_batched(data_sources, solution_strs, ground_truths, extra_info
 
 def test_batched_function_of_verl_gets_all_responses_of_a_step():
     reward = as_reward(compute_score_batched)
-    assert (reward.streamed, reward.deferred) == ([], [""])
+    assert (reward.streamed, reward.grouped) == ([], [""])
     assert as_reward(compute_score).streamed == [""]  # which is called for each response
 
 

@@ -101,9 +101,9 @@ def test_a_response_on_which_a_part_raises_gets_no_score_from_it(by_response, fa
 @pytest.mark.parametrize(
     ("returned", "message"),
     [
-        ([1.0], r"must return one finite number for each of the 3 responses"),
-        (1.0, "returned one number, 1, for 3 responses. Return a list"),
-        ([1.0, 0.0, float("inf")], "inf for a response to prompt p2"),
+        ([1.0], r"must return one finite number for each of the 16 responses"),
+        (1.0, "returned one number, 1, for 16 responses. Return a list"),
+        ([1.0] * 15 + [float("inf")], "inf for a response to prompt p1"),
     ],
 )
 def test_a_part_that_always_fails_is_an_error_before_generation(returned, message):

@@ -35,7 +35,13 @@ class Draws(RolloutGenerator):
         self.draws: list[tuple[int, list[str], list[int]]] = []
 
     def generate(
-        self, prompts: list, budgets: list[int], stream: str, rollout_step: int, round_: int = 0
+        self,
+        prompts: list,
+        budgets: list[int],
+        stream: str,
+        rollout_step: int,
+        round_: int = 0,
+        joins: object = (),
     ) -> Rollouts:
         self.draws.append((rollout_step, [prompt.id for prompt in prompts], budgets))
         chosen = [(p, n) for p, n in zip(prompts, budgets, strict=True) if n]
@@ -175,7 +181,7 @@ def test_more_prompts_an_epoch_than_there_are_is_refused():
 class Alternating(Draws):
     """Makes every second prompt of a draw right once, so that its group has contrast."""
 
-    def generate(self, *args: object) -> Rollouts:
+    def generate(self, *args: object, joins: object = ()) -> Rollouts:
         rollouts = super().generate(*args)
         once = (rollouts.group_ids % 2 == 0) & (torch.arange(len(rollouts)) % 4 == 0)
         return judged(rollouts, once.float())

@@ -1,0 +1,119 @@
+"""Tries a part of the reward with made-up responses, before a real one is scored."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from rlzoo.errors import UserError
+from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.types import Prompt
+
+GROUP_SIZES = (8,)  # if those of the run are unknown
+
+log = logging.getLogger(__name__)
+
+
+def made_up_table(
+    prompts: Sequence[Prompt], group_size: int, has_tools: bool, first: int = 0
+) -> ScoreTable:
+    """A group for each prompt. Its responses differ in length, and most have the reference answer.
+
+    Args:
+        first: the number of the first group. Texts depend on it, so that groups differ too.
+    """
+    table = ScoreTable([prompt for prompt in prompts for _ in range(group_size)], is_training=True)
+    for i, prompt in enumerate(table.prompts):
+        group, k = divmod(i + first * group_size, group_size)
+        is_correct = k % (group + 2) == 0 if group else k % 3 < 2
+        answer = prompt.answer if is_correct else f"{1000 + group}"
+        reasoning = "So it is. " * (k * (group + 1))
+        table.texts[i] = rf"{reasoning}\boxed{{{answer}}}"
+        table.token_ids[i] = torch.zeros(len(table.texts[i]), dtype=torch.long)
+        table.verdicts[i] = int(Verdict.RIGHT if is_correct else Verdict.WRONG)
+        if has_tools:
+            table.messages[i] = [{"role": "assistant", "content": table.texts[i]}]
+    return table
+
+
+def score_table(reward: WeightedReward, name: str, table: ScoreTable) -> Tensor:
+    """[N] the scores of one part; NaN where it fails."""
+    reward.score(table, range(len(table.prompts)), [name])
+    return table.column(name)
+
+
+def try_part(reward: WeightedReward, name: str, table: ScoreTable) -> None:
+    """Raises a UserError if a part fails on all responses of a table."""
+    score_table(reward, name, table)
+    if table.failed[name] < len(table.prompts):
+        return
+    message = next(text for (part, _), text in table.errors.items() if part == name)
+    num_prompts = len({prompt.id for prompt in table.prompts})
+    if "'environments'" in message and name in reward.grouped:
+        message += " To get the instances of an environment, give it a parameter `environments`."
+    raise UserError(
+        f"{message} This was a check before training, with {len(table.prompts)} made-up responses"
+        f" to {num_prompts} prompts, such as {table.texts[0]!r:.60}."
+    )
+
+
+def try_groups(
+    reward: WeightedReward,
+    name: str,
+    prompts: Sequence[Prompt],
+    group_sizes: Sequence[int],
+    has_tools: bool,
+) -> None:
+    """Tries a part with two whole groups, and warns if it cannot score groups of another size."""
+    usual, *others = group_sizes
+    pair = [*{prompt.id: prompt for prompt in prompts}.values()][:2]
+    if len(pair) == 1:
+        pair.append(replace(pair[0], id=f"{pair[0].id}-2"))
+    try_part(reward, name, made_up_table(pair, usual, has_tools))
+    part = reward.parts[name]
+    for size in others[:2]:
+        if problem := find_size_problem(reward, name, pair, size, has_tools):
+            setting = f"reward.parts.{name}.by_group=true" if name else "its `by_group = True`"
+            fix = (
+                "Let it take the size of a group from the length of its lists."
+                if part.by_group
+                else f"Set {setting}, which gives it one group a call, and let it compare all"
+                " responses of the call. Or give it a parameter `group_ids`."
+            )
+            log.warning(
+                f"The reward {part.name} {problem}. Groups of this run differ in size, by"
+                " datamodule.val_responses or the sampler's budgets, so that some will get wrong"
+                f" scores or none. {fix}"
+            )
+            return
+
+
+def find_size_problem(
+    reward: WeightedReward, name: str, pair: Sequence[Prompt], size: int, has_tools: bool
+) -> str | None:
+    """How a part goes wrong with groups of a size, if it does: each must get the same scores
+    alone as beside another."""
+
+    def score(prompts: Sequence[Prompt], first: int = 0) -> Tensor | None:
+        table = made_up_table(prompts, size, has_tools, first)
+        scores = score_table(reward, name, table)
+        return None if table.failed[name] else scores
+
+    def equal(one: Tensor, other: Tensor) -> bool:
+        return torch.allclose(one, other, atol=1e-4, equal_nan=True)
+
+    together = score(pair)
+    first = score(pair[:1])
+    second = score(pair[1:], first=1)
+    if together is None or first is None or second is None:
+        return f"fails on made-up groups of {size} responses"
+    if equal(together, torch.cat([first, second])):
+        return None
+    again = score(pair)
+    if again is None or not equal(together, again):  # random scores say nothing of neighbours
+        return None
+    return f"scores a made-up group of {size} responses differently beside another group"

@@ -1,0 +1,63 @@
+"""Turns a table of scores into a record for each response and back, so that its scoring can
+continue on another rank or in a later rollout step."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.failures import failure_column
+from rlzoo.types.score_records import ScoreRecord
+
+
+def to_records(table: ScoreTable) -> list[ScoreRecord]:
+    """[N] the responses of a table with their scores so far, without instances of environments."""
+    columns = {name: values.tolist() for name, values in table.values.items()}
+    verdicts = table.verdicts.tolist()
+    deciders = table.deciders.tolist()
+    excluded = table.excluded.tolist()
+    return [
+        ScoreRecord(
+            text=table.texts[i],
+            messages=plain_data(table.messages[i]),
+            transcript=table.transcripts[i],
+            scores={name: values[i] for name, values in columns.items()},
+            verdict=verdicts[i],
+            decider=deciders[i],
+            is_judged=prompt.source not in table.sources_without_verdicts,
+            answer=table.answers[i],
+            is_excluded=excluded[i],
+        )
+        for i, prompt in enumerate(table.prompts)
+    ]
+
+
+def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequence[str]) -> None:
+    """Gives a new table the scores of the records of its responses.
+
+    Args:
+        parts: the names of the reward's parts.
+    """
+    for name in dict.fromkeys(name for record in records for name in record.scores):
+        table.values[name] = torch.tensor([x.scores.get(name, math.nan) for x in records])
+    for name in parts:
+        if failure_column(name) in table.values:
+            table.failed[name] = int(table.values[failure_column(name)].nansum())
+    table.verdicts = torch.tensor([x.verdict for x in records], dtype=torch.int8)
+    table.deciders = torch.tensor([x.decider for x in records])
+    table.excluded = torch.tensor([x.is_excluded for x in records], dtype=torch.bool)
+    table.answers = [x.answer for x in records]
+    pairs = zip(table.prompts, records, strict=True)
+    table.sources_without_verdicts = {prompt.source for prompt, x in pairs if not x.is_judged}
+    table.has_verdicts = not table.sources_without_verdicts
+
+
+def plain_data(value: Any) -> Any:
+    """A value that a checkpoint may hold. Other objects, which a tool may return, become text."""
+    if isinstance(value, Mapping):
+        return {plain_data(key): plain_data(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(plain_data, value))
+    return value if type(value) in (type(None), bool, int, float, str) else str(value)

@@ -1,0 +1,173 @@
+"""Scores whole groups with the parts of a reward that compare responses.
+
+    while generating     each rank scores its responses with the other parts (`StreamingScorer`)
+    exchange             every rank gets all responses, each with its `ScoreRecord`
+    `score_groups`       each rank scores some whole groups, and the ranks exchange the scores
+
+Pilots, further rounds and stored responses change a group after it was scored. It is then scored
+again, by the parts that compare responses only.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import torch
+
+from rlzoo.learning.microbatching import balance
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.progress import ProgressBars
+from rlzoo.ranks import all_gather, world
+from rlzoo.rewards.base import Scores, Verdict
+from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.streaming import increments
+from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.types import Rollouts
+from rlzoo.types.score_records import ScoreRecord
+
+
+class Member(NamedTuple):
+    """A response in its group."""
+
+    rollouts: Rollouts
+    row: int
+    record: ScoreRecord
+
+
+class RankScores(NamedTuple):
+    """What a rank has made of its groups, N responses."""
+
+    scores: Scores
+    failed_parts: list[tuple[str, ...]]  # [N]
+    sources_without_verdicts: set[str | None]
+    unparsed_references: list[str]
+
+
+def score_groups(
+    reward: WeightedReward,
+    pieces: Sequence[Rollouts],
+    stream: str,
+    ledger: Ledger,
+    bars: ProgressBars,
+) -> list[str]:
+    """Scores, in place, the groups that have changed since they were last scored; collective.
+
+    Args:
+        pieces: their responses to the same prompt form a group. Only groups with a response in the
+            last piece are scored. Responses without a record, such as those of a rollout file, keep
+            their reward and are in no group.
+
+    Returns:
+        The prompt id of each response whose reference answer cannot be parsed.
+    """
+    groups = [group for group in find_groups(pieces) if has_changed(group)]
+    rank, num_ranks = world()
+    shares = [sorted(indices) for indices in balance([*map(len, groups)], num_ranks)]
+    rank_groups = [[groups[i] for i in indices] for indices in shares]
+    unparsed_references = list[str]()
+    if groups:
+        members = [member for group in rank_groups[rank] for member in group]
+        step = max(piece.policy_version for piece in pieces)
+        with ledger.phase(f"verifying/{stream}"):
+            with bars.phase("verifying", len(members), "responses") as advance:
+                result = score_members(reward, members, step, stream != "val", increments(advance))
+        with ledger.phase(f"gathering/{stream}"):
+            results: list[RankScores] = all_gather(result)
+        for scored_groups, result in zip(rank_groups, results, strict=True):
+            write_scores(pieces, scored_groups, result)
+            unparsed_references += result.unparsed_references
+        if num_repeated := sum(x.record.group_size > 0 for group in groups for x in group):
+            ledger.counts["rescored_responses"] += num_repeated
+    for piece in pieces:
+        count_failures(piece, reward.grouped)
+    return unparsed_references
+
+
+def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:
+    """The groups of the last piece's responses, each in the order of the pieces."""
+    last = pieces[-1]
+    groups: dict[str, list[Member]] = {last.prompts[i].id: [] for i in last.group_ids.tolist()}
+    for piece in pieces:
+        for row, i in enumerate(piece.group_ids.tolist()):
+            record = piece.score_records[row]
+            if record is not None and piece.prompts[i].id in groups:
+                groups[piece.prompts[i].id].append(Member(piece, row, record))
+    return [*groups.values()]
+
+
+def has_changed(group: Sequence[Member]) -> bool:
+    return any(member.record.group_size != len(group) for member in group)
+
+
+def score_members(
+    reward: WeightedReward,
+    members: Sequence[Member],
+    step: int,
+    is_training: bool,
+    on_progress: Callable[[int], None],
+) -> RankScores:
+    """Calls the parts that compare responses with some whole groups, and adds up all parts."""
+    if not members:  # there are more ranks than groups
+        return RankScores(Scores(torch.zeros(0), torch.zeros(0).char()), [], set(), [])
+    prompts = [x.rollouts.prompts[int(x.rollouts.group_ids[x.row])] for x in members]
+    table = ScoreTable(prompts, step, is_training)
+    table.texts = [x.record.text for x in members]
+    table.messages = [x.record.messages for x in members]
+    table.transcripts = [x.record.transcript for x in members]
+    table.truncated = [bool(x.rollouts.truncated[x.row]) for x in members]
+    table.token_ids = [x.rollouts.responses[x.row] for x in members]
+    reward.resume(table, [x.record for x in members])
+    reward.score(table, range(len(members)), reward.grouped, on_progress)
+    scores = reward.total(table)
+    failed_parts = [tuple(names) for names in table.failed_parts]
+    return RankScores(
+        scores, failed_parts, table.sources_without_verdicts, table.unparsed_references
+    )
+
+
+def write_scores(
+    pieces: Sequence[Rollouts], groups: Sequence[Sequence[Member]], result: RankScores
+) -> None:
+    """Gives the responses of some groups the scores of the rank that has scored them."""
+    members = [member for group in groups for member in group]
+    sizes = [len(group) for group in groups for _ in group]
+    scores = result.scores
+    for piece in pieces:
+        positions = [j for j, member in enumerate(members) if member.rollouts is piece]
+        if not positions:
+            continue
+        rows = [members[j].row for j in positions]
+        records = [*piece.score_records]
+        answers = [*piece.answers]
+        failed_rows = []
+        for j, row in zip(positions, rows, strict=True):
+            record = members[j].record
+            if record.group_size == 0:  # until now only its episode has changed its verdict
+                has_failed = bool(piece.verdicts[row] == Verdict.UNVERIFIABLE)
+                record = record._replace(has_failed_episode=has_failed)
+            if record.has_failed_episode:
+                failed_rows.append(row)
+            records[row] = record._replace(group_size=sizes[j], failed_parts=result.failed_parts[j])
+            answers[row] = scores.answers[j]
+        piece.score_records = records
+        piece.answers = answers
+        piece.rewards[rows] = scores.rewards[positions]
+        piece.verdicts[rows] = scores.verdicts[positions]
+        piece.rewards[failed_rows] = 0.0
+        piece.verdicts[failed_rows] = int(Verdict.UNVERIFIABLE)
+        columns = dict(piece.parts)
+        for name in dict.fromkeys([*columns, *scores.parts]):
+            column = columns.setdefault(name, torch.full((len(piece),), torch.nan))
+            column[rows] = scores.parts[name][positions] if name in scores.parts else torch.nan
+        piece.parts = columns
+        if piece is pieces[-1]:
+            piece.has_verdicts &= not result.sources_without_verdicts
+            piece.sources_without_verdicts |= result.sources_without_verdicts
+
+
+def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:
+    """Counts the responses on which these parts failed when their group was last scored."""
+    records = [record for record in rollouts.score_records if record is not None]
+    if records:
+        others = {name: count for name, count in rollouts.failed.items() if name not in names}
+        rollouts.failed = others | Counter(name for x in records for name in x.failed_parts)

@@ -1,0 +1,80 @@
+"""How parts that take lists are called, and how they are tried before a run."""
+
+import pytest
+import torch
+
+from rlzoo.assembly.rewards import as_reward
+from rlzoo.errors import UserError
+from rlzoo.rewards.calling import Part
+from rlzoo.rewards.checks import try_reward
+from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.types import Prompt
+
+A, B, C = (Prompt(name, f"{name}?", "7") for name in "abc")
+
+
+def only(function, **settings) -> WeightedReward:
+    return WeightedReward({"f": Part(function, **settings)}, verdict="f")
+
+
+@pytest.mark.parametrize(
+    ("by_group", "expected"),
+    [(False, [("1324", [0, 0, 1, 1])]), (True, [("13", [0, 0]), ("24", [0, 0])])],
+)
+def test_groups_come_side_by_side_or_one_a_call(by_group, expected):
+    calls = []
+
+    def number(completions, group_ids):
+        calls.append(("".join(completions), group_ids))
+        return [float(text) for text in completions]
+
+    scores = only(number, by_group=by_group)([A, B, A, B], [*"1234"], [False] * 4)
+    assert calls == expected
+    assert scores.rewards.tolist() == [1, 2, 3, 4]
+
+
+def rank_in_eights(completions):
+    lengths = torch.tensor([len(text) for text in completions]).view(-1, 8)
+    return lengths.argsort(stable=True).argsort().flatten().float()
+
+
+def above_mean(completions):
+    mean = sum(map(len, completions)) / len(completions)
+    return [len(text) - mean for text in completions]
+
+
+def length(completions):
+    return [float(len(text)) for text in completions]
+
+
+def noise(completions):
+    return torch.rand(len(completions))
+
+
+@pytest.mark.parametrize(
+    ("function", "by_group", "sizes", "warning"),
+    [
+        (rank_in_eights, False, [8], None),
+        (rank_in_eights, False, [8, 4], "Set reward.parts.f.by_group=true"),
+        (rank_in_eights, True, [8, 4], "take the size of a group from the length"),
+        (above_mean, False, [8, 4], "differently beside another group"),
+        (above_mean, True, [8, 4], None),
+        (length, False, [8, 4], None),
+        (noise, False, [8, 4], None),
+    ],
+)
+def test_check_says_if_groups_of_other_sizes_go_wrong(function, by_group, sizes, warning, caplog):
+    try_reward(only(function, by_group=by_group), [A, B, C], group_sizes=sizes)
+    assert warning in caplog.text if warning else not caplog.text
+
+
+def test_error_of_the_check_says_that_its_responses_are_made_up():
+    with pytest.raises(UserError, match="12 made-up responses to 2 prompts"):
+        try_reward(as_reward(rank_in_eights), [A, B, C], group_sizes=[6])
+
+
+def test_by_group_is_refused_where_a_call_cannot_have_a_group():
+    with pytest.raises(UserError, match="takes one response a call"):
+        only(lambda solution_str: 1.0, by_group=True)
+    with pytest.raises(UserError, match="by_group=True and takes `environments`"):
+        only(lambda completions, environments: [], by_group=True)
