@@ -31,7 +31,7 @@ class Request(NamedTuple):
     token_ids: tuple[int, ...]
     seeds: tuple[int, ...]  # non-negative, below 2**63
     expected: float = 0.0  # tokens of a response; 0 if unknown
-    max_tokens: int | None = None  # of a response; None: `SamplingParams.max_response_tokens`
+    max_tokens: int | None = None  # of a response, up to `SamplingParams.max_response_tokens`
     # (request, index in it) of the response that `token_ids` end with, before what a tool replied:
     # an engine may still have its keys and values
     continues: tuple[int, int] | None = None
@@ -40,6 +40,7 @@ class Request(NamedTuple):
     prefix: Prefix | None = None
     # See `Prompt`. What an engine has cached for equal tokens holds only if this is equal too.
     media_hash: str = ""
+    stop: StopStrings | None = None  # of this request, beside those of `SamplingParams`
 
 
 class Response(NamedTuple):
@@ -59,6 +60,13 @@ class SamplingParams(NamedTuple):
     top_p: float = 1.0  # 1 excludes no token
     top_k: int = 0  # 0 excludes no token
     stop: StopStrings | None = None  # texts that end a response, as an end token does
+
+
+def stop_strings_of(request: Request, params: SamplingParams) -> StopStrings | None:
+    """All texts that end the responses to a request."""
+    if request.stop is None or params.stop is None:
+        return request.stop or params.stop
+    return params.stop | request.stop
 
 
 def cut_at_stop(response: Response, stop: StopStrings | None) -> Response:
@@ -123,9 +131,10 @@ class FollowUps(Protocol):
     def is_open(self) -> bool: ...
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> Sequence[Request]:
-        """The requests that became ready since the last call, each with one seed.
+        """The requests that became ready since the last call.
 
         Their responses are reported under the indices that follow those of all earlier requests.
+        An engine may start without requests. It ends when it has none, and waiting gives none.
 
         Args:
             wait_for: "any" returns no empty list while a response is being answered. "all" returns

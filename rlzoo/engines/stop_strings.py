@@ -4,6 +4,7 @@ All engines compare the bytes of tokens, so they agree, and a string may begin o
 or span tokens that hold parts of a character. The prompt is not searched.
 """
 
+import copy
 import functools
 import json
 import logging
@@ -11,6 +12,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate
+from typing import Self
 
 from transformers import PreTrainedTokenizerBase
 from transformers.convert_slow_tokenizer import bytes_to_unicode
@@ -41,6 +43,14 @@ class StopStrings:
     def end(self, token_ids: Sequence[int]) -> int | None:
         """The number of tokens that complete the first stop string; None if there is none."""
         return StopSearch(self).add(token_ids)
+
+    def __or__(self, other: "StopStrings") -> Self:
+        """The strings of both, which are of the same tokenizer."""
+        both = copy.copy(self)
+        both.strings = tuple(dict.fromkeys(self.strings + other.strings))
+        both.patterns = [string.encode() for string in both.strings]
+        both.max_bytes = max(self.max_bytes, other.max_bytes)
+        return both
 
 
 class StopSearch:

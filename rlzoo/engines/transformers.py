@@ -31,6 +31,7 @@ from rlzoo.engines.base import (
     SamplingParams,
     checked_weights,
     longest_first,
+    stop_strings_of,
     truncate_logits,
     weights_checksum,
 )
@@ -74,6 +75,7 @@ class PendingResponse(NamedTuple):
     seed: int
     max_tokens: int | None  # None: the limit of all
     start: int = 0  # random numbers of the seed that earlier tokens have used
+    stop: StopStrings | None = None
 
 
 @dataclass(eq=False)
@@ -82,13 +84,12 @@ class Rows:
 
     limit: int  # tokens of the longest response
     stop_ids: Tensor  # tokens that end a response
-    stop_strings: StopStrings | None = None
 
     def __post_init__(self) -> None:
         limit = self.limit
         device = self.stop_ids.device
         self.pending: list[PendingResponse] = []
-        self.searches: list[StopSearch] = []  # [R] if there are stop strings
+        self.searches: dict[PendingResponse, StopSearch] = {}  # of the rows with stop strings
         self.noise = torch.zeros(0, limit, dtype=torch.float64, device=device)  # uniforms
         self.tokens = torch.zeros(0, limit, dtype=torch.long, device=device)
         self.logprobs = torch.zeros(0, limit, device=device)
@@ -105,9 +106,11 @@ class Rows:
     def replace(self, remaining: Tensor, new: Sequence[PendingResponse]) -> Tensor:
         """Drops all but the remaining rows and appends new ones; [N] indices of the new ones."""
         self.pending = [*(self.pending[row] for row in remaining.tolist()), *new]
-        if self.stop_strings is not None:
-            self.searches = [self.searches[row] for row in remaining.tolist()]
-            self.searches += [StopSearch(self.stop_strings) for _ in new]
+        self.searches = {
+            response: self.searches.get(response) or StopSearch(response.stop)
+            for response in self.pending
+            if response.stop is not None
+        }
         columns = ("noise", "tokens", "logprobs", "last_tokens", "lengths", "near_ties", "limits")
         for name in columns:
             old = getattr(self, name)[remaining]
@@ -140,10 +143,11 @@ class Rows:
     def stops(self, rows: Tensor, token: Tensor) -> Tensor:
         """[A] bool: whether the last token of the rows ends the response."""
         is_end_token = torch.isin(token, self.stop_ids)
-        if self.stop_strings is None:
+        if not self.searches:
             return is_end_token
         pairs = torch.stack([rows, token], dim=1).tolist()  # one copy from the GPU
-        completes = [self.searches[row].add([new]) is not None for row, new in pairs]
+        searches = [(self.searches.get(self.pending[row]), new) for row, new in pairs]
+        completes = [bool(search and search.add([new])) for search, new in searches]
         return is_end_token | torch.tensor(completes, dtype=torch.bool, device=token.device)
 
     def _responses(self, rows: Tensor, truncated: Tensor) -> list[tuple[PendingResponse, Response]]:
@@ -160,13 +164,16 @@ class Rows:
         ]
 
 
-def pending_responses(requests: Sequence[Request], start: int = 0) -> list[PendingResponse]:
+def pending_responses(
+    requests: Sequence[Request], params: SamplingParams, start: int = 0
+) -> list[PendingResponse]:
     """The responses of all requests from `start` on, in the order in which they are generated."""
     pending = []
     for i, k in longest_first(requests[start:]):
         request = requests[start + i]
         seed, length = request.prefix or (request.seeds[k], 0)
-        pending.append(PendingResponse(start + i, k, seed, request.max_tokens, length))
+        stop = stop_strings_of(request, params)
+        pending.append(PendingResponse(start + i, k, seed, request.max_tokens, length, stop))
     return pending
 
 
@@ -181,12 +188,17 @@ class Backlog:
     """
 
     def __init__(
-        self, requests: Sequence[Request], add: OnResponse, follow_ups: FollowUps | None
+        self,
+        requests: Sequence[Request],
+        params: SamplingParams,
+        add: OnResponse,
+        follow_ups: FollowUps | None,
     ) -> None:
         self.requests = [*requests]
+        self.params = params
         self.add = add
         self.follow_ups = follow_ups
-        self.unfinished = dict.fromkeys(pending_responses(requests))
+        self.unfinished = dict.fromkeys(pending_responses(requests, params))
         self.most_unfinished = 0
         self.is_in_callback = False
 
@@ -203,7 +215,7 @@ class Backlog:
         self.is_in_callback = True
         self.requests += self.follow_ups.take("all")
         self.is_in_callback = False
-        new = pending_responses(self.requests, first_new)
+        new = pending_responses(self.requests, self.params, first_new)
         self.unfinished |= dict.fromkeys(new)
         self.most_unfinished = max(self.most_unfinished, len(self.unfinished))
         return new
@@ -348,7 +360,7 @@ class TransformersEngine(BaseEngine):
         add: OnResponse,
         follow_ups: FollowUps | None = None,
     ) -> None:
-        backlog = Backlog(requests, add, follow_ups)
+        backlog = Backlog(requests, params, add, follow_ups)
         with packed_weights(self.model):
             while not self._try_to_finish(backlog, params):
                 self._lower_max_rows(backlog, params)
@@ -392,7 +404,7 @@ class TransformersEngine(BaseEngine):
         """Every response, as it finishes. Follow-ups join the rows at times that do not depend on
         how long their tools took, so that a run can be repeated exactly."""
         queue = backlog.restart()
-        rows = Rows(params.max_response_tokens, self.stop_ids, params.stop)
+        rows = Rows(params.max_response_tokens, self.stop_ids)
         reduction = max(1, self.initial_max_rows // self.max_rows)
         prompts = PromptCache(backlog.requests, self._new_decoder, reduction)
         decoder = self._new_decoder()
@@ -404,7 +416,7 @@ class TransformersEngine(BaseEngine):
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
                     for response in turns:
                         row = row_of.get(backlog.requests[response.request].continues or (-1, -1))
-                        if row is None or not decoder.can_read:
+                        if row is None or row in resumed or not decoder.can_read:
                             queue.append(response)
                         else:
                             resumed[row] = response

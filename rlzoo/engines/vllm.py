@@ -7,11 +7,10 @@ once. vLLM is imported at the first weight sync, after Lightning has set up its 
 import itertools
 import logging
 import os
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -26,6 +25,7 @@ from rlzoo.engines.base import (
     SamplingParams,
     checked_weights,
     longest_first,
+    stop_strings_of,
 )
 from rlzoo.engines.vllm_base import (
     StreamedResponse,
@@ -74,6 +74,12 @@ NEWER_ARGUMENTS = {  # of vllm.LLM, by the release that has them first
     (0, 34): {"enable_extensible_kv_cache": False},
 }
 AUTO_SHARE = 0.4  # of a GPU, without a memory forecast; enough for a 1.5B model and its trainer
+
+
+class RunningResponse(NamedTuple):
+    request: int
+    number: int  # among the responses of the request
+    stream: StreamedResponse
 
 
 @checked
@@ -311,60 +317,58 @@ class VLLMEngine(VLLMBase):
         requests, own_slice = gather_requests(requests, self.tensor_parallel)
         count = len(requests)
         engine = self._llm.llm_engine
-        indices = self._enqueue(requests, params)
-        streams = defaultdict[str, StreamedResponse](lambda: StreamedResponse(params.stop))
+        running = self._enqueue(requests, params)
         with self._serving():
             while True:
                 if follow_ups is not None:
                     new = follow_ups.take("no" if engine.has_unfinished_requests() else "any")
-                    indices |= self._enqueue(new, params, count)
+                    running |= self._enqueue(new, params, count)
                     count += len(new)
                 if not engine.has_unfinished_requests():
                     return
-                for request_id, response in self._step(streams):
-                    i, k = indices.pop(request_id)
+                for i, k, response in self._step(running):
                     if i >= own_slice.start and (i < own_slice.stop or follow_ups is not None):
                         add(i - own_slice.start, k, response)
 
-    def _step(self, streams: defaultdict[str, StreamedResponse]) -> list[tuple[str, Response]]:
+    def _step(self, running: dict[str, RunningResponse]) -> list[tuple[int, int, Response]]:
         """Runs one step of vLLM, and aborts the requests that have reached a stop string.
 
         Args:
-            streams: the unfinished responses, by request id.
+            running: the unfinished responses, by request id.
 
         Returns:
-            The finished responses, with their request ids.
+            The finished responses, after the index of their request and their index in it.
         """
         engine = self._llm.llm_engine
         finished = []
         for output in engine.step():
             (part,) = output.outputs
-            stream = streams[output.request_id]
+            i, k, stream = running[output.request_id]
             stream.add(part.finish_reason, part.token_ids, part.logprobs.logprobs)
             if stream.finish_reason is None:
                 continue
             if part.finish_reason is None:
                 engine.abort_request([output.request_id])
-            del streams[output.request_id]
+            del running[output.request_id]
             response = make_response(stream.finish_reason, stream.token_ids, stream.logprobs)
-            finished.append((output.request_id, response))
+            finished.append((i, k, response))
         return finished
 
     def _enqueue(
         self, requests: Sequence[Request], params: SamplingParams, start: int = 0
-    ) -> dict[str, tuple[int, int]]:
-        """Gives vLLM requests, whose indices begin at `start`. The (request, response) of each id
-        that its outputs have."""
+    ) -> dict[str, RunningResponse]:
+        """Gives vLLM requests, whose indices begin at `start`. Their responses, by the ids that
+        its outputs have."""
         import vllm
         from vllm.inputs import tokens_input
         from vllm.sampling_params import RequestOutputKind
 
         shared = self.sampling(params) | {"flat_logprobs": True, "detokenize": False}
-        # Stop strings are searched in the new tokens of each step.
-        kind = RequestOutputKind.FINAL_ONLY if params.stop is None else RequestOutputKind.DELTA
-        indices = {}
+        running = {}
         for i, k in longest_first(requests):
             request = requests[i]
+            stop = stop_strings_of(request, params)  # searched in the new tokens of each step
+            kind = RequestOutputKind.FINAL_ONLY if stop is None else RequestOutputKind.DELTA
             limit = {"max_tokens": request.max_tokens or params.max_response_tokens}
             sampling = vllm.SamplingParams(
                 **shared | limit, seed=request.seeds[k], output_kind=kind
@@ -373,8 +377,8 @@ class VLLMEngine(VLLMBase):
             # Without the salt, the prefix cache would match all equal tokens.
             prompt = tokens_input(list(request.token_ids), cache_salt=request.media_hash or None)
             self._llm.llm_engine.add_request(request_id, prompt, sampling)
-            indices[request_id] = start + i, k
-        return indices
+            running[request_id] = RunningResponse(start + i, k, StreamedResponse(stop))
+        return running
 
 
 def newer_arguments(release: tuple[int, int]) -> dict[str, Any]:

@@ -116,7 +116,7 @@ class Replicas:
         on_result: Callable[[int, Any], None] = lambda index, result: None,
         take_more: Callable[[], Sequence[dict[str, Any]] | None] = lambda: None,
         read: Callable[[int, Any], Any] = lambda index, answer: answer,
-        receive: Receive = receive_text,
+        receiver: Callable[[int], Receive] = lambda index: receive_text,
     ) -> list[Any]:
         """The results of requests, in order. Replicas take them as they become free.
 
@@ -126,8 +126,8 @@ class Replicas:
             take_more: called again and again for further requests, until it returns None.
             read: the result of a request by its index and answer. An error that it raises means
                 that the answer is unusable: the request is repeated.
-            receive: reads an answer with the status 200. If it returns before the answer has ended,
-                the connection is closed.
+            receiver: by the index of a request, the function that reads its answer with the status
+                200. If that returns before the answer has ended, the connection is closed.
 
         Raises:
             ServerError: no replica finishes a request.
@@ -146,7 +146,7 @@ class Replicas:
             async def finish(index: int, body: dict[str, Any]) -> None:
                 while (address := await free.get()) not in self.alive:
                     pass  # it has failed since
-                request = (index, path, body, partial(read, index), receive)
+                request = (index, path, body, partial(read, index), receiver(index))
                 results[index] = await self.ask(session, address, *request)
                 free.put_nowait(address)
                 call_here(lambda: on_result(index, results[index]))

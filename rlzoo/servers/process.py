@@ -6,6 +6,7 @@ calls of `generate`. Requests and responses go through a pipe.
 """
 
 import atexit
+import copy
 import multiprocessing
 import operator
 import signal
@@ -89,10 +90,12 @@ class EngineProcess(TransformersEngine):
     ) -> None:
         self._generating = True
         self._connection.send((list(requests), params, self.version, follow_ups is not None))
+        token_bytes = SharedTokenBytes()
         while (message := self._receive()) is not None:
             if isinstance(message, str):
                 assert follow_ups is not None
-                self._connection.send(list(follow_ups.take(message)))  # type: ignore[arg-type]
+                new = follow_ups.take(message)  # type: ignore[arg-type]
+                self._connection.send([*map(token_bytes.remove, new)])
                 continue
             request, index, response = message
             add(request, index, convert_tensors(response, torch.from_numpy))
@@ -125,6 +128,29 @@ class EngineProcess(TransformersEngine):
             atexit.unregister(self._process.kill)
 
 
+class SharedTokenBytes:
+    """Sends the bytes of a tokenizer's tokens, which take megabytes, only with the first follow-up
+    that has stop strings. Each end of the pipe has one."""
+
+    def __init__(self) -> None:
+        self.sent: dict[int, bytes] = {}
+
+    def remove(self, request: Request) -> Request:
+        if request.stop is None:
+            return request
+        if request.stop.token_bytes is not self.sent:
+            self.sent = request.stop.token_bytes
+            return request
+        stop = copy.copy(request.stop)
+        stop.token_bytes = {}
+        return request._replace(stop=stop)
+
+    def restore(self, request: Request) -> Request:
+        if request.stop is not None:
+            self.sent = request.stop.token_bytes = request.stop.token_bytes or self.sent
+        return request
+
+
 class RemoteFollowUps:
     """The follow-ups of the trainer's process, in the engine's."""
 
@@ -132,11 +158,11 @@ class RemoteFollowUps:
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
+        self.token_bytes = SharedTokenBytes()
 
     def take(self, wait_for: str) -> list[Request]:
         self.connection.send(wait_for)
-        requests: list[Request] = self.connection.recv()
-        return requests
+        return [*map(self.token_bytes.restore, self.connection.recv())]
 
 
 def run_engine(

@@ -38,6 +38,7 @@ from rlzoo.engines.base import (
     ServerError,
     checked_weights,
     longest_first,
+    stop_strings_of,
 )
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.vllm_base import (
@@ -52,7 +53,7 @@ from rlzoo.engines.vllm_base import (
 from rlzoo.errors import UserError, write_error
 from rlzoo.introspection import checked
 from rlzoo.ranks import all_gather, world
-from rlzoo.servers.http import RESUME, ReplicaError, Replicas, read_key, receive_text
+from rlzoo.servers.http import RESUME, Receive, ReplicaError, Replicas, read_key, receive_text
 from rlzoo.servers.weight_transfer import Replica, send_by_nccl
 from rlzoo.values import AtLeast1, Hint, PathText, Positive, Text
 
@@ -307,9 +308,9 @@ class VLLMServerEngine(VLLMBase):
         add: OnResponse,
         follow_ups: FollowUps | None = None,
     ) -> None:
-        order = longest_first(requests)
         shared = self.sampling(params)
-        count = len(requests)
+        known: list[Request] = []
+        order: list[tuple[int, int]] = []  # (request, index in it) of each body
 
         def make_body(request: Request, k: int) -> dict[str, Any]:
             limit = request.max_tokens or params.max_response_tokens
@@ -317,24 +318,29 @@ class VLLMServerEngine(VLLMBase):
             body = {"token_ids": list(request.token_ids), "sampling_params": sampling}
             if request.media_hash:  # else the prefix cache would match all equal tokens
                 body["cache_salt"] = request.media_hash
-            return body if params.stop is None else body | {"stream": True}
+            return body if stop_strings_of(request, params) is None else body | {"stream": True}
+
+        def make_bodies(new: Sequence[Request]) -> list[dict[str, Any]]:
+            indices = [(len(known) + i, k) for i, k in longest_first(new)]
+            known.extend(new)
+            order.extend(indices)
+            return [make_body(known[i], k) for i, k in indices]
 
         def take_follow_ups() -> list[dict[str, Any]] | None:
-            nonlocal count
             if follow_ups is None or not follow_ups.is_open:
                 return None
-            new = follow_ups.take("no")
-            order.extend((count + i, 0) for i in range(len(new)))
-            count += len(new)
-            return [make_body(request, 0) for request in new]
+            return make_bodies(follow_ups.take("no"))
 
-        bodies = [make_body(requests[i], k) for i, k in order]
+        def receiver(index: int) -> Receive:
+            stop = stop_strings_of(known[order[index][0]], params)
+            return receive_text if stop is None else partial(receive_stream, stop)
+
         self._generate(
-            bodies,
+            make_bodies(requests),
             on_result=lambda index, response: add(*order[index], response),
             take_more=take_follow_ups,
             read=lambda _, answer: make_response(*read_tokens(answer)),
-            receive=receive_text if params.stop is None else partial(receive_stream, params.stop),
+            receiver=receiver,
         )
 
     def _generate(self, bodies: list[dict[str, Any]], **callbacks: Any) -> list[Any]:

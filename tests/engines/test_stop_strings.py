@@ -14,7 +14,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.process import EngineProcess
 from tests.conftest import make_tiny_model
 from tests.engines.stopping_model import model_with_stop_strings
-from tests.engines.stops import check_stop_strings, tokens_until_stop
+from tests.engines.stops import check_requests_that_join, check_stop_strings, tokens_until_stop
 
 TEXT = "So x = 12.\n\nQuestion: 答案是四十二。 🙂 Größe </answer> <end> The end"
 
@@ -85,6 +85,7 @@ def test_engine_stops_at_strings(engine_class):
         engine.wake()
         engine.load_weights(make_tiny_model(seed=3).named_parameters(), version=5)
         check_stop_strings(engine, 5)
+        check_requests_that_join(engine, 5)
     finally:
         engine.close()
 

@@ -22,7 +22,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.offload import NoOffload
 from tests.engines.conversations import converse
-from tests.engines.stops import check_stop_strings
+from tests.engines.stops import check_requests_that_join, check_stop_strings
 from tests.engines.vllm_policies import CUDA, EOS, GAP, PARAMS, PROMPTS, gaps, make_policy, requests
 
 pytestmark = pytest.mark.vllm
@@ -233,6 +233,7 @@ def test_a_machine_without_vllm_is_told_what_to_install(folder, tmp_path, monkey
 @on_a_cpu
 def test_stop_strings_end_responses_and_abort_requests(engine):
     check_stop_strings(engine, 5)
+    check_requests_that_join(engine, 5)
     assert not engine._llm.llm_engine.has_unfinished_requests()
     engine.load_weights(make_policy(3).named_parameters(), version=6)  # needs an unused cache
 

@@ -16,7 +16,7 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.weight_transfer import Replica, sync_client
 from tests.engines.conversations import converse
-from tests.engines.stops import check_stop_strings
+from tests.engines.stops import check_requests_that_join, check_stop_strings
 from tests.forked import free_port
 from tests.servers.running_servers import (
     NCCL,
@@ -110,6 +110,7 @@ def test_stop_strings_end_responses_and_abort_requests(replicas, policy_path):
     engine.wake()
     engine.load_weights(policy.named_parameters(), 0)
     check_stop_strings(engine, 0)
+    check_requests_that_join(engine, 0)
 
     stop = StopStrings([*"0123456789aeiou"], load_tokenizer("tiny"))
     before = generated_tokens(address)
