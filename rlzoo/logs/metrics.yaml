@@ -311,6 +311,9 @@ sections:
       meaning: >-
         sequential decoding steps of training and pilots: the most new tokens of a response, summed
         over generation rounds. An engine that cannot decode all its responses at once needs more
+    - names: [rescored_responses]
+      meaning: >-
+        responses that a reward for whole groups scored again, because their group had changed
     - names: [reread_tokens]
       meaning: >-
         with partial rollouts: tokens of prompts and unfinished responses that the engine read again
