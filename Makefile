@@ -163,7 +163,7 @@ lock-cuda: .venv/.created
 
 # Peers that rlzoo is compared with. Each has an environment of its own that sees .venv's packages
 # through a .pth file, so that it takes torch from there.
-PEERS := verl trl openrlhf
+PEERS := verl trl openrlhf trinity-rft
 
 build/oracles/%/.installed: tests/oracles/requirements/%.txt $(STAMP)
 	rm -rf $(@D) && .venv/bin/python -m venv $(@D)

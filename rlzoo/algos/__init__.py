@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from rlzoo.algos.cispo import CISPO as CISPO
     from rlzoo.algos.dppo import DPPO as DPPO
     from rlzoo.algos.gdpo import GDPO as GDPO
+    from rlzoo.algos.gigpo import GiGPO as GiGPO
     from rlzoo.algos.grpo import GRPO as GRPO
     from rlzoo.algos.gspo import GSPO as GSPO
     from rlzoo.algos.iterative_dpo import IterativeDPO as IterativeDPO

@@ -1,4 +1,4 @@
-"""Runs public functions of verl, TRL and OpenRLHF and stores what they return, as numbers.
+"""Runs public functions of verl, TRL, OpenRLHF and Trinity-RFT and stores what they return.
 
 `make oracles` runs it once per peer, each in an environment of its own under build/oracles, and
 first for the inputs, which every peer gets alike. The arrays of data/PEER.npz are named
@@ -36,6 +36,7 @@ VALUE_CLIP = 0.3
 GAE = {"undiscounted": (1.0, 1.0), "discounted": (0.97, 0.9)}  # gamma, lambda
 BETAS = {"beta_0.1": 0.1, "beta_0.5": 0.5}
 OVERLONG = {"buffer_8": (20, 8), "buffer_5": (20, 5)}  # max_length, buffer
+GIGPO = {"scaled": (0.95, 1.0, "std"), "unscaled": (0.8, 0.5, "none")}  # gamma, omega, norm
 
 Arrays = dict[str, Tensor]
 
@@ -93,6 +94,8 @@ def make_inputs() -> Arrays:
         "student_logits": 2 * normal(6, 20),
         "teacher_logits": 2 * normal(6, 20),
         "sampled_tokens": torch.randint(0, 20, (6,), generator=generator),
+        "turn_states": torch.randint(-1, 4, (rows, WIDTH), generator=generator),  # -1: none
+        "turn_rewards": normal(rows, WIDTH),
     }
 
 
@@ -506,10 +509,48 @@ def openrlhf_modules() -> tuple[ModuleType, ModuleType]:
     return tuple(importlib.import_module(f"openrlhf.models.{m}") for m in ("loss", "utils"))
 
 
+# --- Trinity-RFT ----------------------------------------------------------------------------
+
+
+def trinity(x: Arrays) -> Arrays:
+    """GiGPO's advantages, with a turn for each token of the mask. Trinity-RFT compares equal states
+    of all groups, so a state names its group."""
+    gigpo, experience = trinity_modules()
+    places = x["mask"].nonzero().tolist()
+    turns = []
+    for row, step in places:
+        group = int(x["group_ids"][row])
+        state = int(x["turn_states"][row, step])
+        info = {"step_reward": float(x["turn_rewards"][row, step])}
+        info["env_state_hash"] = None if state < 0 else f"{group}/{state}"
+        eid = experience.EID(task=group, run=row, step=step)
+        turns.append(experience.Experience(eid=eid, tokens=[0, 0], info=info))
+    out = {}
+    for label, (gamma, omega, norm) in GIGPO.items():
+        results, _ = gigpo.GiGPOAdvantageFn(omega, gamma, norm)(turns)
+        out[f"gigpo/{label}"] = torch.cat([result.advantages for result in results])
+    return out
+
+
+def trinity_modules() -> tuple[ModuleType, ModuleType]:
+    """GiGPO's module and that of its input, without the packages' `__init__` and Ray."""
+    import importlib
+
+    (root,) = find_spec("trinity").submodule_search_locations
+    for name in ("algorithm", "algorithm.advantage_fn", "buffer"):
+        package = ModuleType(f"trinity.{name}")
+        package.__path__ = [str(Path(root, *name.split(".")))]
+        sys.modules[package.__name__] = package
+    base = type("ExperienceOperator", (), {})
+    sys.modules["trinity.buffer.operators"] = SimpleNamespace(ExperienceOperator=base)
+    names = ("algorithm.advantage_fn.gigpo_advantage", "common.experience")
+    return tuple(importlib.import_module(f"trinity.{name}") for name in names)
+
+
 # --- files ----------------------------------------------------------------------------------
 
 
-PEERS = {"verl": verl, "trl": trl, "openrlhf": openrlhf}
+PEERS = {"verl": verl, "trl": trl, "openrlhf": openrlhf, "trinity-rft": trinity}
 
 
 def save(name: str, arrays: Arrays, header: dict[str, object]) -> None:

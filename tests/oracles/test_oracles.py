@@ -18,6 +18,7 @@ from torch import Tensor
 
 from rlzoo.algos.dppo import probability_mask_loss
 from rlzoo.algos.gdpo import decoupled_advantages
+from rlzoo.algos.gigpo import GiGPO
 from rlzoo.algos.sapo import soft_gate_loss
 from rlzoo.distillation.divergence import token_divergence
 from rlzoo.learning.advantages import (
@@ -40,6 +41,8 @@ from rlzoo.learning.losses import (
 )
 from rlzoo.learning.microbatching import AGGREGATIONS, token_weights
 from rlzoo.rewards.parts import soft_overlong_penalty
+from tests.recorded import recorded_rollouts
+from tests.recorded_episodes import Call, with_calls
 
 MAX_LENGTH = 20
 CLIP = {"clip_low": 0.2, "clip_high": 0.28}
@@ -377,6 +380,25 @@ def test_reinforce_pp_baseline_advantages_are_those_of_verl():
     )
     ours = whiten(centred, given("mask").sum(-1))
     assert_equal(ours, peer_advantages("reinforce_pp_baseline"))
+
+
+@pytest.mark.parametrize(
+    "label, options",
+    [("scaled", {}), ("unscaled", {"gamma": 0.8, "turn_coef": 0.5, "scale_by_std": False})],
+)
+def test_gigpo_advantages_are_those_of_trinity(label, options):
+    episodes = []
+    for row, mask in enumerate(given("mask")):
+        rewards = given("turn_rewards")[row, mask].tolist()
+        states = [None if x < 0 else str(x) for x in given("turn_states")[row, mask].tolist()]
+        episodes.append([Call(0, [7], [3], *pair) for pair in zip(rewards, states, strict=True)])
+    rollouts = with_calls(recorded_rollouts((len(episodes),)), episodes)
+    rollouts.group_ids = given("group_ids")
+    rollouts.rewards = (given("turn_rewards") * given("mask")).sum(-1)
+    advantages = GiGPO("tiny", singleton="reward", **options).compute_advantages(rollouts)
+    ours = torch.cat(advantages)[torch.cat(rollouts.masks)]
+    theirs = stored("trinity-rft")[f"gigpo/{label}"].double()
+    assert_equal(ours, theirs, 1e-5)  # it computes in float32, and divides by 1 + 1e-6 if unscaled
 
 
 def test_gdpo_advantages_are_those_of_verl():

@@ -1,0 +1,115 @@
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rlzoo.algos.grpo import GRPO
+from rlzoo.learning.advantages import group_advantages, group_stats
+from rlzoo.models.source import Policy
+from rlzoo.types import OptimizerFactory, Rollouts, Turn
+from rlzoo.values import LearningRate, NonNegative, Share
+
+log = logging.getLogger(__name__)
+
+ROUNDING = 2 * torch.finfo(torch.float32).eps  # of returns, relative to their episodes' rewards
+
+
+class GiGPO(GRPO):
+    """Group-in-Group Policy Optimization (arXiv:2505.10978): GRPO with credit for each turn.
+
+    A turn has the advantage of its episode, as in GRPO, plus one of its own: its discounted return,
+    standardized among all turns of the group that began in the same state. A turn without a state
+    has only the first, so responses without states train as in GRPO.
+
+    Mean and standard deviation of the rewards count each episode once, as in the paper; released
+    code counts it once for each of its turns. The defaults depart from the paper as GRPO's do.
+
+    Args:
+        policy: the directory or hub name of a model, or a function that builds it.
+        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
+        gamma: discount of a reward for each turn that it comes later.
+        turn_coef: weight of a turn's own advantage, the paper's omega.
+
+    `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
+    """
+
+    def __init__(
+        self,
+        policy: Policy,
+        optimizer: OptimizerFactory | None = None,
+        *,
+        lr: LearningRate | None = None,
+        lora: Mapping[str, Any] | None = None,
+        gamma: Share = 0.95,
+        turn_coef: NonNegative = 1.0,
+        **shared: Any,
+    ) -> None:
+        super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
+        self.gamma = gamma
+        self.turn_coef = turn_coef
+
+    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:  # type: ignore[override]
+        episodes = [turns or () for turns in rollouts.turns]
+        has_states = any(turn.state is not None for turns in episodes for turn in turns)
+        if rollouts.is_first and not has_states:
+            log.warning(
+                "algo=gigpo compares turns that began in the same state, but no turn of this"
+                " rollout step has a state: it trains as algo=grpo. Use an environment= with"
+                " `reset` and `step`, or an agent= that gives its calls a state."
+            )
+        group_ids = self._compared_groups(rollouts)
+        own = turn_advantages(episodes, rollouts.rewards, group_ids, self.gamma, self.scale_by_std)
+        pairs = zip(super().compute_advantages(rollouts), rollouts.masks, strict=True)
+        advantages = [advantage * mask for advantage, mask in pairs]
+        for tokens, turns, values in zip(advantages, episodes, own, strict=True):
+            for turn, value in zip(turns, values.tolist(), strict=True):
+                tokens[turn.start : turn.stop] += self.turn_coef * value
+        return advantages
+
+
+def turn_advantages(
+    episodes: Sequence[Sequence[Turn]],
+    rewards: Tensor,
+    group_ids: Tensor,
+    gamma: float,
+    scale_by_std: bool = True,
+) -> Sequence[Tensor]:
+    """N x [turns] advantage of each turn among those of its group with the same state.
+
+    Args:
+        rewards: [N] of the whole episodes.
+        group_ids: [N] int64.
+    """
+    returns: list[float] = []
+    state_ids: list[int] = []
+    first_turns: dict[tuple[int, str], int] = {}  # by group and state
+    for turns, reward, group in zip(episodes, rewards.tolist(), group_ids.tolist(), strict=True):
+        returns += discounted_returns(turns, reward, gamma)
+        for index, turn in enumerate(turns, len(state_ids)):
+            if turn.state is None:
+                state_ids.append(index)
+            else:
+                state_ids.append(first_turns.setdefault((group, turn.state), index))
+    values = torch.tensor(returns, dtype=torch.float64)
+    states = torch.tensor(state_ids, dtype=torch.long)
+    counts = [len(turns) for turns in episodes]
+    advantages = group_advantages(values, states, scale_by_std=scale_by_std)
+    # Standardizing would magnify what the rounding of large rewards to float32 leaves in a return.
+    stats = group_stats(values, states)
+    largest = group_stats(rewards.abs().repeat_interleave(torch.tensor(counts)), states).high
+    advantages = advantages.where(stats.high - stats.low > ROUNDING * largest, 0.0)
+    return advantages.split_with_sizes(counts)
+
+
+def discounted_returns(turns: Sequence[Turn], episode_reward: float, gamma: float) -> list[float]:
+    """The return from each turn on. The last turn also earns the part of the episode's reward that
+    the rewards of the turns do not account for."""
+    rewards = [turn.reward or 0.0 for turn in turns]
+    if rewards:
+        rewards[-1] += episode_reward - sum(rewards)
+    for index in reversed(range(len(rewards) - 1)):
+        rewards[index] += gamma * rewards[index + 1]
+    return rewards
