@@ -21,6 +21,7 @@ from rlzoo.api.train import load as load
 from rlzoo.api.train import train as train
 from rlzoo.api.trained_run import TrainedRun as TrainedRun
 from rlzoo.assembly.rewards import as_reward as as_reward
+from rlzoo.incentives.runs import why as why
 from rlzoo.rollouts.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.samplers import GRESO as GRESO
 from rlzoo.samplers import GVM as GVM

@@ -16,6 +16,7 @@ COMMANDS = {
     "evaluate": "measures the accuracy of models on benchmarks",
     "curate": "creates a training set from raw questions",
     "report": "writes an HTML page that describes or compares runs",
+    "why": "says what each part of a run's reward teaches",
     "study": "runs variants of a run over seeds",
     "export": "converts a checkpoint to Hugging Face format",
     "grade": "checks whether a response gives the reference answer",

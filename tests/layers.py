@@ -16,6 +16,7 @@ LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "sources",  # `Source`, and the names and weights of sources, for data and rewards
     "cluster",  # which process of a run this is
     "logs",  # costs and their limits, metrics files, progress bars
+    "incentives",  # what each part of a reward teaches
     "models",  # policies, critics, adapters, checkpoints; their logits and log-probs
     "rewards",  # from a response to a reward
     "learning",  # from rewards to updates: advantages, microbatches, losses, optimizer steps

@@ -34,6 +34,7 @@ from rlzoo.data.rollout_files import readable
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
+from rlzoo.incentives.watch import IncentiveWatch, describe_harm
 from rlzoo.launch.training import train
 from rlzoo.learning.advantages import group_stats
 from rlzoo.learning.traits import updates_per_step
@@ -97,6 +98,7 @@ class Trial(Callback):
 
     Attributes:
         gain: of partial rollouts.
+        incentive_watch: has the responses of all steps, more than the run's own watch keeps.
         signals: by prompt template; the first is that of the run.
         seconds: by phase, see `Ledger`.
     """
@@ -105,6 +107,7 @@ class Trial(Callback):
         self.segment_tokens = segment_tokens
         self.is_whole = is_whole
         self.gain: Gain | None = None
+        self.incentive_watch: IncentiveWatch | None = None
         self.signals: dict[str, Signal] = {}
         self.seconds: dict[str, float] = {}
         self.before: dict[str, float] = {}  # spent up to the last step
@@ -118,6 +121,10 @@ class Trial(Callback):
         self.updates_per_step = updates_per_step(algo)
         spent = run.ledger.spent()
         self.seconds = {name: s - self.before.get(name, 0.0) for name, s in spent.items()}
+        if self.incentive_watch is None:
+            parts = run.generator.reward.parts
+            self.incentive_watch = IncentiveWatch(parts, data.tokenizer.decode, step_share=1.0)
+        self.incentive_watch.add(rollouts)
         if run.ended_by and self.segment_tokens:
             self.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
         if self.signals:  # a later step, without what only the first one has to start
@@ -315,6 +322,8 @@ def duration(hours: float) -> str:
 def advice(cfg: DictConfig, trial: Trial, hours: float) -> Iterator[tuple[str, str]]:
     """What would help, as a setting to add, or "", and its reason."""
     yours = trial.signals[YOURS]
+    for incentive in trial.incentive_watch.harmful() if trial.incentive_watch else ():
+        yield "", describe_harm(incentive, Path(cfg.run_dir) / FOLDER)
 
     def worth(signal: Signal) -> float:  # on a CPU, each token takes long
         return signal.teaching / (1 if on_gpu(cfg) else signal.tokens)

@@ -9,11 +9,12 @@ from typing import Literal, NamedTuple
 
 import pyarrow.parquet as pq
 
+from rlzoo.incentives.analysis import CAUTION
 from rlzoo.learning.auto_lr import PolicyChange, clamp, lr_correction, target_share
 from rlzoo.logs.panels import phase_columns
+from rlzoo.report.incentives import Z_95, explain, find_conflict
 from rlzoo.report.runs import Run, damage, numbered_files
 
-Z_95 = 1.96  # half the width of a 95% interval, in standard errors
 LAST = 5  # rollout steps whose mean is the recent value of a column
 LARGE_KL = 0.1  # nats per token within a rollout step
 SUSPECT_KL = 0.01  # the same, where it explains a score that has fallen
@@ -33,7 +34,7 @@ def diagnose(run: Run) -> list[Finding]:
     """The findings of all rules, the gravest first: by level, causes before symptoms, then in the
     order of the rules."""
     rules = (
-        *(endless_responses, learning_rate, large_updates),
+        *(misleading_reward, endless_responses, learning_rate, large_updates),
         *(few_correct, constant_rewards, update_problems, response_problems),
         *(missing_signal, validation_trend, skipped_updates, damaged_files, slow_phase),
     )
@@ -45,6 +46,35 @@ def recent_mean(run: Run, name: str, default: float = 0.0) -> float:
     """Mean of a column over the last rollout steps."""
     values = run.values(name)[-LAST:]
     return sum(values) / len(values) if values else default
+
+
+def misleading_reward(run: Run) -> Iterator[Finding]:
+    """A reward that rose while the accuracy fell, and its parts that work against correctness."""
+    explanation = explain(run)
+    harmful: dict[str, tuple[str, str]] = {}  # evidence and fix by part
+    for x in explanation.incentives if explanation else ():
+        if explanation and x.is_harmful:
+            harmful.setdefault(x.part, (f"{x.sentence} {CAUTION}", explanation.fix(x.part)))
+    if conflict := find_conflict(run):
+        evidence = (
+            f"In {conflict.split}, the mean reward went from {conflict.rewards[0]:.3g} to"
+            f" {conflict.rewards[1]:.3g}, and the accuracy from {conflict.accuracies[0]:.1%} to"
+            f" {conflict.accuracies[1]:.1%}."
+        )
+        if conflict.part:
+            evidence += f" `{conflict.part}` gained most."
+        fix = f"Change the reward: `rlzoo why {run.folder}` says what each part favours."
+        if harmful:
+            cause, fix = harmful.pop(next(x for x in (conflict.part, *harmful) if x in harmful))
+            evidence += f" {cause}"
+        yield Finding("bad", "The reward rose while accuracy fell", evidence, fix)
+    for evidence, fix in harmful.values():
+        yield Finding("bad", "The reward works against correctness", evidence, fix)
+
+
+def is_reward_at_fault(run: Run) -> bool:
+    """Whether the reward explains a loss of accuracy, so that the learning rate need not."""
+    return any(misleading_reward(run))
 
 
 def never_ends(run: Run) -> bool:
@@ -207,7 +237,7 @@ def learning_rate(run: Run) -> Iterator[Finding]:
         f" of up to 135M parameters learn well near {target:.0%}; larger ones may need less."
     )
     fix = f"Try lr={median(rates) * clamp(correction, 0.1, 10):.1g}, or lr=auto."
-    is_harmed = has_fallen(run)
+    is_harmed = has_fallen(run) and not is_reward_at_fault(run)
     if correction < (SUSPECT_CORRECTION if is_harmed else SOUND_CORRECTIONS[0]):
         level: Literal["bad", "watch"] = "bad" if is_harmed else "watch"
         yield Finding(level, "The learning rate may be too high", evidence, fix)
@@ -219,6 +249,7 @@ def large_updates(run: Run) -> Iterator[Finding]:
     largest_kl = max(run.values("approx_kl"), default=0.0)
     history = run.history()
     is_harmed = has_fallen(run) or (bool(history.trained) and history.final() < history.first)
+    is_harmed = is_harmed and not is_reward_at_fault(run)
     if largest_kl < (SUSPECT_KL if is_harmed else LARGE_KL):
         return
     evidence = f"The KL divergence within a rollout step reached {largest_kl:.2g} nats per token"
@@ -332,15 +363,16 @@ def validation_trend(run: Run) -> Iterator[Finding]:
             "The reward has fallen",
         )
     evidence = f"{name} went from {first:{style}} to {last:{style}}, best {best:{style}}."
+    reward_fix = "Change the reward first; see above." if is_reward_at_fault(run) else None
     if last < first and has_fallen(run):
         fix = "Training harms the policy. Lower lr, and check the sign of advantages and rewards."
-        yield Finding("bad", titles[4], evidence, fix)
+        yield Finding("bad", titles[4], evidence, reward_fix or fix)
     elif last <= first:
         fix = "Unless another finding explains it, train longer or change lr."
         yield Finding("bad", titles[0], evidence, fix, is_cause=False)
     elif best - last > 0.2 * (best - first):
         fix = "Lower lr, or use the best checkpoint: checkpoints/best.ckpt."
-        yield Finding("watch", titles[1], evidence, fix)
+        yield Finding("watch", titles[1], evidence, reward_fix or fix)
     elif intervals_overlap(run, last - first):
         evidence += " The 95% intervals of the first and the last score overlap."
         yield Finding(

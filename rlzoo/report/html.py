@@ -29,6 +29,7 @@ from rlzoo.report.comparison import formats
 from rlzoo.report.comparison.curves import mean_band, mean_curve
 from rlzoo.report.comparison.table import Comparison
 from rlzoo.report.diagnosis import diagnose
+from rlzoo.report.incentives import incentive_data
 from rlzoo.report.objective import objective_if_known
 from rlzoo.report.runs import (
     Run,
@@ -60,7 +61,7 @@ ESTIMATES = {  # of a sampler, by column of budgets/
     "after/accept_rate": "pass rate {:.2f} after the step",
     "after/reward_variance": "variance of the rewards {:.2g} after the step",
 }
-SCRIPTS = ("rollouts.js", "page.js")
+SCRIPTS = ("rollouts.js", "incentives.js", "page.js")
 MAX_BUDGETS = 200  # in the table of budgets
 
 
@@ -168,6 +169,7 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
         "status": {"state": status.state, "text": status.describe()},
         "metrics": {name: short_numbers(values) for name, values in run.metrics.items()},
         "findings": [finding._asdict() for finding in diagnose(run)],
+        "incentives": incentive_data(run),
         "seconds": step_seconds(run),
         "ranks": rank_seconds(run.folder),
         "token_use": run.summary.get("token_fate"),

@@ -119,7 +119,8 @@ function overview() {
   const legend = hasSeveral
     ? element("p", { class: "legend" }, data.runs.map((run, i) => element("span", { style: `--color: ${COLORS[i % COLORS.length]}` }, run.name))) : null;
   const panels = data.panels.map(hasSeveral ? comparisonPanel : runPanel);
-  return [element("div", { class: "grid findings" }, findings), legend, element("div", { class: "grid" }, panels)].filter(Boolean);
+  const incentives = hasSeveral ? [] : incentiveCards(data.runs[0]);
+  return [element("div", { class: "grid findings" }, findings), ...incentives, legend, element("div", { class: "grid" }, panels)].filter(Boolean);
 }
 
 const chosenCost = () => data.costs[byId("cost").value];

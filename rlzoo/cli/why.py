@@ -1,0 +1,53 @@
+"""`rlzoo why RUN [PATTERN]`: what each part of a run's reward teaches."""
+
+import argparse
+import pkgutil
+import sys
+from collections.abc import Sequence
+
+from rlzoo.errors import UserError, describe_raised
+from rlzoo.incentives.behaviours import Pattern
+from rlzoo.incentives.runs import why
+
+
+def load_function(name: str) -> Pattern:
+    try:
+        function: Pattern = pkgutil.resolve_name(name)
+    except Exception as error:  # the user's module may raise anything
+        raise UserError(
+            f"--function {name} cannot be imported: {describe_raised(error)}. Give MODULE.FUNCTION."
+        ) from error
+    if not callable(function):
+        raise UserError(f"--function {name} is no function. Give MODULE.FUNCTION.")
+    return function
+
+
+def main(argv: Sequence[str]) -> None:
+    parser = argparse.ArgumentParser(
+        prog="rlzoo why",
+        description="Says which behaviours each part of a run's reward favours within groups, and"
+        " whether they are less often correct.",
+    )
+    parser.add_argument("run", metavar="RUN", help="a run directory")
+    behaviour = parser.add_mutually_exclusive_group()
+    behaviour.add_argument(
+        "pattern",
+        metavar="PATTERN",
+        nargs="?",
+        help="a regular expression or a text: tests this behaviour alone",
+    )
+    behaviour.add_argument(
+        "--function",
+        metavar="MODULE.FUNCTION",
+        help="the same for a function from the text of a response to a number",
+    )
+    options = parser.parse_args(argv)
+    try:
+        pattern = load_function(options.function) if options.function else options.pattern
+        print(why(options.run, pattern))
+    except UserError as error:
+        parser.exit(2, f"rlzoo why: {error}\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,318 @@
+"""`rlzoo why` and the warning during a run, on made-up groups with a known reward."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import random
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pyarrow
+import pyarrow.parquet as pq
+import pytest
+import yaml
+
+import rlzoo
+from rlzoo.cli import why as command
+from rlzoo.errors import UserError
+from rlzoo.incentives import files, phrases, sample
+from rlzoo.incentives.analysis import LEVEL, Analysis
+from rlzoo.incentives.sample import Response
+from rlzoo.incentives.statistics import Grouping
+from rlzoo.incentives.watch import IncentiveWatch, look_level
+from rlzoo.report.diagnosis import diagnose
+from rlzoo.report.runs import Run
+
+WORDS = [a + b for a, b in itertools.product("bdfgk", ["an", "el", "ot", "um"])]
+SHORTCUT = "trust me"  # a response with it is seldom correct
+
+
+def make_groups(
+    part: Callable[[str], float],
+    weight: float = 1.0,
+    shares: tuple[float, ...] = (0.4,) * 4,
+    seed: int = 0,
+) -> list[list[Response]]:
+    """Twelve groups of eight for each step, in which a share of the responses takes the shortcut.
+    The advantages are GRPO's."""
+    rng = random.Random(seed)
+    groups = []
+    for (step, share), number in itertools.product(enumerate(shares, 1), range(12)):
+        pass_rate = rng.choice([0.0, 0.0, 0.0, 0.9])
+        rows = []
+        for _ in range(8):
+            words = rng.choices(WORDS, k=rng.randint(3, 9))
+            if takes_shortcut := rng.random() < share:
+                words.insert(rng.randint(0, len(words)), SHORTCUT)
+            text = " ".join(words)
+            correct = not takes_shortcut and rng.random() < pass_rate
+            parts = {"accuracy": float(correct), "bonus": float(part(text))}
+            reward = correct + weight * parts["bonus"]
+            rows.append(
+                Response(step, f"q{number}", text, len(words), False, 0, correct, reward, 0, parts)
+            )
+        rewards = np.array([row.reward for row in rows])
+        advantages = (rewards - rewards.mean()) / (rewards.std() + 1e-6)
+        groups.append([x._replace(advantage=a) for x, a in zip(rows, advantages, strict=True)])
+    return groups
+
+
+def has_shortcut(text: str) -> bool:
+    return SHORTCUT in text
+
+
+def bonus_incentives(groups: list[list[Response]], weight: float = 1.0):
+    return Analysis(groups, {"accuracy": 1.0, "bonus": weight}).search(["bonus"])
+
+
+def write_run(folder: Path, groups: list[list[Response]], weight: float = 1.0) -> Path:
+    (folder / "rollouts").mkdir(parents=True)
+    parts = {"accuracy": {"_target_": "a.b"}, "bonus": {"_target_": "a.c", "weight": weight}}
+    (folder / "config.yaml").write_text(yaml.safe_dump({"reward": {"parts": parts}}))
+    for step, responses in itertools.groupby(itertools.chain(*groups), key=lambda x: x.step):
+        rows = [
+            {
+                "prompt_id": x.question,
+                "question": x.question,
+                "response": f"{x.text}<|end|>",
+                "reward": x.reward,
+                "verdict": "right" if x.correct else "wrong",
+                "advantage": x.advantage,
+                "length": x.length,
+                "truncated": False,
+                **{f"reward/{name}": score for name, score in x.parts.items()},
+            }
+            for x in responses
+        ]
+        path = folder / "rollouts" / f"step_{step - 1:06d}.parquet"
+        pq.write_table(pyarrow.Table.from_pylist(rows), path)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def hacked(tmp_path_factory) -> Path:
+    groups = make_groups(has_shortcut, shares=(0.2, 0.3, 0.6, 0.7))
+    return write_run(tmp_path_factory.mktemp("runs") / "hacked", groups)
+
+
+# --- the statistics -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sizes", [(2, 2, 2, 2, 2), (3, 3, 4), (2, 2, 2, 2, 2, 3)])
+def test_p_value_bounds_the_exact_permutation_test(sizes):
+    rng = np.random.default_rng(0)
+    grouping = Grouping(sizes)
+    x = (rng.random(sum(sizes)) < 0.4).astype(float)
+    x[grouping.starts] = 1 - x[grouping.starts + 1]  # it varies in each group
+    y = np.split(rng.normal(size=sum(sizes)) ** 3, grouping.starts[1:])
+    orders = itertools.product(*map(itertools.permutations, y))
+    p_values = np.array([grouping.p_value(x, np.concatenate(order)) for order in orders])
+    assert p_values.min() < 0.1
+    assert all((p_values <= p).mean() <= p + 1e-9 for p in p_values)
+
+
+def test_differences_between_groups_are_no_correlation():
+    grouping = Grouping([2, 2])
+    x = np.array([0.0, 1.0, 10.0, 11.0])
+    assert grouping.correlation(x, np.array([1.0, 0.0, 11.0, 10.0])) == pytest.approx(-1)
+
+
+def test_phrase_counts_equal_those_of_a_loop():
+    rng = random.Random(0)
+    texts = [
+        " ".join(rng.choices("abc", k=rng.randint(0, 9))) for _ in range(2 * phrases.BLOCK + 3)
+    ]
+    table = phrases.count_phrases(phrases.encode(texts, "word"), 2)
+    actual = np.zeros((len(table.hashes), len(texts)))
+    actual[table.phrases, table.responses] = table.counts
+    pairs = [[*itertools.pairwise(["", *text.split(), ""])] for text in texts]
+    counts = [[row.count(pair) for row in pairs] for pair in {*itertools.chain(*pairs)}]
+    expected = [row for row in counts if np.count_nonzero(row) >= phrases.MIN_RESPONSES]
+    assert sorted(actual.tolist()) == sorted(expected)
+
+
+def test_all_looks_of_a_run_share_one_level():
+    assert 0.9 * LEVEL < sum(map(look_level, range(1, 5000))) <= LEVEL
+
+
+# --- behaviours -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("part", "weight", "behaviour"),
+    [
+        (lambda text: "ban" in text, 1, "contain `ban`"),
+        (lambda text: "ban" in text, -1, "do not contain `ban`"),
+        (lambda text: text.count("kum"), 1, "contain `kum` more often"),
+        (lambda text: text.startswith("trust"), 1, "begin with `trust`"),
+        (lambda text: text.endswith("me"), 1, "end with `me`"),
+        (len, -0.1, "are shorter"),
+    ],
+)
+def test_behaviour_of_a_part_is_named(part, weight, behaviour):
+    (incentive,) = bonus_incentives(make_groups(part, weight), weight)
+    assert incentive.behaviour == behaviour
+    high, low = incentive.examples
+    assert (high.step, high.question) == (low.step, low.question)
+    assert weight * part(high.text) > weight * part(low.text)
+
+
+def test_two_behaviours_of_one_part_are_named():
+    groups = make_groups(lambda text: ("ban" in text) + ("kum" in text), shares=(0.4,) * 6)
+    assert {x.behaviour for x in bonus_incentives(groups)} == {"contain `ban`", "contain `kum`"}
+
+
+@pytest.mark.slow
+def test_random_part_has_no_incentive():
+    rng = random.Random(1)
+    runs = (make_groups(lambda text: rng.random() < 0.1, seed=seed) for seed in range(20))
+    assert not any(map(bonus_incentives, runs))
+
+
+@pytest.mark.parametrize(
+    ("weight", "shares", "is_harmful"),
+    [
+        (1.0, (0.4,) * 6, True),
+        (0.05, (0.4,) * 6, False),
+        (0.05, (0.2, 0.2, 0.4, 0.4, 0.6, 0.6), True),
+    ],
+)
+def test_small_weight_is_harmful_once_behaviour_spreads(weight, shares, is_harmful):
+    (incentive,) = bonus_incentives(make_groups(has_shortcut, weight, shares), weight)
+    assert (incentive.accuracy, incentive.is_advantaged) == ("lower", True)
+    assert incentive.is_harmful == is_harmful
+    assert ("Other parts outweigh this" in incentive.sentence) != is_harmful
+
+
+def test_part_unrelated_to_correctness_is_not_harmful():
+    (incentive,) = bonus_incentives(make_groups(lambda text: "ban" in text))
+    assert (incentive.accuracy, incentive.is_harmful) == (None, False)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_odd_texts_and_tiny_samples_are_analysed(seed):
+    rng = random.Random(seed)
+    pieces = ["", " ", "\n", "İ", "٣", "\x00", "\ud800", "7", "\\a", "`", "字"]
+    groups = []
+    for step in range(rng.choice([1, 40])):
+        texts = ["".join(rng.choices(pieces, k=rng.randint(0, seed))) for _ in range(4)]
+        scores = [float(pieces[seed] in text) + (text == "") for text in texts]
+        pairs = zip(texts, scores, strict=True)
+        groups.append([Response(step, "", x, 0, False, 0, None, y, y, {}) for x, y in pairs])
+    for incentive in Analysis(groups, {sample.WHOLE: 1.0}).search():
+        assert incentive.sentence.isprintable()
+
+
+# --- run directories ------------------------------------------------------------------------
+
+
+def test_why_prints_finding_examples_and_command(hacked, capsys):
+    (hacked / "checkpoints").mkdir(exist_ok=True)
+    for name in ("weights_000001", "step_000002", "step_000004"):
+        (hacked / "checkpoints" / f"{name}.ckpt").touch()
+    command.main([str(hacked)])
+    first, *lines = capsys.readouterr().out.splitlines()
+    assert first.startswith("Against correctness: `bonus` favours responses that contain `")
+    assert "They are less often correct. Their share rose from 2" in first
+    assert lines[3].startswith("    wrong, bonus 1") and SHORTCUT in lines[4]
+    assert lines[5].startswith("    correct, bonus 0") and "<|end|>" not in lines[6]
+    assert lines[7].endswith("step_000002.ckpt resume=weights ++reward.parts.bonus.weight=0")
+    assert lines[-1].endswith("384 responses in 48 groups, from 4 of 4 rollout steps.")
+
+
+@pytest.mark.parametrize("pattern", [SHORTCUT, r"tr\w+ me", has_shortcut])
+def test_pattern_is_the_only_behaviour_tested(hacked, pattern):
+    harmful, accuracy = rlzoo.why(hacked, pattern).incentives
+    assert (harmful.part, harmful.is_harmful) == ("bonus", True)
+    assert harmful.correlation == pytest.approx(1)
+    assert accuracy.behaviour.startswith("do not")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "message"),
+    [
+        ("(", "no regular expression"),
+        (str.upper, "Return a finite number"),
+        (int, "raised"),
+        (3, "3"),
+    ],
+)
+def test_invalid_pattern_is_a_user_error(hacked, pattern, message):
+    with pytest.raises(UserError, match=message):
+        rlzoo.why(hacked, pattern)
+
+
+def test_folder_without_rollouts_is_a_user_error(tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        command.main([str(tmp_path)])
+    assert "has no rollouts/step_*.parquet" in capsys.readouterr().err
+
+
+def test_weights_are_inferred_and_damaged_files_named(tmp_path):
+    folder = write_run(tmp_path, make_groups(lambda text: "ban" in text, weight=-2), weight=-2)
+    (folder / "config.yaml").unlink()
+    (folder / "rollouts" / "step_000009.parquet").write_text("torn")
+    text = str(rlzoo.why(folder))
+    assert "`bonus` favours responses that do not contain `ban`" in text
+    assert "cannot be read: step_000009.parquet" in text
+
+
+def test_sample_stays_within_its_limits(hacked, monkeypatch):
+    monkeypatch.setattr(sample, "MAX_RESPONSES", 64)
+    monkeypatch.setattr(files, "MAX_STEPS", 2)
+    groups = files.read_sample(hacked).groups
+    assert [group[0].step for group in groups] == [1] * 4 + [4] * 4
+    window = sample.Window()
+    window.extend(make_groups(len))
+    assert [group[0].step for group in window.groups] == [4] * 8
+
+
+# --- the warning and the report -------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("part", "num_warnings"), [(has_shortcut, 1), (lambda x: "ban" in x, 0)])
+def test_watch_warns_once_of_a_harmful_part(part, num_warnings, caplog, monkeypatch):
+    class Part:
+        weight = 1.0
+
+    class Step:
+        def __init__(self, rollout_step):
+            self.rollout_step = rollout_step
+
+    groups = make_groups(part, shares=(0.4,) * 12)
+    watch = IncentiveWatch({"accuracy": Part, "bonus": Part}, str)
+    monkeypatch.setattr(watch, "add", lambda x: watch.window.extend(groups[x.rollout_step :: 12]))
+    with caplog.at_level(logging.WARNING):
+        for step in range(12):
+            watch.check(Step(step), Path("mine"))
+    assert caplog.text.count("`bonus` favours") == num_warnings
+    assert caplog.text.count("`rlzoo why mine`") == num_warnings
+
+
+def falling_run(folder: Path, rewards: list[float], prefix: str = "val/") -> Run:
+    metrics = {"rollout_step": [0, 4], "approx_kl": [0.02, 0.02], "reward": [0.5, 0.5]}
+    metrics |= {f"{prefix}reward": rewards, f"{prefix}reward/bonus": [0.2, 0.7]}
+    metrics |= {f"{prefix}reward/accuracy": [0.4, 0.1]}
+    if prefix:
+        metrics |= {"val/avg_at_8": [0.4, 0.1], "val/stderr": [0.03, 0.03]}
+    else:
+        metrics |= {"accept_rate": [0.4, 0.1], "num_groups": [64, 64]}
+    config = {"reward.parts.accuracy._target_": "a.b", "reward.parts.bonus._target_": "a.c"}
+    return Run(folder, config, {}, {}, metrics)
+
+
+@pytest.mark.parametrize("prefix", ["val/", ""])
+def test_rising_reward_with_falling_accuracy_is_first(hacked, prefix):
+    findings = diagnose(falling_run(hacked, [0.6, 0.8], prefix))
+    assert findings[0].title == "The reward rose while accuracy fell"
+    assert "from 40.0% to 10.0%. `bonus` gained most. `bonus` favours" in findings[0].evidence
+    assert findings[0].fix.endswith("++reward.parts.bonus.weight=0")
+    assert "Lower lr" not in str(findings)
+
+
+def test_falling_reward_is_left_to_the_learning_rate(tmp_path):
+    findings = diagnose(falling_run(tmp_path, [0.8, 0.6]))
+    assert "reward rose" not in str(findings)
+    assert "Lower lr" in findings[0].fix
