@@ -40,6 +40,7 @@ LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "supervised",  # supervised fine-tuning
     "tasks",  # generated data
     "environments",  # tools that the policy calls
+    "agents",  # programs that call the policy
     "evaluation",  # benchmarks
     "report",  # the HTML page of a run
     "cli",  # the other commands

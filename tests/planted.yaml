@@ -386,8 +386,8 @@
 
 
 # Tools and turns
-- [replies of tools train, Conversation.mask, "torch.full((len(part.token_ids),), generated)", "torch.full((len(part.token_ids),), True)", tests/environments/test_episodes.py]
-- [answers of earlier turns are encoded again, Conversation._reply, "torch.cat([part.token_ids for part in self.parts]).tolist()", "self.format.tokenizer(self.format.tokenizer.decode(torch.cat([part.token_ids for part in self.parts])), add_special_tokens=False).input_ids", tests/environments/test_episodes.py]
+- [replies of tools train, merge_calls, "torch.zeros(position, dtype=torch.bool)", "torch.ones(position, dtype=torch.bool)", tests/environments/test_episodes.py]
+- [answers of earlier turns are encoded again, Conversation._next_request, "self.record.calls[-1].token_ids.tolist()", "self.format.tokenizer(self.format.tokenizer.decode(self.record.calls[-1].token_ids), add_special_tokens=False).input_ids", tests/environments/test_episodes.py]
 - [the credit of PPO passes through replies of tools, PPO.compute_advantages, "pad_sequence(rollouts.masks, batch_first=True)", "pad_sequence([torch.ones(len(r), dtype=torch.bool) for r in rollouts.responses], batch_first=True)", tests/algos/test_ppo.py]
 - ["validation suites lack the tools of the run", "build_parts", "[source, *other_sources]", "[source]", "tests/environments/test_runs_with_tools.py"]
 

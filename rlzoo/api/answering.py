@@ -1,6 +1,6 @@
 """Responses of a trained model to questions, with transformers' `generate` and the run's tools."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,12 +10,11 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import GenerationConfig, PreTrainedTokenizerBase, StoppingCriteria
 
 from rlzoo.data.answers import is_answer, read_question
-from rlzoo.data.environment import make_environment
+from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
-from rlzoo.engines.base import Request, Response, cut_at_stop
+from rlzoo.engines.base import Request, Response, SamplingParams, cut_at_stop
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
-from rlzoo.environments.episodes import Episodes
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import eos_token_ids, response_text
 from rlzoo.rewards.inputs import without_stop
@@ -63,13 +62,15 @@ def answer_questions(
         ).to(model.device)
         width = batch["input_ids"].shape[1]
         at_stop = [] if stop is None else [StopAtString(stop, width)]
+        limits = [request.max_tokens for request in requests if request.max_tokens is not None]
+        limit = {"max_new_tokens": max(limits)} if len(limits) == len(requests) else {}
         with plain_sampling(model):
             ids = model.generate(
                 **batch,
                 eos_token_id=stop_ids,
                 pad_token_id=tokenizer.pad_token_id,
                 stopping_criteria=[*criteria, *at_stop],
-                **options,
+                **(options | limit),
             )
         new = ids[:, width:].cpu()
         return [
@@ -80,23 +81,48 @@ def answer_questions(
     if environment is None:
         texts = [response_text(tokenizer, r.token_ids, stop_ids) for r in respond(requests)]
         return [without_stop(text, stop_strings) for text in texts]
-    limit = options["max_new_tokens"]
-    start = 0
+    params = SamplingParams(max_response_tokens=options["max_new_tokens"], stop=stop)
+    lengths = (OmegaConf.select(config, "datamodule.max_prompt_tokens"), params.max_response_tokens)
+    environment.max_context_tokens = context_tokens(*lengths, tokenizer)
     try:
-        with Episodes(environment, prompts, requests, limit, lambda *_: None) as episodes:
-            while requests:
-                for i, response in enumerate(respond(requests), start):
-                    episodes.add(i, 0, response)
-                start += len(requests)
-                requests = episodes.take("all")
-        ended = [episodes.ended[i, 0] for i in range(len(questions))]
-        for conversation in ended:
-            environment.release(conversation.instance, conversation.episode.failed is not None)
+        answers = run_episodes(environment, prompts, requests, params, respond)
     finally:
         environment.close()
-    if failed := next(filter(None, (conversation.episode.failed for conversation in ended)), None):
-        raise UserError(f"environment: {failed}.")
-    return [without_stop(episode.messages[-1]["content"], stop_strings) for episode in ended]
+    return [without_stop(answer, stop_strings) for answer in answers]
+
+
+def run_episodes(
+    environment: Any,
+    prompts: Sequence[Prompt],
+    requests: Sequence[Request],
+    params: SamplingParams,
+    respond: Callable[[Sequence[Request]], list[Response]],
+) -> list[str]:
+    """The final answer of an episode for each prompt.
+
+    Raises:
+        UserError: the environment failed, or the agent did not end.
+    """
+    with environment.begin(prompts, requests, params, lambda *_: None) as episodes:
+        requests = episodes.requests
+        start = 0
+        while requests:
+            keys = [(i, k) for i, request in enumerate(requests) for k in range(len(request.seeds))]
+            responses = respond([requests[i] for i, _ in keys])
+            for (i, k), response in zip(keys, responses, strict=True):
+                episodes.add(start + i, k, response)
+            start += len(requests)
+            requests = episodes.take("all")
+    records = [*episodes.records.values()]
+    for record in records:
+        environment.release(record.instance, record.episode.failed is not None)
+    for episode in (record.episode for record in records):
+        if episode.failed is not None:
+            raise UserError(f"environment: {episode.failed}.")
+        if episode.is_aborted:
+            reason = episode.error or f"it has reached environment.{episode.limit}"
+            raise UserError(f"The agent has no answer: {reason}")
+    return [record.messages[-1]["content"] or "" for record in records]
 
 
 def to_prompt(name: str, question: Any) -> Prompt:

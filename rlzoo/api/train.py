@@ -36,6 +36,7 @@ from rlzoo.config.choices import (
     tool_choice,
 )
 from rlzoo.config.composition import UnknownKeys
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by
 from rlzoo.config.sources import expand_sources
@@ -68,6 +69,7 @@ def train(
     reward: Any = None,
     tools: Sequence[Callable[..., Any]] = (),
     environment: str | type | Callable[[], Any] | None = None,
+    agent: str | Callable[..., Any] | None = None,
     callbacks: Sequence[Callback] = (),
     **settings: Any,
 ) -> TrainedRun:
@@ -91,7 +93,9 @@ def train(
             verl. By default what an environment's `get_reward` returns, if it has one.
         tools: functions that the model can call while it answers.
         environment: a name of conf/environment, or a class whose public methods are tools, as TRL's
-            trainers take it.
+            trainers take it; or a class with Gymnasium's `reset` and `step`, for text.
+        agent: a function `agent(client, **row)` that calls the model with a client of the `openai`
+            package, and returns the final answer as text or the reward as a number.
         callbacks: further Lightning callbacks. `on_boundary(run, algo)` is called after each
             rollout step.
         settings: any setting of the command line: `lr=1e-6`, `max_responses=20_000`,
@@ -114,7 +118,7 @@ def train(
     try:
         model = getattr(model, "policy_path", model)  # of a `TrainedRun`
         reward = choose_reward(reward, environment, settings)
-        chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment)
+        chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
         chosen |= component_choices(algo, sampler, model, data, reward)
         for i, callback in enumerate(callbacks):
             chosen |= callback_choice(callback, i)
@@ -184,6 +188,8 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
 def check_questions(cfg: DictConfig) -> None:
     """Raises a UserError if a game would be played with the sums that are the default data."""
     target = OmegaConf.select(cfg, "environment.target")
+    if is_agent_node(cfg.get("environment")):
+        return
     if target and isinstance(target, str) and cfg.data._target_.endswith("ArithmeticPrompts"):
         raise UserError(
             f"environment={target.rpartition('.')[2]} needs data=: the question that begins each"

@@ -1,9 +1,11 @@
 """Adapts the settings of the data to whether the reward reads reference answers."""
 
 import logging
+from typing import Any
 
 from omegaconf import DictConfig
 
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.source_nodes import data_nodes, reward_nodes
 from rlzoo.data.answers import ANY
@@ -35,15 +37,16 @@ def adapt_to_rewards(cfg: DictConfig) -> None:
     for name, data in data_nodes(cfg).items():
         reward = rewards.get(name or "") or cfg.reward
         if reward is not None:
-            accept_missing_answers(data, reward)
+            accept_missing_answers(data, reward, cfg.get("environment"))
         elif data.get("answer_column") == AUTO:  # the program has built the reward
             data.answer_column = OPTIONAL
 
 
-def accept_missing_answers(data: DictConfig, reward: DictConfig) -> None:
-    """Lets the column of reference answers be missing if the reward does not need it, and have
-    objects if only functions read them."""
-    if data.get("answer_column") == AUTO and not reads_answers(reward):
+def accept_missing_answers(data: DictConfig, reward: DictConfig, environment: Any = None) -> None:
+    """Lets the column of reference answers be missing if the reward does not need it, or if an
+    agent may return the reward; and have objects if only functions read them."""
+    needs_answers = reads_answers(reward) and not is_agent_node(environment)
+    if data.get("answer_column") == AUTO and not needs_answers:
         data.answer_column = OPTIONAL
     if data.get("answer_format") == ANY and has_verifier(reward):
         # No error, since `config.yaml` of a run with another reward has this value.

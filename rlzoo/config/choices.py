@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Any
 from rlzoo.config import local
 from rlzoo.config.composition import algorithm_file, model_file_for
 from rlzoo.config.config_file import sum_rewards
-from rlzoo.config.environment_class import check_environment_class, tool_name
+from rlzoo.config.environment_class import (
+    check_agent,
+    check_environment_class,
+    has_reward,
+    tool_name,
+)
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import declared_defaults, defaults_of_config
@@ -59,7 +64,7 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
 def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) -> Any:
     """The argument `reward`, or the environment's reward if there is none; None: the default."""
     if not reward:
-        return "environment" if callable(getattr(environment, "get_reward", None)) else None
+        return "environment" if has_reward(environment) else None
     names = {name.removeprefix("reward.") for name in settings}
     if callable(reward) and names & {"correct_above", "whole_text", "truncated"}:
         return [reward]  # they are settings of the sum of several
@@ -85,8 +90,11 @@ def reward_choice(reward: Any, prefix: str = "") -> dict[str, Any]:
     return sum_rewards(named)
 
 
-def tool_choice(tools: Sequence[Any], environment: Any) -> dict[str, Any]:
-    """A name of conf/environment, or `tools` with import paths."""
+def tool_choice(tools: Sequence[Any], environment: Any, agent: Any = None) -> dict[str, Any]:
+    """A name of conf/environment, `tools` with import paths, or `agent` with one."""
+    if agent is not None:
+        check_agent_alone(tools, environment)
+        return agent_choice(agent)
     if tools and (not isinstance(tools, Collection) or not all(map(callable, tools))):
         raise UserError(f"tools={tools!r:.80} is no list of functions. Write tools=[FUNCTION].")
     if isinstance(environment, str):
@@ -101,6 +109,23 @@ def tool_choice(tools: Sequence[Any], environment: Any) -> dict[str, Any]:
         names = [tool_name(tool).strip("<>") for tool in tools]
         chosen["environment.tools"] = [*map(local.path_of, tools, names)]
     return chosen
+
+
+def check_agent_alone(tools: Any, environment: Any) -> None:
+    if tools or environment is not None:
+        other = "tools" if tools else "environment"
+        raise UserError(
+            f"agent= and {other}= are both given, but an agent runs its own tools and environment."
+            f" Leave out {other}=, and call them in the agent (docs/agents.md)."
+        )
+
+
+def agent_choice(agent: Any) -> dict[str, Any]:
+    """The settings for an agent, or for its import path."""
+    if not isinstance(agent, str):
+        check_agent(agent)
+        agent = local.path_of(agent, "agent")
+    return {"environment": "agent", "environment.target": agent}
 
 
 def model_choice(model: Any) -> dict[str, Any]:

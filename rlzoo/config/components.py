@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.choices import (
+    check_agent_alone,
     choose_reward,
     data_choice,
     is_rows,
@@ -73,6 +74,7 @@ class Choices(NamedTuple):
     environment: Any
     sampler: Any
     template: Any
+    agent: Any = None
 
     def built(self) -> set[str]:
         """The groups of conf/ for which the program has passed an object."""
@@ -103,7 +105,7 @@ class Choices(NamedTuple):
         if "engine" not in built:
             settings["engine"] = self.engine
         if "environment" not in built:
-            settings |= tool_choice(self.tools, self.environment)
+            settings |= tool_choice(self.tools, self.environment, self.agent)
         if "sampler" not in built:
             settings |= sampler_choice(self.sampler)
         return settings
@@ -126,6 +128,8 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
         raise built_error("template", choices.template, "data")
     if choices.tools and "environment" in built:
         raise built_error("tools", choices.tools, "environment")
+    if choices.agent is not None:
+        check_agent_alone(choices.tools, choices.environment)
     if not settings and "data" in built:  # `setup` may have nothing to build
         return {}
     for name, value in settings.items():

@@ -110,6 +110,7 @@ CHOICES = (  # (group, value that names no file in it, overrides that stand for 
     ("reward", IMPORT_PATH, ("reward=custom", "reward.parts.custom._target_={value}")),
     ("reward", PATH, ("reward=classifier", "reward.parts.classifier.model={value}")),
     ("environment", IMPORT_PATH, ("environment=tools", "environment.target={value}")),
+    ("agent", ".*", ("environment=agent", "environment.target={value}")),
     ("model", PATH, ("model={file}", "model.path={value}")),
     ("data", PATH, ("data=file", "data.path={value}")),
 )

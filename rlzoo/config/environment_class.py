@@ -1,8 +1,9 @@
-"""Imports `environment.target`, and checks that it is what TRL takes as `environment_factory`."""
+"""Imports `environment.target`, and checks that it is an environment class or an agent."""
 
 import inspect
 from collections.abc import Mapping
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 from rlzoo.errors import UserError
@@ -13,6 +14,12 @@ METHODS = (
     " return text for the question; with public methods, which the policy calls as tools and which"
     " have type annotations and a docstring; and optionally with get_reward(self)."
 )
+AGENT = (
+    "An agent is a function such as solve(client, question, **row), which calls the policy with"
+    " client.chat.completions.create and returns the final answer as text, or the reward as a"
+    " number. Choose it with agent=MODULE.FUNCTION."
+)
+AGENT_PACKAGES = ("openai", "aiohttp")
 
 
 def import_path(path: str) -> Any:
@@ -43,20 +50,56 @@ def check_environment_class(target: Any) -> None:
             f"environment is an object of {type(target).__name__}, but each response needs its"
             f" own. Pass the class, or a function that creates one. {METHODS}"
         )
-    if inspect.isclass(target) and _is_for_gymnasium(target):
+
+
+def check_agent(target: Any) -> None:
+    """Raises a UserError if `target` cannot run as an agent here."""
+    if missing := [name for name in AGENT_PACKAGES if find_spec(name) is None]:
         raise UserError(
-            f"environment={target.__name__} has the methods reset and step of Gymnasium, which"
-            f" rlzoo does not call. Wrap it in a class whose tool calls step. {METHODS}"
+            f"agent= needs the package {missing[0]}. Install it: pip install 'rlzoo-llm[agents]'."
         )
+    if inspect.isclass(target) or not callable(target):
+        raise UserError(f"agent={target!r:.80} is no function. {AGENT}")
+    if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
+        raise UserError(f"agent={tool_name(target)} yields instead of returning. {AGENT}")
+    try:
+        inspect.signature(target).bind_partial(None)
+    except TypeError:
+        raise UserError(f"agent={tool_name(target)} takes no client. {AGENT}") from None
 
 
-def _is_for_gymnasium(target: Any) -> bool:
-    """Whether a class has `step`, and a `reset` that takes no row or an action without a type."""
+def check_target(environment: Mapping[str, Any]) -> None:
+    """Checks `target` in the setting `environment`."""
+    target = environment.get("target")
+    if is_agent_node(environment):
+        check_agent(target and import_path(target))
+    elif target:
+        check_environment_class(import_path(target))
+
+
+def is_agent_node(environment: Mapping[str, Any] | None) -> bool:
+    """Whether the setting `environment` is that of an agent."""
+    return environment is not None and environment.get("_target_") == "rlzoo.agents.Agent"
+
+
+def has_reward(environment: Any) -> bool:
+    """Whether an environment class gives a reward."""
+    is_game = inspect.isclass(environment) and is_for_gymnasium(environment)
+    return is_game or callable(getattr(environment, "get_reward", None))
+
+
+def is_for_gymnasium(target: Any) -> bool:
+    """Whether a class has `step`, and a `reset` that takes no row or a `step` that is no tool."""
     if not (hasattr(target, "reset") and inspect.isfunction(getattr(target, "step", None))):
         return False
+    if any(base.__module__ in ("gymnasium.core", "gym.core") for base in target.__mro__):
+        return True
     try:
         inspect.signature(target.reset).bind_partial(question="", answer="", prompt=[])
     except TypeError:
         return True
-    _, *arguments = inspect.signature(target.step).parameters.values()
-    return any(argument.annotation is argument.empty for argument in arguments)
+    signature = inspect.signature(target.step)
+    _, *arguments = signature.parameters.values()
+    is_described = "Args:" in (target.step.__doc__ or "")  # as a tool with arguments must be
+    has_types = all(argument.annotation is not argument.empty for argument in arguments)
+    return bool(arguments) and not (is_described and has_types)

@@ -48,6 +48,7 @@ PASSED_BY_RUN = {  # arguments that the run itself passes to constructors, and w
     "datamodule.template": "Use template=NAME.",
     "datamodule.tools": "Use environment=tools environment.tools=[MODULE.FUNCTION].",
     "datamodule.environment": "Use environment=NAME.",
+    "datamodule.agent": "Use agent=MODULE.FUNCTION.",
     "datamodule.model": "Use model=NAME.",
     "datamodule.trust_remote_code": "Use model.trust_remote_code=true or false.",
     "datamodule.prefetch": "Use pipeline=one_step or pipeline=none.",

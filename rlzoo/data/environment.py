@@ -7,16 +7,22 @@ from typing import Any, Protocol
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.templates import PromptSource, PromptTemplate
-from rlzoo.engines.base import FollowUps, Request, Response
+from rlzoo.engines.base import FollowUps, Request, Response, SamplingParams
+from rlzoo.models.loading import limits_of
 from rlzoo.targets import build
 from rlzoo.types import Episode, Prompt, Rollouts
 
+PROMPT_TOKENS = 1024  # of the calls of an agent, if no run has set a limit
 Conversation = tuple[list[dict[str, Any]], Any]  # messages after the prompt, and the instance
 OnResponse = Callable[[int, int, Response, Conversation], None]  # (request, index in it, ...)
 
 
 class Episodes(FollowUps, Protocol):
     """The conversations of a call of `Engine.generate`."""
+
+    @property
+    def requests(self) -> Sequence[Request]:
+        """With which the engine starts."""
 
     def add(self, request: int, index: int, response: Response) -> None: ...
     def responses(self) -> list[Response]: ...
@@ -26,8 +32,9 @@ class Episodes(FollowUps, Protocol):
 class Environment(Protocol):
     """What `environment=` configures."""
 
-    target: Any  # the class that reads the columns of the data; None: the tools are functions
+    target: Any  # the class or agent that reads the columns of the data; None: only functions
     tools: Mapping[str, Any]  # by name
+    max_context_tokens: int  # that the engine takes for a prompt with its answer; set by the run
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -36,13 +43,21 @@ class Environment(Protocol):
         self,
         prompts: Sequence[Prompt],
         requests: Sequence[Request],
-        max_tokens: int,
+        params: SamplingParams,
         on_response: OnResponse,
     ) -> AbstractContextManager[Episodes]: ...
     def start(self, prompt: Prompt) -> tuple[Any, str | None]: ...
     def release(self, instance: Any, failed: bool = False) -> None: ...
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None: ...
     def close(self) -> None: ...
+
+
+def context_tokens(
+    max_prompt_tokens: int | None, max_response_tokens: int, tokenizer: PreTrainedTokenizerBase
+) -> int:
+    """`Environment.max_context_tokens` for these limits, within the positions of the model."""
+    context = (max_prompt_tokens or PROMPT_TOKENS) + max_response_tokens
+    return min(context, limits_of(tokenizer).longest or context)
 
 
 def make_environment(

@@ -1,16 +1,17 @@
 """The environment of a policy: its tools in the prompts, and the episodes of its responses."""
 
 import logging
-from collections import Counter
 from collections.abc import Sequence
 
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.environment import OnResponse
 from rlzoo.data.templates import PromptTemplate
-from rlzoo.engines.base import Request
+from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.environments.chat import RESULT, ToolFormat
 from rlzoo.environments.episodes import Episodes
+from rlzoo.environments.failures import check_failures
+from rlzoo.environments.games import GameFormat
 from rlzoo.environments.tools import EnvironmentFailure, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.ranks import world
@@ -18,14 +19,13 @@ from rlzoo.types import Episode, Prompt
 
 log = logging.getLogger(__name__)
 
-MIN_FAILURES = 10  # fewer never stop a run
-
 
 class Environment(ToolRunner):
     """The tools of a policy, and its conversations with them; see `ToolRunner`."""
 
     has_called = False  # whether a response has called a tool
     has_warned = False
+    max_context_tokens = 0  # not read: a conversation stays within the limit of a response
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -40,7 +40,10 @@ class Environment(ToolRunner):
                 continues an answer differently.
         """
         options = template.options(tokenizer)
-        format_ = ToolFormat(tokenizer, self.schemas, options, stop_ids, self.describe)
+        if self.is_game:
+            format_: ToolFormat = GameFormat(tokenizer, [], options, stop_ids, describe=False)
+        else:
+            format_ = ToolFormat(tokenizer, self.schemas, options, stop_ids, self.describe)
         example = [("tool", RESULT)]
         if self.format and format_.continuation(example) != self.format.continuation(example):
             raise UserError(
@@ -56,24 +59,17 @@ class Environment(ToolRunner):
         self,
         prompts: Sequence[Prompt],
         requests: Sequence[Request],
-        max_tokens: int,
+        params: SamplingParams,
         on_response: OnResponse,
     ) -> Episodes:
         """See `Episodes`."""
-        return Episodes(self, prompts, requests, max_tokens, on_response)
+        return Episodes(self, prompts, requests, params.max_response_tokens, on_response)
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
         """Raises a UserError if the environment failed for too many responses, and warns if no
         response called a tool."""
-        failures = [e.failed for e in episodes if e is not None and e.failed is not None]
-        if len(failures) >= MIN_FAILURES and len(failures) > self.max_failures * len(episodes):
-            reasons = "; ".join(f"{reason} ({n})" for reason, n in Counter(failures).most_common(3))
-            raise UserError(
-                f"The environment failed for {len(failures)} of {len(episodes)} responses:"
-                f" {reasons}. Repair it and resume the run (ckpt_path=auto), or raise"
-                f" environment.max_failures={self.max_failures:g}."
-            )
-        if not self.has_called and episodes:
+        check_failures(episodes, self.max_failures)
+        if self.tools and episodes and not self.has_called:
             self.has_called = any(episode is not None and episode.calls for episode in episodes)
             if not (self.has_called or self.has_warned) and world()[0] == 0:
                 self.has_warned = True

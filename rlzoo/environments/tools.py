@@ -14,6 +14,7 @@ from transformers.utils.chat_template_utils import get_json_schema
 
 from rlzoo.config.environment_class import check_environment_class, import_path, tool_name
 from rlzoo.environments.chat import Call, ToolFormat
+from rlzoo.environments.games import Game, create_instance
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import UserError, one_line
 from rlzoo.introspection import checked
@@ -56,7 +57,8 @@ class ToolRunner:
     Args: see conf/environment/tools.yaml.
         target: a class as TRL's trainers take it: `reset(**row)`, which may return text that is
             added to the question; public methods are tools; `get_reward()` is optional. Each
-            response has its own instance; see `Instances`.
+            response has its own instance; see `Instances`. Or a class with Gymnasium's `reset` and
+            `step`; see `Game`.
         tools: functions with type annotations and a docstring with `Args:`; also a `partial` of
             one, or a callable object.
     """
@@ -87,13 +89,21 @@ class ToolRunner:
         self.working = set[str]()  # tools that have returned
         self.num_errors = Counter[str]()  # by tool
         self.format: ToolFormat | None = None  # set by `Environment.prepare`
-        self.instances = Instances(self.target, self.name) if self.target is not None else None
+        self.instances: Instances | None = None
+        if self.target is not None:
+            self.instances = Instances(partial(create_instance, self.target), self.name)
         instance = self.create()
+        self.is_game = isinstance(instance, Game)
+        if self.is_game and self.functions:
+            raise UserError(
+                f"environment={self.name} has the methods of Gymnasium, so each answer is an action"
+                " and cannot call environment.tools. Leave them out, or play it in an agent."
+            )
         self.tools = self.tools_of(instance)
-        if self.instances and id(instance) in self.instances.states:
+        if self.instances and (self.is_game or id(instance) in self.instances.states):
             self.instances.give_back(instance)
         self.schemas = [make_schema(tool) for tool in self.tools.values()]
-        if not self.schemas:
+        if not self.schemas and not self.is_game:
             raise UserError(
                 "environment: there are no tools. Set environment.target to a class with public"
                 " methods, or environment.tools to a list of functions."
@@ -114,6 +124,8 @@ class ToolRunner:
 
     def tools_of(self, instance: Any) -> dict[str, Tool]:
         """By name: the functions, and the public methods of an instance."""
+        if isinstance(instance, Game):
+            return {}
         methods = inspect.getmembers(type(instance), inspect.isfunction)
         names = [name for name, _ in methods if name[0] != "_" and name not in NOT_TOOLS]
         tools = [*self.functions, *(getattr(instance, name) for name in names)]
@@ -143,6 +155,8 @@ class ToolRunner:
             observation = self.call(instance.reset, row, derive_seed(prompt.id))
         except Exception as error:
             self.release(instance, failed=True)
+            if self.is_game and isinstance(error, UserError):
+                raise
             message = f"{self.name}.reset raised {type(error).__name__}: {one_line(error)}"
             raise EnvironmentFailure(message) from error
         return instance, None if observation is None else str(observation)
@@ -164,6 +178,8 @@ class ToolRunner:
                 returned = self.call(tools[name], call.arguments, seed)
                 self.working.add(name)
         except (Exception, SystemExit) as error:
+            if self.is_game and isinstance(error, UserError):
+                raise
             reason = f"{type(error).__name__}: {one_line(error)}"
             if is_outage(error):
                 raise EnvironmentFailure(f"The tool {name} raised {reason}") from error

@@ -18,8 +18,9 @@ from rlzoo.assembly.rewards import as_reward
 from rlzoo.assembly.templates import resolve_template
 from rlzoo.cluster.processes import check_processes, cluster_plugins, is_first, why_no_cuda
 from rlzoo.config.answers import accept_missing_answers, reads_answers
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.settings import freeze
-from rlzoo.data.environment import Environment, make_environment
+from rlzoo.data.environment import Environment, context_tokens, make_environment
 from rlzoo.data.lazy import check_same_on_ranks
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
@@ -66,16 +67,14 @@ NOT_IN_VERDICTS = (  # settings of a reward that cannot change a verdict from wr
     "max_answer_chars",
 )
 # Settings of an environment that change no response
-NOT_IN_RESPONSES = ("_target_", "seconds", "threads", "max_failures")
+NOT_IN_RESPONSES = ("_target_", "seconds", "threads", "max_episodes", "max_failures")
 TOKENIZER = "tokenizer"  # folder with the tokenizer that decodes the responses
 
 
 def evaluate_model(cfg: DictConfig) -> None:
     """Generates the missing responses of each suite, and writes and prints the metrics."""
     source = find_model(cfg.model.path)
-    if cfg.run_dir == "auto":
-        name = re.sub(r"[^\w.=-]+", "-", cfg.model.path).strip("-.")
-        cfg.run_dir = f"outputs/evaluation/{name}"
+    cfg.run_dir = evaluation_dir(cfg)
     cfg.model.path = source.path
     cfg.model.init_from = source.init_from
     run_dir = Path(cfg.run_dir)
@@ -84,18 +83,23 @@ def evaluate_model(cfg: DictConfig) -> None:
         raise UserError(f"run_dir={run_dir} is the directory of a training run. Set another one.")
     other = None if source.init_from is None else OmegaConf.select(source.run, "tokenizer")
     tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, other)
-    for suite in cfg.eval.values():
-        accept_missing_answers(suite.data, OmegaConf.select(source.run, "reward") or cfg.reward)
-    choose_templates(cfg, source)
-    made = {name: make_suite(name, node) for name, node in cfg.eval.items()}
     with open_dict(cfg):
         cfg.environment = cfg.get("environment") or OmegaConf.select(source.run, "environment")
+    reward = OmegaConf.select(source.run, "reward") or cfg.reward
+    for suite in cfg.eval.values():
+        accept_missing_answers(suite.data, reward, cfg.environment)
+    choose_templates(cfg, source)
+    made = {name: make_suite(name, node) for name, node in cfg.eval.items()}
     sources = [suite.data for suite in made.values()]
     stop_ids = eos_token_ids(cfg.model.path, tokenizer)
     environment = make_environment(cfg.environment, sources, tokenizer, stop_ids)
     stop = OmegaConf.select(source.run, "datamodule.stop")
     suites = {name: ask(name, suite, tokenizer, stop) for name, suite in made.items()}
     choose_reward(cfg, suites, source.run)
+    if environment is not None and is_agent_node(cfg.environment):
+        longest = max(suite.params.max_response_tokens for suite in suites.values())
+        prompt_tokens = OmegaConf.select(source.run, "datamodule.max_prompt_tokens")
+        environment.max_context_tokens = context_tokens(prompt_tokens, longest, tokenizer)
     start_processes(cfg.trainer)
     if cfg.model.dtype == "auto":
         cfg.model.dtype = "float32" if cfg.trainer.accelerator == "cpu" else "bfloat16"
@@ -105,7 +109,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         redirect_library_logs(run_dir)
         set_up_process(cfg)
         bars.print_line(f"model: {source.description}")
-        if environment is not None:
+        if environment is not None and environment.tools:
             bars.print_line(f"tools: {', '.join(environment.tools)}")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         weights_id = source.weights_id(cfg.model.trust_remote_code)
@@ -119,6 +123,12 @@ def evaluate_model(cfg: DictConfig) -> None:
             lock.close()
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+def evaluation_dir(cfg: DictConfig) -> str:
+    """`run_dir`, where "auto" is named after the model."""
+    name = re.sub(r"[^\w.=-]+", "-", cfg.model.path).strip("-.")
+    return f"outputs/evaluation/{name}" if cfg.run_dir == "auto" else str(cfg.run_dir)
 
 
 def generate_responses(
@@ -150,6 +160,8 @@ def generate_responses(
     bars.print_line(f"The first prompt:\n{tokenizer.decode(list(first.token_ids))}")
     longest_prompt = max(suite.longest_prompt for suite in suites.values())
     longest = max(s.longest_prompt + s.params.max_response_tokens for s in suites.values())
+    if environment is not None:
+        longest = max(longest, environment.max_context_tokens)
     lengths = {"max_prompt_tokens": longest_prompt, "max_response_tokens": longest - longest_prompt}
     cfg.datamodule = lengths
     resolve_engine_auto(cfg)

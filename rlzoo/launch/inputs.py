@@ -8,7 +8,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.answers import adapt_to_rewards
-from rlzoo.config.environment_class import check_environment_class, import_path
+from rlzoo.config.environment_class import check_target
 from rlzoo.config.placeholders import automatic_sizes, is_supervised
 from rlzoo.config.schema import check_settings
 from rlzoo.config.source_nodes import data_nodes
@@ -33,8 +33,8 @@ def check_start(cfg: DictConfig) -> None:
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:  # others follow the data
         check_epoch(*sizes)
-    if target := OmegaConf.select(cfg, "environment.target"):
-        check_environment_class(import_path(target))
+    if cfg.get("environment") is not None:
+        check_target(cfg.environment)
     adapt_to_rewards(cfg)
     if not is_first():
         return

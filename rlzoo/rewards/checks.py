@@ -57,6 +57,8 @@ def try_reward(
         )
     elif len(reward.parts) > 1:
         log.info(describe_verdict(reward))
+    if getattr(environment, "may_give_reward", False):
+        return
     check = getattr(reward.parts[reward.verdict].reward, "check_prompts", None)
     unparsed: Sequence[Prompt] = check(checked) if check else ()
     if not unparsed:

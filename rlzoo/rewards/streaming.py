@@ -10,6 +10,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
+from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
@@ -147,12 +148,13 @@ class StreamingScorer:
         messages = [dict(message) for message in generated]
         for message in messages:
             if message["role"] == "assistant":
-                message["content"] = without_stop(message["content"], self.stop_strings)
+                message["content"] = without_stop(message["content"] or "", self.stop_strings)
         answer = messages[-1]["content"]
         table.texts[index] = answer
         table.messages[index] = messages
-        table.transcripts[index] = text.removesuffix(generated[-1]["content"][len(answer) :])
         table.environments[index] = environment
+        if not isinstance(environment, AgentOutcome):  # whose tokens are no conversation
+            table.transcripts[index] = text.removesuffix(generated[-1]["content"][len(answer) :])
 
     def _next_batch(self) -> list[Finished]:
         """The next response with all that finish soon after it; empty at the end."""

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.introspection import checked
+from rlzoo.rewards.agent_outcomes import AGENT, BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
@@ -155,7 +156,9 @@ class WeightedReward:
             names: of the parts.
             on_progress: called with the number of responses that a part has scored so far.
         """
-        for name in names:
+        count = len(indices)
+        indices = write_outcomes(table, indices, self.correct_above)
+        for name in names if indices else ():
             if self.parts[name].stage == Stage.GROUPED:
                 self.score_whole_groups(table, indices, name, on_progress)
                 continue
@@ -166,7 +169,7 @@ class WeightedReward:
                 self.write_wrong(table, cut_off, name)
             if remaining:
                 self.score_part(table, remaining, name, on_progress)
-        on_progress(len(indices))
+        on_progress(count)
 
     def score_whole_groups(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
@@ -315,6 +318,7 @@ class WeightedReward:
     def total(self, table: ScoreTable) -> Scores:
         """The weighted sums, once all parts have scored all responses; logs failures of parts."""
         self.log_failures(table)
+        self.warn_of_unused_parts(table)
         undecided = table.deciders.isinf()
         if all(self.parts[n].framework == "trl" and not table.failed[n] for n in self.deciding):
             # TRL trains on a response as long as one function returns a number for it
@@ -338,13 +342,14 @@ class WeightedReward:
         if table.has_verdicts and not (table.verdicts == Verdict.RIGHT).any():
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
-        if len(table.values) == 1:  # the only part is the reward itself
+        is_by_agent = bool((table.deciders == BY_AGENT).all())
+        if len(table.values) == 1 or is_by_agent:  # the only part is the reward itself
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
         """[N] the rewards of `count` responses, from the scores of the parts that have any."""
-        rewards = torch.zeros(count)
+        rewards = columns.get(AGENT, torch.zeros(count)).nan_to_num(0.0)
         for name, part in self.parts.items():
             if name in columns:
                 rewards += part.weight * counted_scores(columns, name, part.weight).nan_to_num(0.0)
@@ -361,6 +366,16 @@ class WeightedReward:
         rewards = self.weighted_sum(rollouts.parts, len(rollouts))
         rollouts.rewards = rewards.where(has_failed, rollouts.rewards)
         rollouts.parts = {**rollouts.parts, **failures}
+
+    def warn_of_unused_parts(self, table: ScoreTable) -> None:
+        """Names a reward other than the default verifier if an agent has replaced it."""
+        chosen = [part.name for part in self.parts.values() if not part.limits_itself]
+        if chosen and (table.deciders == BY_AGENT).all() and table.column(AGENT).any():
+            self.warn_once(
+                AGENT,
+                f"The agent gives its own reward, so {', '.join(chosen)} is not called. Return the"
+                " final answer as text to have it scored, or leave out reward=.",
+            )
 
     def warn_of_equal_rewards(self, table: ScoreTable) -> None:
         """Names a cause if a function of verl finds no answer in the first responses."""

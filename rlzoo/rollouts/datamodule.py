@@ -46,6 +46,7 @@ from rlzoo.compatibility.defaults import restore_released_sampler
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
+from rlzoo.data.environment import context_tokens
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
@@ -117,7 +118,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         template: how a question becomes a prompt: a name of conf/data/template, or a dict of its
             settings, such as `{"system": "Be brief."}`. None: the one of the data.
         tools: functions that the policy can call.
-        environment: a name of conf/environment, or a class whose public methods are tools.
+        environment: a name of conf/environment, or a class whose public methods are tools or
+            that has Gymnasium's `reset` and `step`.
+        agent: a function `agent(client, **row)` that calls the policy (docs/agents.md).
         model: whose tokenizer and engine to use; None: those of the algorithm's policy.
         trust_remote_code: whether that model may run its own code.
         prompts_per_epoch: prompts whose budgets are set together.
@@ -182,6 +185,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         template: str | dict[str, Any] | None = None,
         tools: Sequence[Callable[..., Any]] = (),
         environment: Any = None,
+        agent: str | Callable[..., Any] | None = None,
         model: str | os.PathLike[str] | None = None,
         trust_remote_code: bool = False,
         prompts_per_epoch: AtLeast1 | None = None,
@@ -234,7 +238,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         check_arguments(self, RolloutDataModule)
         self.check_truncation()
 
-        self._choices = Choices(data, reward, engine, tools, environment, sampler, template)
+        self._choices = Choices(data, reward, engine, tools, environment, sampler, template, agent)
         components = self._choices._asdict() | {"tokenizer": tokenizer}
         components["data"] = mixed_sources(data) or data
         check_not_described(components)
@@ -460,7 +464,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # Prompts
 
     def load_prompts(self) -> None:
-        """Reads and encodes the prompts, once."""
+        """Reads and encodes the prompts, once, and tells the environment how long they may grow."""
+        if self.environment is not None:
+            lengths = (self.max_prompt_tokens, self.params.max_response_tokens)
+            self.environment.max_context_tokens = context_tokens(*lengths, self.tokenizer)
         if len(self.train_prompts):
             return
         train = self.encode("train")

@@ -33,13 +33,23 @@ UNVERIFIABLE = 2
 
 
 class Episode(NamedTuple):
-    """How a response used tools."""
+    """How a response used tools, or how its agent ran."""
 
     turns: int = 1  # answers of the policy
     calls: int = 0  # of tools
     invalid_calls: int = 0  # that could not be parsed, or name no tool
     seconds: float = 0.0  # in tools and the environment
     failed: str | None = None  # why the environment failed; the response then does not train
+    tool_errors: int = 0  # calls in which the tool raised
+    error: str | None = None  # that the agent raised
+    limit: str | None = None  # the setting at which the agent was stopped
+    retries: int = 0  # requests that the agent's client sent again
+    refused_calls: int = 0  # requests of the agent that got an error
+
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the agent ended without a result, which the policy may have caused."""
+        return self.failed is None and (self.error is not None or self.limit is not None)
 
 
 class StoredResponse(TypedDict):

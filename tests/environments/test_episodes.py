@@ -328,7 +328,7 @@ def test_a_fault_of_the_environment_is_not_the_policys(monkeypatch):
     assert rollouts.verdicts.tolist() == verdicts
     assert rollouts.rewards.tolist() == [float(not each) for each in failed]
     calls.clear()
-    monkeypatch.setattr("rlzoo.environments.environment.MIN_FAILURES", 1)
+    monkeypatch.setattr("rlzoo.environments.failures.MIN_FAILURES", 1)
     with pytest.raises(UserError, match=r"failed for 1 of 2 responses.*index is closed"):
         generate(answer, Environment(tools=[search]), lambda p, t, c: [1.0] * len(t))
 

@@ -189,22 +189,6 @@ def test_unread_get_reward_is_named(factory, reward, warns, caplog):
     assert ("Counter.get_reward" in caplog.text) == warns
 
 
-class Gymnasium:
-    def reset(self, *, seed=None, options=None):
-        return 0, {}
-
-    def step(self, action: int):
-        return 0, 1.0, True, False, {}
-
-
-class Gym:
-    def reset(self, **kwargs):
-        return 0
-
-    def step(self, action):
-        return 0, 1.0, True, {}
-
-
 class Walk(Counter):
     def step(self, meters: int) -> str:
         """
@@ -219,8 +203,6 @@ class Walk(Counter):
 @pytest.mark.parametrize(
     ("environment", "message"),
     [
-        (Gymnasium, r"Gymnasium.*reset\(self, \*\*row\).*get_reward"),
-        (Gym, "Gymnasium"),
         (Counter(), "Pass the class"),
         ({"count": Counter}, "reads the column `environment`"),
     ],
@@ -230,13 +212,6 @@ def test_other_kinds_of_environments_are_explained(environment, message):
         tool_choice((), environment)
     with pytest.raises(UserError, match=message):
         Environment(environment)
-
-
-@pytest.mark.slow
-def test_gymnasium_is_named_before_the_data_is_read(tmp_path):
-    rows = [{"question": f"Game {i}."} for i in range(20)]
-    with pytest.raises(UserError, match="Gymnasium"):
-        rlzoo.train(data=rows, environment=f"{__name__}.Gym", run_dir=str(tmp_path / "run"))
 
 
 def test_step_may_be_a_tool():

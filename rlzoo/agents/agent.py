@@ -1,0 +1,222 @@
+"""An agent as the environment of a run: a function that gets a client and a row of the data."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from functools import cached_property
+from random import Random
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from rlzoo.agents.chat_api import ChatRequest
+from rlzoo.agents.clients import make_async_client, make_client
+from rlzoo.agents.endpoint import Endpoint
+from rlzoo.agents.episode import AgentEpisode, Limits
+from rlzoo.agents.episodes import AgentEpisodes
+from rlzoo.agents.event_loop import AgentLoop
+from rlzoo.agents.outcomes import Ending
+from rlzoo.agents.rendering import Renderer
+from rlzoo.config.environment_class import check_agent, import_path
+from rlzoo.data.environment import OnResponse
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.engines.base import Request, SamplingParams
+from rlzoo.environments.failures import check_failures
+from rlzoo.environments.record import EpisodeRecord
+from rlzoo.errors import UserError
+from rlzoo.introspection import checked
+from rlzoo.ranks import world
+from rlzoo.rewards.inputs import copy_containers, copy_prompt
+from rlzoo.rewards.threads import in_background
+from rlzoo.rng import derive_seed
+from rlzoo.types import Episode, Prompt
+from rlzoo.values import AtLeast1, Positive, Share
+
+log = logging.getLogger(__name__)
+
+SAMPLING = ("temperature", "top_p", "top_k", "seed")  # parameters that the run sets
+
+
+@checked
+class Agent:
+    """Runs a function for each episode, and records its calls of the policy.
+
+    Args: see conf/environment/agent.yaml.
+        target: `target(client, **row)`, which returns the final answer as text, or the reward as a
+            number. `client` is an `openai.OpenAI`, or an `openai.AsyncOpenAI` for an `async def`.
+    """
+
+    tools: Mapping[str, Any] = {}  # an agent brings its own with each request
+    may_give_reward = True  # so reference answers are not checked before the run
+
+    def __init__(
+        self,
+        target: str | Callable[..., Any] | None,
+        max_turns: AtLeast1 = 64,
+        max_tokens: AtLeast1 | None = None,
+        seconds: Positive = 600.0,
+        max_episodes: AtLeast1 = 1024,
+        describe: bool = True,
+        max_failures: Share = 0.1,
+    ) -> None:
+        self.target: Any = import_path(target) if isinstance(target, str) else target
+        check_agent(self.target)
+        self.name: str = getattr(self.target, "__name__", type(self.target).__name__)
+        self.limits = Limits(max_turns, max_tokens, seconds)
+        self.max_context_tokens = 0  # set by the run
+        self.max_episodes = max_episodes
+        self.describe = describe
+        self.max_failures = max_failures
+        self.renderers: list[Renderer] = []  # of the training data, and of suites
+        self.warned: set[str] = set()
+
+    # What a run calls; see `rlzoo.data.environment.Environment`
+
+    def prepare(
+        self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
+    ) -> None:
+        template.add_tools([])  # not those of the data
+        self.renderers.append(Renderer(template, tokenizer, stop_ids, self.describe))
+
+    def begin(
+        self,
+        prompts: Sequence[Prompt],
+        requests: Sequence[Request],
+        params: SamplingParams,
+        on_response: OnResponse,
+    ) -> AgentEpisodes:
+        episodes = {}
+        limits = self.limits._replace(context_tokens=self.max_context_tokens)
+        for i, (prompt, request) in enumerate(zip(prompts, requests, strict=True)):
+            renderer = self._renderer(prompt)
+            for k, seed in enumerate(request.seeds):
+                record = EpisodeRecord(prompt)
+                episodes[i, k] = AgentEpisode(record, request, seed, params, limits, renderer)
+        return AgentEpisodes(self, episodes, on_response)
+
+    def start(self, prompt: Prompt) -> tuple[None, None]:
+        """An agent has no instance, and adds nothing to a question."""
+        return None, None
+
+    def release(self, instance: Any, failed: bool = False) -> None:
+        """See `start`."""
+
+    def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
+        """Raises a UserError if too many episodes failed, and names each other trouble once."""
+        check_failures(episodes, self.max_failures)
+        ended = [episode for episode in episodes if episode is not None]
+        for episode in ended:
+            if episode.failed is not None:
+                self.warn_once("failed", f"{episode.failed}. Such episodes do not train.")
+            elif episode.error is not None and episode.limit is None:
+                self.warn_once(
+                    episode.error.partition(":")[0],
+                    f"The agent {self.name} raised {episode.error}. Such episodes get the lowest"
+                    " reward of their step, since the policy's text may have caused the error.",
+                )
+            elif episode.limit is not None:
+                reason = episode.error or f"environment.{episode.limit}"
+                self.warn_once(
+                    episode.limit,
+                    f"An episode has ended at a limit: {reason.rstrip('.')}. Such episodes get the"
+                    " lowest reward of their step (agent/limit_reached).",
+                )
+
+    def close(self) -> None:
+        self.replace_loop()
+        if endpoint := vars(self).pop("endpoint", None):
+            endpoint.close()
+
+    # What `AgentEpisodes` calls
+
+    @cached_property
+    def endpoint(self) -> Endpoint:
+        return Endpoint()
+
+    @cached_property
+    def loop(self) -> AgentLoop:
+        return AgentLoop()
+
+    def replace_loop(self) -> None:
+        """Leaves the event loop behind; the next episode starts a new one."""
+        if loop := vars(self).pop("loop", None):
+            loop.close()
+
+    def blocking_key(self) -> object:
+        """The API key of the episode that blocks the event loop, if one does."""
+        return self.loop.blocking_owner() if "loop" in vars(self) else None
+
+    def launch(self, prompt: Prompt, api_key: str) -> Future[Ending]:
+        """Starts the function for one episode. Its `random` depends on the prompt alone, so that
+        luck is no difference between the episodes of a group."""
+        arguments = self._arguments(prompt)
+        endpoint = self.endpoint
+        generator = Random(derive_seed(prompt.id))
+
+        def run() -> Ending:
+            try:
+                return Ending(self.target(make_client(endpoint, api_key), **arguments))
+            except BaseException as error:  # also `sys.exit`
+                return Ending(error=error)
+
+        async def run_async() -> Ending:
+            try:
+                client = await make_async_client(endpoint, api_key)
+                return Ending(await self.target(client, **arguments))
+            except (Exception, SystemExit, asyncio.CancelledError) as error:
+                return Ending(error=error)
+
+        if is_async(self.target):
+            return self.loop.submit(run_async(), api_key)
+        return in_background(run, "rlzoo-agent", generator)
+
+    def note_parameters(self, request: ChatRequest, temperature: float) -> None:
+        """Names each parameter of a request that has no effect, once."""
+        for name, value in request.not_applied().items():
+            if name == "temperature" and value == temperature:
+                continue
+            reason = "the run's sampling settings and seed hold" if name in SAMPLING else None
+            reason = reason or "the policy samples freely, as it is trained"
+            self.warn_once(
+                name, f"The agent's {name}={value!r:.60} is not applied: {reason} (docs/agents.md)."
+            )
+
+    def warn_once(self, subject: str, message: str) -> None:
+        if subject not in self.warned and world()[0] == 0:
+            log.warning(message)
+        self.warned.add(subject)
+
+    def _renderer(self, prompt: Prompt) -> Renderer:
+        """The renderer with the template that has made the tokens of a prompt."""
+        first, *others = self.renderers
+        if others and not first.has_made(prompt):
+            return next((each for each in others if each.has_made(prompt)), first)
+        return first
+
+    def _arguments(self, prompt: Prompt) -> dict[str, Any]:
+        """The columns of a row that the function takes, each as its own copy."""
+        template = self._renderer(prompt).template.of_source(prompt.source)
+        row = {"question": prompt.question, "answer": prompt.answer, **copy_prompt(prompt).row}
+        row["prompt"] = copy_containers(template.messages(prompt))
+        signature = inspect.signature(self.target)
+        client, *parameters = signature.parameters.values()
+        if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
+            row = {name: value for name, value in row.items() if name in signature.parameters}
+        row.pop(client.name, None)
+        try:
+            signature.bind(None, **row)
+        except TypeError as error:
+            columns = ", ".join(["question", "answer", "prompt", *prompt.row])
+            raise UserError(
+                f"agent={self.name} cannot be called for prompt {prompt.id}: {error}. After the"
+                f" client, it can take these columns: {columns}."
+            ) from None
+        return row
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Whether a function, or the method that is called for an object, is an `async def`."""
+    candidates = (function, inspect.unwrap(function), type(function).__call__)
+    return any(map(inspect.iscoroutinefunction, candidates))

@@ -1,0 +1,301 @@
+"""Runs the episodes of an agent beside the engine, whose running batch their calls join.
+
+Agents run in threads, and report requests and their end as events. All else happens in the thread
+of the engine, when it asks for further requests.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from queue import Empty, SimpleQueue
+from typing import Literal, NamedTuple, Protocol, Self
+
+from rlzoo.agents.chat_api import ApiError, ChatRequest
+from rlzoo.agents.endpoint import Endpoint, Received, invalid_key
+from rlzoo.agents.episode import AgentEpisode, LimitReached, Sampling, deliver
+from rlzoo.agents.outcomes import Ending, write_outcome
+from rlzoo.data.environment import OnResponse
+from rlzoo.engines.base import Request, Response
+from rlzoo.environments.record import EpisodeRecord, PolicyCall, write_records
+from rlzoo.ranks import rank_status
+from rlzoo.types import Prompt, Rollouts
+
+Key = tuple[int, int]  # (request, index in it) of a response
+
+# An engine that repeats its batches exactly waits for the next call of every agent, but only this
+# long after the latest event: an agent may hang, or wait for a lock that another one holds.
+PATIENCE_SECONDS = 2.0
+CHECK_SECONDS = 0.1  # between two searches for episodes that are over their time
+
+
+class Runner(Protocol):
+    """Starts and stops the agent's function; see `rlzoo.agents.Agent`."""
+
+    name: str
+    max_episodes: int
+
+    @property
+    def endpoint(self) -> Endpoint: ...
+    def launch(self, prompt: Prompt, api_key: str) -> Future[Ending]: ...
+    def blocking_key(self) -> object: ...
+    def replace_loop(self) -> None: ...
+    def note_parameters(self, request: ChatRequest, temperature: float) -> None: ...
+
+
+class Event(NamedTuple):
+    api_key: str
+    content: Received | Ending
+    time: float
+
+
+@dataclass(eq=False)
+class Running:
+    """An episode whose function has been started."""
+
+    key: Key
+    episode: AgentEpisode
+    api_key: str = ""
+    result: Future[Ending] | None = None
+    ending: Ending | None = None
+
+
+class AgentEpisodes:
+    """The episodes of a call of `Engine.generate`; its `follow_ups`.
+
+    Args:
+        episodes: by their keys, in order.
+        on_response: called for each episode as it ends.
+
+    Attributes:
+        requests: the first calls of the agents, with which the engine starts.
+    """
+
+    def __init__(
+        self, runner: Runner, episodes: dict[Key, AgentEpisode], on_response: OnResponse
+    ) -> None:
+        self.runner = runner
+        self.on_response = on_response
+        self.records: dict[Key, EpisodeRecord] = {k: each.record for k, each in episodes.items()}
+        self.queued = deque(Running(*item) for item in episodes.items())
+        self.running: dict[str, Running] = {}  # by API key
+        self.awaited: set[Running] = set()  # of those: whose next call or end is waited for
+        self.events: SimpleQueue[Event] = SimpleQueue()
+        self.new: list[tuple[Running, Sampling]] = []  # that the engine has not yet taken
+        self.in_engine: dict[Key, tuple[Running, Sampling]] = {}  # by the engine's indices
+        self.continuable: dict[PolicyCall, Key] = {}  # answers that no request has continued
+        self.num_requests = 0
+        self.last_event = self.last_check = time.monotonic()
+        self.requests: list[Request] = []
+
+    def __enter__(self) -> Self:
+        try:
+            self._wait("all")
+            self.requests = self._hand_over(share_prompts=True)
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """After an error, no agent is left waiting for a reply."""
+        for running in self.running.values():
+            self._disconnect(running)
+            for completion in running.episode.in_order():
+                for reply in completion.waiting:
+                    deliver(reply, invalid_key().reply())
+        for event in self._drain():
+            if isinstance(event.content, Received):
+                deliver(event.content.reply, invalid_key().reply())
+
+    # What the engine calls
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self.running or self.queued)
+
+    def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
+        """See `FollowUps`."""
+        self._wait(wait_for)
+        return self._hand_over(share_prompts=False)
+
+    def add(self, request: int, index: int, response: Response) -> None:
+        """Gives an answer to its agent; the engine's `on_response`."""
+        running, sampling = self.in_engine.pop((request, index))
+        call = running.episode.answer(sampling, response)
+        if call.response is response:  # else the engine has tokens beyond a stop string
+            self.continuable[call] = (request, index)
+        self.last_event = time.monotonic()
+        self._update(running)
+
+    def responses(self) -> list[Response]:
+        """All sequences of each episode, in order, once all episodes have ended."""
+        return [record.merged.response for record in self.records.values()]
+
+    def record(self, rollouts: Rollouts) -> None:
+        write_records(rollouts, [*self.records.values()])
+
+    def _hand_over(self, share_prompts: bool) -> list[Request]:
+        """The new calls as requests, in an order that does not depend on timing.
+
+        Args:
+            share_prompts: whether neighbours that differ only in their seeds are one request.
+        """
+        self.new.sort(key=lambda new: (new[0].key, new[1].request.seeds))
+        requests = []
+        groups = [[new] for new in self.new]
+        if share_prompts:
+            groups = [[*group] for _, group in groupby(self.new, key=without_seed)]
+        for group in groups:
+            for index, new in enumerate(group):
+                self.in_engine[self.num_requests, index] = new
+            self.num_requests += 1
+            sampling = group[0][1]
+            seeds = tuple(each.request.seeds[0] for _, each in group)
+            continues = self.continuable.pop(sampling.after, None) if sampling.after else None
+            requests.append(sampling.request._replace(seeds=seeds, continues=continues))
+        self.new = []
+        return requests
+
+    # Events
+
+    def _wait(self, wait_for: Literal["no", "any", "all"]) -> None:
+        """Handles events until the engine should go on."""
+        timeout = 0.0
+        while True:
+            for event in self._drain(timeout):
+                self._handle(event)
+            self._stop_overdue()
+            self._start_queued()
+            if wait_for == "no" or not self.is_open:
+                return
+            if time.monotonic() - self.last_event > PATIENCE_SECONDS:
+                self.awaited.clear()
+            has_work = self.new or self.in_engine
+            if has_work and (wait_for == "any" or not self.awaited):
+                return
+            timeout = CHECK_SECONDS
+
+    def _drain(self, timeout: float = 0.0) -> Iterator[Event]:
+        """The events that have come, after waiting for the first one."""
+        try:
+            yield self.events.get(timeout=timeout)
+            for _ in range(self.events.qsize()):
+                yield self.events.get_nowait()
+        except Empty:
+            return
+
+    def _handle(self, event: Event) -> None:
+        running = self.running.get(event.api_key)
+        content = event.content
+        if running is None or running.ending is not None:
+            if isinstance(content, Received):
+                deliver(content.reply, invalid_key().reply())
+            return
+        running.episode.stop_clock(event.time)
+        if isinstance(content, Ending):
+            self._stop(running, content)
+            return
+        if isinstance(content.request, ChatRequest):
+            self.runner.note_parameters(content.request, running.episode.params.temperature)
+        try:
+            samplings = running.episode.receive(content)
+        except ApiError as error:
+            running.episode.record.count(refused_calls=1)
+            deliver(content.reply, error.reply())
+            if isinstance(error, LimitReached):
+                self._stop(running, Ending(limit=error.setting))
+            return
+        if samplings:
+            self.new += [(running, sampling) for sampling in samplings]
+            self.awaited.discard(running)
+            self.last_event = time.monotonic()
+
+    # The start and end of an episode
+
+    def _start_queued(self) -> None:
+        while self.queued and len(self.running) < self.runner.max_episodes:
+            self._launch(self.queued.popleft())
+
+    def _launch(self, running: Running) -> None:
+        def report(content: Received | Ending) -> None:
+            self.events.put(Event(api_key, content, time.monotonic()))
+
+        api_key = running.api_key = self.runner.endpoint.new_key(report)
+        self.running[api_key] = running
+        running.episode.restart()
+        running.result = self.runner.launch(running.episode.record.prompt, api_key)
+        running.result.add_done_callback(unless_cancelled(report))
+        self.last_event = time.monotonic()
+        self._update(running)
+
+    def _stop_overdue(self) -> None:
+        """Ends the episodes that are over their time. If one of them blocks the event loop, the
+        others on it start again, and get the replies that they have had."""
+        now = time.monotonic()
+        if now - self.last_check < CHECK_SECONDS or not self.events.empty():
+            return
+        self.last_check = now
+        rank_status.record_progress()  # agents have a time limit of their own
+        active = [running for running in self.running.values() if running.ending is None]
+        overdue = [
+            each for each in active if each.episode.seconds(now) > each.episode.limits.seconds
+        ]
+        blocking_key = self.runner.blocking_key() if overdue else None
+        if blocking_key is not None:
+            blocking = [running for running in active if running.api_key == blocking_key]
+            if blocking and blocking[0] not in overdue:
+                return  # the others cannot go on, which is not their fault
+            overdue = blocking
+        for running in overdue:
+            running.episode.stop_clock(now)
+            self._stop(running, Ending(limit="seconds"))
+        if blocking_key is not None:
+            self.runner.replace_loop()
+            for running in active:
+                if running.ending is None:
+                    self._disconnect(self.running.pop(running.api_key))
+                    self._launch(running)
+
+    def _stop(self, running: Running, ending: Ending) -> None:
+        running.ending = ending
+        self._disconnect(running)
+        self.last_event = time.monotonic()
+        self._update(running)
+
+    def _disconnect(self, running: Running) -> None:
+        """Revokes the key and cancels a coroutine. A thread cannot be ended, and is left behind."""
+        self.runner.endpoint.revoke(running.api_key)
+        if running.result is not None:
+            running.result.cancel()
+
+    def _update(self, running: Running) -> None:
+        """Waits for an agent that has all its answers, or ends its episode."""
+        self.awaited.discard(running)
+        if running.episode.num_unanswered:
+            return
+        if running.ending is None:
+            self.awaited.add(running)
+            return
+        del self.running[running.api_key]
+        record = running.episode.record
+        running.episode.write_calls()
+        for call in record.calls:
+            self.continuable.pop(call, None)
+        write_outcome(record, running.ending, self.runner.name)
+        record.end(partial(self.on_response, *running.key))
+
+
+def without_seed(new: tuple[Running, Sampling]) -> Request:
+    return new[1].request._replace(seeds=())
+
+
+def unless_cancelled(report: Callable[[Ending], None]) -> Callable[[Future[Ending]], None]:
+    def on_done(result: Future[Ending]) -> None:
+        if not result.cancelled():
+            report(result.result())
+
+    return on_done

@@ -1,0 +1,60 @@
+"""The event loop that the episodes of an `async def` agent share.
+
+One loop lets them share locks and connections, as in the agent's own program. An episode can also
+block it, so the loop knows whose task it runs.
+"""
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary
+
+RESPONSE_SECONDS = 0.5  # a loop that runs one task for this long is blocked
+
+_owner: ContextVar[object] = ContextVar("rlzoo_episode", default=None)
+
+
+class AgentLoop:
+    """An event loop in a thread that does not keep the process alive."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.new_event_loop()
+        self.loop.set_task_factory(self._create_task)
+        self.owners: WeakKeyDictionary[asyncio.Task[Any], object] = WeakKeyDictionary()
+        threading.Thread(target=self._run, name="rlzoo-agent-loop", daemon=True).start()
+
+    def submit(self, coroutine: Coroutine[Any, Any, Any], owner: object) -> Future[Any]:
+        """Runs a coroutine. It and all tasks that it starts belong to `owner`."""
+        token = _owner.set(owner)
+        try:
+            return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+        finally:
+            _owner.reset(token)
+
+    def blocking_owner(self) -> object:
+        """The owner of the task that blocks the loop; None if the loop is free."""
+        task = asyncio.current_task(self.loop)
+        has_run = threading.Event()
+        self.loop.call_soon_threadsafe(has_run.set)
+        if task is None or has_run.wait(RESPONSE_SECONDS):
+            return None
+        return self.owners.get(task) if asyncio.current_task(self.loop) is task else None
+
+    def close(self) -> None:
+        """Cancels all tasks and ends the thread, as soon as the loop is free."""
+        self.loop.call_soon_threadsafe(self.loop.stop)
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop):
+            asyncio.set_event_loop(self.loop)
+            self.loop.run_forever()
+
+    def _create_task(
+        self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any
+    ) -> asyncio.Task[Any]:
+        task = asyncio.Task(coroutine, loop=loop, **options)
+        self.owners[task] = _owner.get()
+        return task

@@ -1,0 +1,156 @@
+"""One episode with tools or in a game: the policy answers, gets a reply, and goes on."""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from rlzoo.engines.base import Request, Response
+from rlzoo.environments.chat import Call
+from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_seed
+from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
+from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import response_text
+from rlzoo.rng import derive_seed
+
+
+@dataclass(eq=False)
+class Conversation:
+    """An episode in which the policy calls tools."""
+
+    environment: ToolRunner
+    record: EpisodeRecord
+    request: Request  # of the first answer
+    index: int  # of the response in its request
+    max_tokens: int  # of all answers and results together
+    last_answer: tuple[int, int] = (0, 0)  # (request, index in it), as the engine counts them
+
+    def __post_init__(self) -> None:
+        assert self.environment.format is not None, "Environment.prepare was not called"
+        self.prompt = self.record.prompt
+        self.format = self.environment.format.with_arguments(self.prompt.template_arguments)
+        self.context = as_ids(self.request.token_ids)  # that the next answer reads
+        self.tools: dict[str, Tool] = {}
+
+    def reply(self, response: Response) -> Request | None:
+        """Lets the environment reply to an answer; the next request, None at the end."""
+        record = self.record
+        started = time.perf_counter()
+        record.calls.append(PolicyCall(self.context, response))
+        record.truncated = response.truncated
+        try:
+            results = self._results(response)
+            return self._next_request(results) if results else None
+        except EnvironmentFailure as error:
+            record.episode = record.episode._replace(failed=str(error))
+            return None
+        finally:
+            record.count(seconds=time.perf_counter() - started)
+
+    def _results(self, response: Response) -> list[ToolResult]:
+        """Runs the tools that an answer calls; no results if the episode ends."""
+        text = self.format.tokenizer.decode(response.token_ids, clean_up_tokenization_spaces=False)
+        text = f"<think>{text}" if self.prompt.opens_think else str(text)
+        calls = [] if response.truncated else self.format.parse(text)
+        self._receive(response, calls)
+        if self._is_last_turn():
+            return []
+        seed = self._environment_seed()
+        results = [self.environment.run_tool(self.tools, call, seed) for call in calls]
+        self.record.count(
+            calls=len(calls),
+            invalid_calls=sum(call.error is not None for call in calls),
+            tool_errors=sum(result.raised for result in results),
+        )
+        return results
+
+    def _receive(self, response: Response, calls: Sequence[Call]) -> None:
+        """Records an answer as in TRL, with its valid calls. The first starts the instance."""
+        text = response_text(self.format.tokenizer, response.token_ids, self.format.stop_ids)
+        functions = [
+            {"type": "function", "function": {"name": call.name, "arguments": dict(call.arguments)}}
+            for call in calls
+            if call.error is None
+        ]
+        message: dict[str, Any] = {"role": "assistant", "content": text}
+        self.record.messages.append(message | ({"tool_calls": functions} if functions else {}))
+        if len(self.record.calls) == 1:
+            self._start()
+
+    def _start(self) -> None:
+        self.record.instance, observation = self.environment.start(self.prompt)
+        if observation != self.prompt.observation:
+            raise UserError(
+                f"environment: {self.environment.name}.reset returned another text for the same"
+                f" row (prompt {self.prompt.id}): {observation!r:.80} instead of"
+                f" {self.prompt.observation!r:.80}. All responses to a prompt must see the same"
+                " text. Take random choices from a column of the row, such as a seed."
+            )
+        self.tools = self.environment.tools_of(self.record.instance)
+
+    def _is_last_turn(self) -> bool:
+        return len(self.record.calls) >= self.environment.max_turns
+
+    def _environment_seed(self) -> int:
+        """The same for all responses to a prompt, so that luck is no difference between them."""
+        return derive_seed(self.prompt.id, len(self.record.calls))
+
+    def _next_request(self, results: Sequence[ToolResult]) -> Request | None:
+        """The request for the answer to results; None if they do not fit into the response."""
+        known = self.record.calls[-1].token_ids.tolist()
+        remaining = len(self.request.token_ids) + self.max_tokens - len(known)
+        added = self._continuation(results, known[-1])
+        if len(added) >= remaining:
+            results = [self.environment.shorten(result) for result in results]
+            added = self._continuation(results, known[-1])
+        if len(added) >= remaining:
+            self.record.truncated = True
+            return None
+        self.record.messages += map(self._message, results)
+        token_ids = (*known, *added)
+        self.context = as_ids(token_ids)
+        return Request(
+            token_ids,
+            (turn_seed(self.request.seeds[self.index], len(self.record.calls) + 1),),
+            max_tokens=remaining - len(added),
+            continues=self.last_answer,
+            media_hash=self.request.media_hash,
+        )
+
+    def _message(self, result: ToolResult) -> dict[str, Any]:
+        return result.message()
+
+    def _continuation(self, results: Sequence[ToolResult], last_token: int) -> list[int]:
+        token_ids = self.format.continuation([(result.name, result.text) for result in results])
+        if last_token not in self.format.stop_ids:  # but a stop string
+            token_ids.insert(0, self.format.end_token())
+        return token_ids
+
+
+class GameConversation(Conversation):
+    """An episode in which each answer is the action of a `Game`."""
+
+    def _results(self, response: Response) -> list[ToolResult]:
+        self._receive(response, calls=[])
+        game = self.record.instance
+        turn = self.record.calls[-1]
+        turn.state = game.observation
+        turn.reward = 0.0
+        if response.truncated:
+            return []
+        action = self.record.messages[-1]["content"]
+        steps = []
+
+        def step() -> str:
+            steps.append(game.play(action))
+            return str(game.observation)
+
+        result = self.environment.run_tool({"step": step}, Call("step"), self._environment_seed())
+        self.record.count(calls=1, tool_errors=result.raised)
+        if steps:
+            turn.reward = steps[0].reward
+        is_done = bool(steps) and steps[0].is_done
+        return [] if is_done or self._is_last_turn() else [result]
+
+    def _message(self, result: ToolResult) -> dict[str, Any]:
+        return {"role": "user", "content": result.text}

@@ -1,0 +1,103 @@
+"""Games: classes with Gymnasium's `reset` and `step`, whose observations and actions are text."""
+
+import inspect
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from rlzoo.config.environment_class import is_for_gymnasium
+from rlzoo.environments.chat import ToolFormat
+from rlzoo.errors import UserError
+from rlzoo.rewards.calling import close
+from rlzoo.rewards.threads import wait_for
+from rlzoo.rng import derive_seed
+
+SEED_RANGE = 2**31
+
+
+class Step(NamedTuple):
+    observation: str
+    reward: float
+    is_done: bool
+
+
+class Game:
+    """One episode of a game, with the methods that `environment=` calls.
+
+    Attributes:
+        env: the instance of the user's class.
+        observation: the latest one.
+        rewards: of each step so far.
+    """
+
+    def __init__(self, env: Any) -> None:
+        self.env = env
+        self.observation = ""
+        self.rewards: list[float] = []
+
+    def reset(self, **row: Any) -> str:
+        """Passes the column `seed`, or a seed that follows from the row, and the row as options."""
+        seed = row.get("seed")
+        if seed is None:
+            seed = derive_seed(repr(sorted(row.items()))) % SEED_RANGE
+        arguments = {"seed": seed, "options": row}
+        parameters = inspect.signature(self.env.reset).parameters
+        if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            arguments = {name: value for name, value in arguments.items() if name in parameters}
+        returned = wait_for(self.env.reset(**arguments))
+        observation = returned[0] if isinstance(returned, tuple) and returned else returned
+        self.observation = self._text(observation, "reset")
+        return f"\n\n{self.observation}"
+
+    def play(self, action: str) -> Step:
+        """Calls `step`."""
+        returned = wait_for(self.env.step(action))
+        is_step = isinstance(returned, tuple) and len(returned) in (4, 5)
+        if not is_step or not is_finite(returned[1]):
+            raise UserError(
+                f"environment: {type(self.env).__name__}.step returned {returned!r:.80}. Return"
+                " (observation, reward, terminated, truncated, info), with a finite reward."
+            )
+        observation, reward, *ends, _ = returned
+        self.rewards.append(float(reward))
+        if not any(ends):
+            self.observation = self._text(observation, "step")
+        return Step(self.observation, float(reward), any(ends))
+
+    def get_reward(self) -> float:
+        return math.fsum(self.rewards)
+
+    def close(self) -> None:
+        close(self.env)
+
+    def _text(self, observation: Any, method: str) -> str:
+        if not isinstance(observation, str):
+            raise UserError(
+                f"environment: {type(self.env).__name__}.{method} returned the observation"
+                f" {observation!r:.60}, but the policy reads and writes text. Wrap the class so"
+                " that observations and actions are text, or play it in an agent."
+            )
+        return observation
+
+
+def is_finite(reward: Any) -> bool:
+    try:
+        return math.isfinite(reward)
+    except TypeError:
+        return False
+
+
+def create_instance(target: Callable[[], Any]) -> Any:
+    """An instance of an environment class; a `Game` if it has the methods of Gymnasium."""
+    instance = target()
+    return Game(instance) if is_for_gymnasium(type(instance)) else instance
+
+
+class GameFormat(ToolFormat):
+    """Writes each observation as a message of the user."""
+
+    def _detect_format(self) -> bool:
+        return False
+
+    def messages(self, results: Sequence[tuple[str, str]]) -> list[dict[str, str]]:
+        return [{"role": "user", "content": text} for _, text in results]

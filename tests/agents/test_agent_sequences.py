@@ -1,0 +1,169 @@
+"""The policy trains on exactly what it read and sampled, and an episode is one response."""
+
+import asyncio
+import json
+import random
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from rlzoo.environments import Environment
+from rlzoo.environments.examples import calculator
+from rlzoo.environments.tools import make_schema
+from rlzoo.learning.advantages import group_stats
+from rlzoo.models.tokenizer import load_tokenizer
+from tests.agents.scripted import (
+    RIGHT,
+    ScriptedEngine,
+    ask,
+    num_sequences,
+    play,
+    recorded_calls,
+    say,
+    user,
+)
+
+MOVES = ("continue", "summarize", "branch", "edit", "sub_agent", "two_choices", "repeat")
+
+
+def numbered(text, seed):
+    return f"What is {seed % 1000}"
+
+
+def random_agent(seed):
+    """An agent that continues, rewrites and forks its history at random."""
+
+    def agent(client, prompt):
+        rng = random.Random(seed)
+        messages = prompt
+        for move in rng.choices(MOVES, k=6):
+            reply = ask(client, messages, n=2 if move == "two_choices" else None)
+            text = reply.choices[-1].message.content
+            answer = {"role": "assistant", "content": text}
+            if move == "summarize":
+                messages = [user(f"Summary: {text}")]
+            elif move == "edit":
+                messages = [*messages, answer | {"content": text[:-1]}, user("Edited.")]
+            elif move == "sub_agent":
+                messages = [*messages, answer, user(say(client, f"Help: {text}"))]
+            elif move != "repeat":
+                if move == "branch":
+                    say(client, [*messages, answer, user("Aside.")])
+                messages = [*messages, answer, user("Go on.")]
+        return text
+
+    return agent
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_each_call_trains_once_on_what_it_read(seed):
+    """AReaL#647, slime#2338, agent-lightning#74: no call is repaired, masked or lost."""
+    engine = ScriptedEngine(numbered)
+    rollouts = play(random_agent(seed), engine, limit=2000)
+    assert sorted(recorded_calls(rollouts)) == sorted(call[:2] for call in engine.calls)
+    assert int(rollouts.lengths.sum()) == sum(len(ids) for _, ids, _ in engine.calls)
+    assert sum(episode.turns for episode in rollouts.episodes) == len(engine.calls)
+    assert len({seed for *_, seed in engine.calls}) == len(engine.calls)
+
+
+def chat(client, prompt):
+    for _ in range(4):
+        prompt += [ask(client, prompt).choices[0].message, user("Go on.")]
+    return 1.0
+
+
+def test_own_messages_keep_their_tokens():
+    """AReaL#647: the engine spells its answers, so encoding them again would break the chain."""
+    assert num_sequences(play(chat, numbered)) == [1, 1]
+
+
+def with_template(written):
+    """The tiny tokenizer, with a template that writes an assistant's text `x` in this way."""
+    tokenizer = load_tokenizer("tiny")
+    tokenizer.chat_template = (
+        "{% for m in messages %}{% set x = m.content %}{% if m.role == 'assistant' %}"
+        f"<|assistant|>{{{{ {written} }}}}{{{{ eos_token }}}}"
+        "{% else %}<|user|>{{ x }}{% endif %}{% endfor %}"
+        "{% if add_generation_prompt %}<|assistant|>{% endif %}"
+    )
+    return tokenizer
+
+
+@pytest.mark.parametrize(
+    ("written", "answer", "sequences"),
+    [
+        ("x | trim", " padded \n", 1),
+        ("x.split('</think>')[-1]", "<think>\n\n</think>no thoughts", 1),
+        ("x.split('</think>')[-1]", "<think>hm</think>so", 4),
+    ],
+)
+def test_only_a_template_that_drops_text_begins_sequences(written, answer, sequences):
+    """slime#2288: layout is no reason for a sequence; dropped thoughts are."""
+    engine = ScriptedEngine(lambda text, seed: answer, with_template(written))
+    rollouts = play(chat, engine, count=1)
+    assert num_sequences(rollouts) == [sequences]
+    assert recorded_calls(rollouts) == [call[:2] for call in engine.calls]
+    assert "hm" not in engine.tokenizer.decode(engine.calls[-1][0])
+
+
+def test_baselines_and_groups_count_episodes():
+    """slime#2302, slime#2062, rllm#512: one episode has three sequences, the other has one."""
+    turns = iter([3, 1, 3, 1])
+
+    def agent(client):
+        count = next(turns)
+        for i in range(count):
+            say(client, f"Call {i}")
+        return float(count == 3)
+
+    rollouts = play(agent, questions=2, max_episodes=1)
+    assert num_sequences(rollouts) == [3, 1, 3, 1]
+    assert rollouts.group_ids.tolist() == [0, 0, 1, 1]
+    assert len(rollouts.rows()) == 4
+    means = group_stats(rollouts.rewards, rollouts.group_ids).mean
+    assert means.unique().tolist() == [0.5]
+
+
+def in_threads(client, question):
+    with ThreadPoolExecutor(3) as pool:
+        return " ".join(pool.map(lambda i: say(client, f"{i}: {question}"), range(3)))
+
+
+async def in_tasks(client, question):
+    replies = await asyncio.gather(*(ask(client, question) for _ in range(3)))
+    return " ".join(reply.choices[0].message.content for reply in replies)
+
+
+@pytest.mark.parametrize("agent", [in_threads, in_tasks])
+def test_parallel_calls_give_the_same_run(agent):
+    runs = [play(agent, numbered, count=3) for _ in range(3)]
+    first, *others = ([response.tolist() for response in run.responses] for run in runs)
+    assert others == [first, first]
+    assert len({tuple(ids) for _, ids in recorded_calls(runs[0])}) == 9
+
+
+def with_calculator(client, prompt):
+    while True:
+        message = ask(client, prompt, tools=[make_schema(calculator)]).choices[0].message
+        if not message.tool_calls:
+            return message.content
+        prompt.append(message)
+        for call in message.tool_calls:
+            result = calculator(**json.loads(call.function.arguments))
+            prompt.append({"role": "tool", "tool_call_id": call.id, "content": result})
+
+
+def test_an_agent_with_a_tool_has_the_tokens_and_seeds_of_the_environment():
+    def answer(text, seed):
+        if len(re.findall(r"<tool_response>\n\d", text)) > seed % 2:
+            return RIGHT
+        return '<tool_call>{"name":"calculator", "arguments":{"expression":"557+583"}}</tool_call>'
+
+    engines = [ScriptedEngine(answer), ScriptedEngine(answer)]
+    as_agent = play(with_calculator, engines[0], count=4, limit=800, describe=False)
+    as_tools = play(Environment(tools=[calculator], describe=False), engines[1], count=4, limit=800)
+    assert engines[0].calls == engines[1].calls
+    assert as_agent.turns == as_tools.turns
+    assert [x.tolist() for x in as_agent.responses] == [x.tolist() for x in as_tools.responses]
+    assert as_agent.correct.all()
