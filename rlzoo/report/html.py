@@ -6,31 +6,30 @@ import gzip
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from html import escape
 from importlib.resources import files
-from itertools import groupby, pairwise
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
+from numpy.typing import NDArray
 
-from rlzoo.data.rollout_files import GAP, GENERATED
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import atomic_write
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.status import read_status
-from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.comparison import formats
 from rlzoo.report.comparison.curves import mean_band, mean_curve
 from rlzoo.report.comparison.table import Comparison
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.incentives import incentive_data
 from rlzoo.report.objective import objective_if_known
+from rlzoo.report.responses import rollout_data, rounded
 from rlzoo.report.runs import (
     Run,
     differing_settings,
@@ -40,19 +39,6 @@ from rlzoo.report.runs import (
     read_run,
 )
 
-MAX_RESPONSES = 5_000  # on a page
-MAX_TOKENS = 600_000
-ROLLOUT_COLUMNS = (
-    "prompt_id",
-    "response",
-    "reward",
-    "verdict",
-    "answer_read",
-    "advantage",
-    "length",
-    *("truncated", "response_ids", "sampler_logprobs", GAP, GENERATED),
-)
-VALIDATED = ("step", "prompt_id", "response", "turns", "reward", "verdict")
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
 ESTIMATES = {  # of a sampler, by column of budgets/
     "accept_rate": "predicted pass rate {:.2f}",
@@ -61,7 +47,7 @@ ESTIMATES = {  # of a sampler, by column of budgets/
     "after/accept_rate": "pass rate {:.2f} after the step",
     "after/reward_variance": "variance of the rewards {:.2g} after the step",
 }
-SCRIPTS = ("rollouts.js", "incentives.js", "page.js")
+SCRIPTS = ("search.js", "response.js", "rollouts.js", "incentives.js", "page.js")
 MAX_BUDGETS = 200  # in the table of budgets
 
 
@@ -119,6 +105,7 @@ def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict
     """The data for page.js."""
     return {
         "about": run_description(runs),
+        "provenance": provenance(runs),
         "costs": {  # supervised training generates no responses
             cost: label
             for cost, label in COSTS.items()
@@ -164,6 +151,8 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
     status = read_status(run.folder)
     return {
         "name": run.name,
+        "fork": run.fork and run.fork._asdict(),
+        "part_weights": run.part_weights,
         "score": run.score(),
         "has_verdicts": run.has_verdicts,
         "status": {"state": status.state, "text": status.describe()},
@@ -180,23 +169,28 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
 
 
 def run_description(runs: Sequence[Run]) -> str:
-    """Directory, command, seeds, commit, hardware and cost."""
-    environment = runs[0].environment
-    gpus = environment.get("gpus") or [f"{environment.get('cpus', '?')} CPU cores"]
+    """Directory, seeds and cost."""
     tokens = sum(max(run.values("tokens"), default=0) for run in runs)
     seconds = sum(max(run.values("time/seconds"), default=0) for run in runs)
-    command = " ".join(map(str, environment.get("command", [])[1:]))
     parts = [
-        runs[0].name if len(runs) == 1 else "",
         f"seed {', '.join(dict.fromkeys(str(run.config.get('seed')) for run in runs))}",
         f"{tokens:,.0f} tokens in {seconds / 60:,.1f} min",
+    ]
+    return " · ".join([runs[0].name, *parts] if len(runs) == 1 else parts)
+
+
+def provenance(runs: Sequence[Run]) -> list[str]:
+    """A line with the hardware and the versions of the first run; of a single one, its command."""
+    environment = runs[0].environment
+    gpus = environment.get("gpus") or [f"{environment.get('cpus', '?')} CPU cores"]
+    parts = [
         ", ".join(map(str, gpus)),
         f"torch {environment.get('packages', {}).get('torch', '?')}",
         f"commit {str(environment.get('commit') or 'unknown')[:9]}",
         f"written {datetime.now():%Y-%m-%d %H:%M}",
-        command if len(runs) == 1 else "",
     ]
-    return " · ".join(part for part in parts if part)
+    command = " ".join(map(str, environment.get("command", [])[1:]))
+    return [" · ".join(parts), *([command] if command and len(runs) == 1 else [])]
 
 
 def step_seconds(run: Run) -> dict[str, list[float]]:
@@ -280,9 +274,10 @@ def accuracy_data(
 
 
 def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
-    """Responses of each step in the four quarters of all rewards of the run, the lowest first."""
-    steps = [pq.read_table(path, columns=["reward"])["reward"].to_numpy() for path in paths]
-    if not steps:
+    """Responses of each step in the four quarters of all rewards of the run, the lowest first.
+    Those without a score are left out."""
+    steps = [scored_rewards(path) for path in paths]
+    if not any(map(len, steps)):
         return {}
     quartiles = np.quantile(np.concatenate(steps), [0.25, 0.5, 0.75])
     edges = list(dict.fromkeys(float(f"{edge:.3g}") for edge in quartiles))
@@ -290,6 +285,12 @@ def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
     names = [f"{low:g} to {high:g}" for low, high in pairwise(edges)]
     names = [f"below {edges[0]:g}", *names, f"{edges[-1]:g} or more"]
     return dict(zip(names, np.transpose(bins).tolist(), strict=True))
+
+
+def scored_rewards(path: Path) -> NDArray[np.float64]:
+    table = pq.read_table(path, columns=["reward", "verdict"])
+    pairs = zip(table["reward"].to_pylist(), table["verdict"].to_pylist(), strict=True)
+    return np.array([reward for reward, verdict in pairs if verdict != "unverifiable"], float)
 
 
 def accuracy_bin(num_correct: int, size: int) -> int:
@@ -321,84 +322,3 @@ def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> lis
         question = prompt.get("question", row["prompt_id"])
         rows.append([row["budget"], ", ".join(reasons) or "no estimate", question])
     return rows
-
-
-def token_decoder(run: Run) -> Callable[[list[int]], str] | None:
-    """Returns the text of tokens; None if the tokenizer is not available."""
-    try:
-        path = str(run.config.get("model.path"))
-        other = run.config.get("tokenizer")
-        tokenizer = load_tokenizer(path, tokenizer_path=other)
-    except (UserError, OSError, ValueError):
-        return None
-    return lambda token_ids: str(tokenizer.decode(token_ids))
-
-
-def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
-    """All responses to a random sample of prompts.
-
-    Args:
-        page_share: share of the limits of a page that this run may use.
-    """
-    steps = numbered_files(run.folder / "rollouts")
-    lengths = [pq.read_table(path, columns=["length"])["length"].to_numpy() for _, path in steps]
-    total = sum(map(len, lengths))
-    num_tokens = sum(int(values.sum()) for values in lengths)
-    share = page_share * min(MAX_RESPONSES / max(1, total), MAX_TOKENS / max(1, num_tokens))
-    prompts = dict[str, dict[str, str]]()
-    rows = list[dict[str, Any]]()
-    for step, path in steps:
-        table = pq.read_table(path)
-        ids = table["prompt_id"].to_pylist()
-        is_shown = [crc32(id_.encode()) / 2**32 < share for id_ in ids]
-        table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))  # a step can be empty
-        rows += response_rows(table, step + 1, prompts)  # steps as in metrics.csv
-    token_ids = {id_ for row in rows for id_ in row["response_ids"]}
-    validated = list[dict[str, Any]]()
-    validations = numbered_files(run.folder / "validation")
-    for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
-        validated += response_rows(pq.read_table(path), step, prompts)
-    decode = token_decoder(run) if rows else None
-    for row in [*rows, *validated]:
-        if (generated := row.pop(GENERATED, None)) is not None and decode:
-            row["turns"] = split_turns(row["response_ids"], generated, decode)
-    description = f"{len(rows):,} of {total:,} responses"
-    if len(rows) < total:
-        description += ": all responses to a random sample of prompts"
-    return {
-        "description": description,
-        "prompts": prompts,
-        "rows": rows,
-        # Of the first and the last validation
-        "validated": [{name: row.get(name) for name in VALIDATED} for row in validated],
-        "vocabulary": {id_: decode([id_]) for id_ in token_ids} if decode else None,
-    }
-
-
-def response_rows(
-    table: pyarrow.Table, step: int, prompts: dict[str, dict[str, str]]
-) -> list[dict[str, Any]]:
-    """The responses of a file for the page; adds their questions to `prompts`."""
-    texts = (table[name].to_pylist() for name in ("prompt_id", "question", "answer"))
-    prompts |= {id_: {"question": q, "answer": a} for id_, q, a in zip(*texts, strict=True)}
-    rows = table.select([name for name in ROLLOUT_COLUMNS if name in table.column_names])
-    result: list[dict[str, Any]] = rows.to_pylist()
-    for row in result:
-        row["step"] = step
-        row["verdict"] = "correct" if row["verdict"] == "right" else row["verdict"]
-        row |= {name: rounded(row.get(name)) for name in ("reward", "advantage")}
-        for name in ("sampler_logprobs", GAP):
-            row[name] = [round(float(value), 3) for value in row.get(name) or ()]
-    return result
-
-
-def split_turns(
-    token_ids: Sequence[int], generated: Sequence[bool], decode: Callable[[list[int]], str]
-) -> list[tuple[bool, str]]:
-    """(whether the policy wrote it, text) of each turn of a response with tools."""
-    turns = groupby(zip(generated, token_ids, strict=True), key=lambda pair: pair[0])
-    return [(is_answer, decode([id_ for _, id_ in pairs])) for is_answer, pairs in turns]
-
-
-def rounded(value: float | None) -> float | None:
-    return None if value is None or value != value else round(value, 3)

@@ -135,6 +135,16 @@ class Run(NamedTuple):
         return Fork(checkpoint.parts[-3 if is_in_run else -1], fork["rollout_step"])
 
     @property
+    def part_weights(self) -> dict[str, float]:
+        """The weight of each part of the reward, by the latest settings."""
+        keys = dict.fromkeys(match[0] for key in self.config if (match := PART_KEY.match(key)))
+        return {
+            key.rpartition(".")[2]: self.config.get(f"{key}.weight", 1.0)
+            for key in keys
+            if key not in self.config  # a part that was set to null
+        }
+
+    @property
     def choices(self) -> dict[str, str]:
         """Names of algorithm, sampler, model and data.
 

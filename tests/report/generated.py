@@ -1,15 +1,21 @@
-"""Results, run directories and evaluations with given scores, and the data of a page."""
+"""Results, run directories and evaluations with given scores, episodes, and the data of a page."""
 
 import base64
 import gzip
 import json
 import re
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import pandas as pd
+import torch
 
+from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.evaluation.scores import suite_folder
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.comparison.results import Result
+from rlzoo.types import Prompt, Rollouts, Turn
 
 
 def make_results(name: str, *curves: list[float], step_cost: float = 100) -> list[Result]:
@@ -43,6 +49,58 @@ def write_evaluation(folder: Path, k: int = 4, **suites: list[int]) -> Path:
         suite_folder(folder, suite).mkdir(parents=True)
         table.to_parquet(suite_folder(folder, suite) / "part_0.parquet")
     (folder / "figures.json").write_text(json.dumps({suite: {"k": k} for suite in suites}))
+    return folder
+
+
+class Call(NamedTuple):
+    """A call of an agent, as texts."""
+
+    sequence: int  # 0 follows the prompt
+    read: str  # after the earlier calls of its sequence
+    wrote: str
+    reward: float | None = None
+    state: str | None = None
+
+
+def write_episodes(
+    folder: Path, episodes: Sequence[Sequence[Call]], question: str = "Plan it.", **fields: Any
+) -> Path:
+    """A run of one rollout step with one group, with some other `fields` of its Rollouts."""
+    tokenizer = load_tokenizer("tiny")
+
+    def encode(text: str) -> list[int]:
+        return tokenizer.encode(text, add_special_tokens=False)
+
+    responses, masks, all_turns = [], [], []
+    for calls in episodes:
+        ids, generated, turns, contexts = [], [], {}, {0: None}
+        for i, call in sorted(enumerate(calls), key=lambda pair: pair[1].sequence):
+            context = contexts.setdefault(call.sequence, len(ids))
+            read, wrote = encode(call.read), encode(call.wrote)
+            ids += read + wrote
+            generated += [False] * len(read) + [True] * len(wrote)
+            turns[i] = Turn(len(ids) - len(wrote), len(ids), context, call.reward, call.state)
+        responses.append(torch.tensor(ids, dtype=torch.long))
+        masks.append(torch.tensor(generated, dtype=torch.bool))
+        all_turns.append(tuple(turns[i] for i in range(len(calls))))
+    count = len(episodes)
+    values = {
+        "prompts": [Prompt("p", question, "4", token_ids=tuple(encode(f"<|user|>{question}")))],
+        "group_ids": torch.zeros(count, dtype=torch.long),
+        "responses": responses,
+        "engine_logprobs": [-0.5 * mask.float() for mask in masks],
+        "generated": masks,
+        "turns": all_turns,
+        "rewards": torch.zeros(count),
+        "verdicts": torch.zeros(count, dtype=torch.int8),
+        "truncated": torch.zeros(count, dtype=torch.bool),
+        "rollout_step": 0,
+        "policy_version": 0,
+    }
+    write_run(folder, 0, [0.2, 0.4])
+    (folder / "config.yaml").write_text("model: {path: tiny}\n")
+    path = folder / "rollouts" / "step_000000.parquet"
+    write_rollouts(path, Rollouts(**values | fields), tokenizer)
     return folder
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pandas as pd
 import pytest
+import torch
 
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.models.tokenizer import load_tokenizer
@@ -17,6 +18,7 @@ from rlzoo.report import html
 from rlzoo.report.__main__ import page_server, write_page
 from rlzoo.report.comparison.folders import Folder
 from tests import number_run, warm
+from tests.report.generated import Call, write_episodes
 
 pytestmark = pytest.mark.browser
 TABS = ("Compare", "Overview", "Rollouts", "Budgets", "Time")
@@ -46,6 +48,22 @@ def films(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The page of a run whose reward is only a number, and which repeats prompts."""
     run = number_run.train(tmp_path_factory.mktemp("films") / "run")
     return html.write([run], run / "report.html")
+
+
+def odd_length(completions: list[str], **kwargs: Any) -> list[float]:
+    return [float(len(text) % 2) for text in completions]
+
+
+@pytest.fixture(scope="module")
+def trunk_and_branch(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    """A run with a part that pays wrong responses too, and its branch without it after one step."""
+    trunk, branch = (tmp_path_factory.mktemp("fork") / name for name in ("trunk", "branch"))
+    sizes = ("val_every=1", "limits.max_responses=48")
+    shaped = (f"reward=[math,{__name__}.odd_length]", "+reward.parts.odd_length.weight=3.0")
+    warm.passed(trunk, *sizes, *shaped, "callbacks.checkpoint.keep_every_n_steps=1")
+    fork = (f"ckpt_path={trunk}/checkpoints/step_000001.ckpt", "resume=weights")
+    warm.passed(branch, *sizes, *fork)
+    return [trunk, branch]
 
 
 @pytest.fixture(scope="module")
@@ -166,6 +184,97 @@ def test_first_and_last_responses_are_side_by_side(films, browser, complaints):
     page.click("text=next prompt")
     assert page.inner_text(".change > .text") != question
     assert complaints == []
+
+
+def responses_of(run: Path) -> pd.DataFrame:
+    return pd.concat(map(pd.read_parquet, sorted(run.glob("rollouts/step_*"))))
+
+
+def plotted(page: Any, selector: str, expression: str) -> Any:
+    """The value of a JavaScript expression in `plot`, the first chart under a selector."""
+    return page.locator(f"{selector} .chart").first.evaluate(f"(plot) => {expression}")
+
+
+def test_wrong_but_favoured_responses_show_their_parts(trunk_and_branch, browser, complaints):
+    trunk, _ = trunk_and_branch
+    page = opened(browser, html.write([trunk], trunk / "r.html").as_uri(), complaints)
+    assert "odd_length (weight 3)" in page.text_content("#part-Overview")
+    page.click("#tab-Rollouts")
+    rows = responses_of(trunk)
+    page.select_option("[aria-label=Order]", "highest reward first")
+    means = re.findall(r"mean reward ([\d.]+)", page.inner_text("#part-Rollouts .list"))
+    expected = rows.groupby(["rollout_step", "prompt_id"]).reward.mean()
+    assert [*map(float, means)] == pytest.approx(sorted(expected, reverse=True), abs=1e-3)
+    page.select_option("[aria-label=Verdict]", "wrong, but favoured")
+    count = ((rows.verdict == "wrong") & (rows.advantage > 0)).sum()
+    assert 0 < count < (rows.verdict == "wrong").sum()
+    assert f"{count} of 48 responses match" in page.inner_text(".matches")
+    card = page.locator(".responses article").first
+    assert card.inner_text().startswith("wrong")
+    assert card.locator(".parts span").all_inner_texts() == ["accuracy 0", "odd_length 1 × 3"]
+    assert card.locator(".above").all_inner_texts() == ["odd_length 1 × 3"]
+    assert complaints == []
+
+
+def test_search_charts_what_the_policy_wrote(trunk_and_branch, browser, complaints):
+    trunk, _ = trunk_and_branch
+    page = opened(browser, html.write([trunk], trunk / "r.html").as_uri(), complaints)
+    page.click("#tab-Rollouts")
+    rows = responses_of(trunk)
+    assert not page.is_visible(".matches")
+    for text, is_regex in (("\\boxed{1", False), ("+", False), (r"^\d.*=\s?1", True)):
+        page.set_checked(".filters [type=checkbox]", is_regex)
+        page.fill("input[type=search]", text)
+        matches = rows.response.str.contains(text, regex=is_regex)
+        assert 0 < matches.sum() < len(rows), text
+        shares = 100 * matches.groupby(rows.rollout_step).mean()
+        assert plotted(page, ".matches", "plot.data[0].x") == [1, 2, 3]
+        assert plotted(page, ".matches", "plot.data[0].y") == pytest.approx([*shares])
+        assert page.query_selector("#part-Rollouts .two mark")
+    page.fill("input[type=search]", "(")
+    assert "Invalid regular expression" in page.inner_text("#part-Rollouts")
+    assert not page.is_visible(".matches") and complaints == []
+
+
+def test_branch_shows_its_trunk_and_its_fork(trunk_and_branch, browser, complaints, tmp_path):
+    trunk, branch = trunk_and_branch
+    page = opened(browser, html.write([branch], tmp_path / "one.html").as_uri(), complaints)
+    assert "Branch of trunk at rollout step 1." in page.inner_text("#status")
+    assert plotted(page, "#part-Overview .grid", "plot.layout.shapes[0].x0") == 16
+    both = write_page([Folder(trunk), Folder(branch)], tmp_path / "both.html")
+    page = opened(browser, both.as_uri(), complaints, viewport={"width": 390, "height": 900})
+    starts = "plot.data.filter((x) => x.name).map((x) => [x.name, x.x[0]])"
+    (first, start), (second, fork) = plotted(page, "#part-Compare", starts)
+    assert (first, start, second) == ("trunk", 0, "branch") and fork >= 16
+    assert plotted(page, "#part-Compare", "plot.layout.shapes[0].x0") == 16
+    tables = page.locator("#part-Compare .scroll")
+    assert tables.evaluate_all("all => all.every((x) => x.scrollWidth <= x.clientWidth)")
+    assert page.locator("header").bounding_box()["height"] < 200
+    assert complaints == []
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_episode_is_shown_as_its_calls(browser, complaints, tmp_path, width):
+    calls = [Call(0, "", "12", 0.5, HOSTILE), Call(1, "<b>7", "88"), Call(0, "7 + 7", "34", -1.0)]
+    verdicts = torch.tensor([0, 2], dtype=torch.int8)
+    run = write_episodes(tmp_path / "run", [calls, []], verdicts=verdicts)
+    address = html.write([run], tmp_path / "report.html").as_uri()
+    page = opened(browser, address, complaints, viewport={"width": width, "height": 900})
+    page.click("#tab-Rollouts")
+    first, second, third = page.locator(".responses li").all_inner_texts()
+    assert "reward 0.5" in first and "read the prompt" in first and "<img src=x" in first
+    assert "reward" not in second and "read a new context" in second
+    assert "reward -1" in third and "read all of call 1, then" in third and "7 + 7" in third
+    assert "never called" in page.inner_text(".responses")
+    for colors in ("no colors", "color by log-prob"):
+        page.select_option("[aria-label='Token colors']", colors)
+        assert page.locator(".responses .written").all_inner_texts() == ["12", "88", "34"]
+    page.fill("input[type=search]", "7 + 7")
+    assert "1 groups match" in page.inner_text("#part-Rollouts") and not page.is_visible(".matches")
+    page.fill("input[type=search]", "88")
+    assert "1 of 2 responses match" in page.inner_text(".matches")
+    assert page.evaluate("document.documentElement.scrollWidth") <= width
+    assert page.evaluate("window.hit") is None and complaints == []
 
 
 def test_it_can_be_used_from_the_keyboard(run, browser, complaints, tmp_path):

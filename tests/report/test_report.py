@@ -21,9 +21,9 @@ from rlzoo.report.html import (
     count_by_reward,
     explained_budgets,
     page_title,
-    token_decoder,
 )
 from rlzoo.report.objective import objective
+from rlzoo.report.responses import token_decoder
 from rlzoo.report.runs import (
     Run,
     differing_settings,
@@ -53,7 +53,8 @@ def test_every_run_leaves_a_page_of_itself(runs):
     (run,) = data["runs"]
     rows = list(csv.DictReader(open(runs[1] / "metrics.csv")))
     assert run["metrics"]["responses"] == [float(row["responses"]) for row in rows]
-    assert data["compare"] is None and "seed 1" in data["about"] and "commit" in data["about"]
+    assert data["compare"] is None and "seed 1" in data["about"]
+    assert "commit" in data["provenance"][0] and "seed=1" in data["provenance"][1]
     assert {"Accuracy", "Entropy", "Speed"} <= {p["title"] for p in data["panels"]}
     page = (runs[1] / "report.html").read_text()
     assert "<title>GRPO, uniform, tiny, arithmetic</title>" in page
@@ -365,7 +366,8 @@ def test_copies_of_a_setting_count_once():
 def test_responses_are_counted_in_quarters_of_all_rewards(tmp_path):
     paths = [tmp_path / "0.parquet", tmp_path / "1.parquet"]
     for path, rewards in zip(paths, ([0.1, 0.2, 0.3, 0.5], [0.4, 0.6, 0.7, 0.8]), strict=True):
-        pq.write_table(pa.table({"reward": rewards}), path)
+        columns = {"reward": [*rewards, 0.0], "verdict": [None] * 4 + ["unverifiable"]}
+        pq.write_table(pa.table(columns), path)
     assert count_by_reward(paths) == {
         "below 0.275": [2, 0],
         "0.275 to 0.45": [1, 1],

@@ -50,10 +50,11 @@ function card(title, ...children) {
   return element("div", { class: "card wide" }, element("h2", {}, title), ...children);
 }
 
-function table(columns, rows) {
+/** A table. On a phone, each row of a `stacked` one is a list of its cells with their headings. */
+function table(columns, rows, { stacked = false } = {}) {
   const head = element("tr", {}, columns.map((name) => element("th", { scope: "col" }, name)));
-  const body = rows.map((row) => element("tr", {}, row.map((cell) => element("td", {}, cell == null ? "–" : cell instanceof Node ? cell : visible(String(cell))))));
-  return element("div", { class: "scroll" }, element("table", {}, element("thead", {}, head), element("tbody", {}, body)));
+  const body = rows.map((row) => element("tr", {}, row.map((cell, i) => element("td", { "data-column": stacked && columns[i] }, cell == null ? "–" : cell instanceof Node ? cell : visible(String(cell))))));
+  return element("div", { class: "scroll" }, element("table", { class: stacked && "stacked" }, element("thead", {}, head), element("tbody", {}, body)));
 }
 
 /** A card with a chart. `describe` returns its traces and layout; it is plotted when it becomes visible. */
@@ -93,6 +94,32 @@ function points(run, column, scale = 1) {
   const cost = run.metrics[byId("cost").value];
   const rows = (run.metrics[column] || []).map((value, i) => [cost[i], value]).filter(([x, y]) => x != null && y != null);
   return { x: rows.map(([x]) => x), y: rows.map(([, y]) => y * scale) };
+}
+
+/** A dotted line at each fork of a branch, for the layout of a chart against the chosen cost. */
+function forkLines() {
+  const forks = new Map(data.runs.filter((run) => run.fork).map(({ fork, metrics }) =>
+    [metrics[byId("cost").value]?.[metrics.rollout_step.indexOf(fork.rollout_step)], fork]));
+  forks.delete(undefined); // the trunk logged no row there
+  const text = (fork) => (data.runs.length > 1 ? "fork" : `fork from ${plain(fork.trunk)}`);
+  return {
+    shapes: [...forks.keys()].map((x) => ({ type: "line", x0: x, x1: x, yref: "paper", y0: 0, y1: 1, line: { dash: "dot", width: 1.5, color: "#8f97a3" } })),
+    annotations: [...forks].map(([x, fork]) => ({ x, yref: "paper", y: 0, text: text(fork), showarrow: false, xanchor: "left", yanchor: "bottom", font: { size: 11, color: "#8f97a3" } })),
+  };
+}
+
+/** The curve of a branch from its last point in common with its trunk, which it would otherwise hide. */
+function afterFork(curve, trunk) {
+  if (!trunk) return curve;
+  const differs = curve.x.findIndex((x, i) => x !== trunk.x[i] || curve.y[i] !== trunk.y[i]);
+  const first = Math.max(0, differs - 1);
+  return Object.fromEntries(Object.entries(curve).map(([key, value]) => [key, Array.isArray(value) ? value.slice(first) : value]));
+}
+
+/** The run from which the run of this name branches, if both are on the page. */
+function trunkOf(name) {
+  const fork = data.runs.find((run) => run.name === name)?.fork;
+  return data.runs.find((run) => run.name === fork?.trunk && run.name !== name);
 }
 
 /** The area between two curves, with its name in the legend. */
@@ -136,10 +163,17 @@ function runPanel(panel) {
   const columns = Object.entries(panel.columns);
   const needsLabel = columns.length === 1 && columns[0][1] !== panel.title;
   return chart(needsLabel ? `${panel.title}: ${columns[0][1]}` : panel.title, () => {
-    const traces = columns.map(([column, label], i) => curve(points(run, column, panel.scale), label, COLORS[i]));
+    const traces = columns.map(([column, label], i) => curve(points(run, column, panel.scale), weighted(run, column, label), COLORS[i]));
     const interval = run.score in panel.columns ? validationInterval(run, panel.scale) : [];
-    return { traces: [...interval, ...traces], x: chosenCost(), y: panel.unit, ...FROM_ZERO, showlegend: traces.length > 1 };
+    return { traces: [...interval, ...traces], x: chosenCost(), y: panel.unit, ...FROM_ZERO, ...forkLines(), showlegend: traces.length > 1 };
   });
+}
+
+/** The label of a column. That of a part of the reward names its weight, unless a resume may have changed it. */
+function weighted(run, column, label) {
+  const weight = run.part_weights[column.match(/^(?:val\/)?reward\/(.+)/)?.[1]];
+  const hasChanged = "val/restarted" in run.metrics || "val/reward_restarted" in run.metrics;
+  return typeof weight !== "number" || weight === 1 || hasChanged ? label : `${label} (weight ${weight})`;
 }
 
 /** One column of a panel, which a menu selects, for all runs. */
@@ -147,8 +181,9 @@ function comparisonPanel(panel) {
   const options = Object.entries(panel.columns).map(([column, label]) => element("option", { value: column }, label));
   const menu = element("select", { "aria-label": panel.title, onchange: plotAll }, options);
   const result = chart(panel.title, () => {
-    const traces = data.runs.map((run, i) => curve(points(run, menu.value, panel.scale), run.name, COLORS[i % COLORS.length]));
-    return { traces, x: chosenCost(), y: panel.unit, ...FROM_ZERO, showlegend: false };
+    const chosen = (run) => run && points(run, menu.value, panel.scale);
+    const traces = data.runs.map((run, i) => curve(afterFork(chosen(run), chosen(trunkOf(run.name))), run.name, COLORS[i % COLORS.length]));
+    return { traces, x: chosenCost(), y: panel.unit, ...FROM_ZERO, ...forkLines(), showlegend: false };
   });
   if (options.length > 1) result.querySelector("h2").append(" ", menu);
   return result;
@@ -272,17 +307,19 @@ function compare() {
   const { parts, notes, score, differences, interval } = data.compare, settings = Object.entries(differences);
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : value);
   return element("div", { class: "grid" },
-    parts.map(({ title, rows: [columns, ...rows] }) => card(title, table(columns, rows.map((row) => row.map(markedCell))))),
+    chart(interval ? `Validation: mean over seeds (shaded: ${interval})` : "Validation", () => ({ traces: seedCurves(), x: chosenCost(), y: score, ...forkLines() }), { wide: true }),
+    parts.map(({ title, rows: [columns, ...rows] }) => card(title, table(columns, rows.map((row) => row.map(markedCell)), { stacked: true }))),
     card("Notes", notes.map((note) => element("p", { class: "soft" }, visible(note)))),
-    chart(interval ? `Validation: mean over seeds (shaded: ${interval})` : "Validation", () => ({ traces: seedCurves(), x: chosenCost(), y: score }), { wide: true }),
     card("Settings that differ", settings.length
-      ? table(["setting", ...data.runs.map((run) => run.name)], settings.map(([key, values]) => [key, ...values.map(text)]))
+      ? table(["setting", ...data.runs.map((run) => run.name)], settings.map(([key, values]) => [key, ...values.map(text)]), { stacked: true })
       : element("p", {}, "Only the seed differs.")));
 }
 
 /** The mean curve of each variant with its interval. */
 function seedCurves() {
-  return data.compare.curves[byId("cost").value].flatMap(({ name, x, y, low, high }, i) => {
+  const curves = data.compare.curves[byId("cost").value];
+  return curves.flatMap((whole, i) => {
+    const { name, x, y, low, high } = afterFork(whole, curves.find((other) => other.name === trunkOf(whole.name)?.name));
     const color = COLORS[i % COLORS.length];
     return [...band(x, low, high, { fillcolor: `${color}26` }), { x, y, name, mode: "lines+markers", line: { color } }];
   });
@@ -291,7 +328,8 @@ function seedCurves() {
 /** The state and progress of a run; of several, those that have not finished. */
 function statusLines() {
   const line = (state, text) => element("p", { class: `status ${state}` }, text), [first] = data.runs;
-  if (data.runs.length === 1) return [line(first.status.state, first.status.text)];
+  const origin = first.fork ? ` Branch of ${first.fork.trunk} at rollout step ${first.fork.rollout_step}.` : "";
+  if (data.runs.length === 1) return [line(first.status.state, first.status.text + origin)];
   const open = data.runs.filter((run) => run.status.state !== "finished");
   const count = line("finished", `${data.runs.length - open.length} of ${data.runs.length} runs have finished.`);
   return [count, ...open.map(({ name, status }) => line(status.state, `${name}: ${status.text}`))];
@@ -337,7 +375,8 @@ async function start() {
   [library.textContent, data] = await Promise.all([unpack("plotly"), unpack("data").then(JSON.parse)]);
   document.head.append(library);
   byId("status").append(...statusLines());
-  byId("about").textContent = data.about;
+  byId("about").firstChild.textContent = data.about;
+  byId("about").append(...data.provenance.map((line) => element("p", {}, line)));
   byId("cost").append(...Object.entries(data.costs).map(([value, label]) => element("option", { value }, label)));
   byId("cost").addEventListener("change", plotAll);
   byId("theme").addEventListener("click", () => setTheme(document.documentElement.dataset.theme === "dark" ? "light" : "dark"));

@@ -1,71 +1,115 @@
+// The tab with the responses: filters, a list of groups, and the cards of one group.
+
 "use strict";
 
 const MAX_GROUPS = 300; // in the list; filters find the others
+const VERDICT_FILTERS = {
+  "any verdict": () => true,
+  correct: (row) => row.verdict === "correct",
+  wrong: (row) => row.verdict === "wrong",
+  "wrong, but favoured": (row) => row.verdict === "wrong" && row.is_favoured,
+  unverifiable: (row) => row.verdict === "unverifiable",
+};
+const TOKEN_COLORS = { "no colors": null, "color by log-prob": "sampler_logprobs", "color by ratio of trainer to engine": "logprob_gap" };
 
 const accuracy = (group) => group.filter((row) => row.verdict === "correct").length / group.length;
-const meanReward = (group) => mean(group.map((row) => row.reward));
+const groupMean = (group, column = "reward") => group[0].group_means[column]; // null if no response has a score
 const longest = (group) => Math.max(...group.map((row) => row.length));
-const rounded = (value) => String(+value.toFixed(3));
 
 function groupBy(items, key) {
   const groups = new Map();
-  for (const item of items) groups.set(key(item), [...(groups.get(key(item)) || []), item]);
+  for (const item of items) {
+    if (!groups.has(key(item))) groups.set(key(item), []);
+    groups.get(key(item)).push(item);
+  }
   return [...groups.values()];
 }
 
-/** The responses of a group by reward, the lowest first. */
-const byReward = (group) => [...group].sort((a, b) => a.reward - b.reward);
+/** The responses of a group that have a reward, the lowest first. */
+const byReward = (group) => group.filter((row) => !isUnscored(row)).sort((a, b) => a.reward - b.reward);
+
+/** By name, a number for each group by which the list is sorted, the highest first and null last. */
+function groupOrders(rows, hasVerdicts) {
+  const negated = (value) => (value == null ? null : -value);
+  const parts = new Set(rows.flatMap((row) => row.parts.map((part) => part.name)));
+  return new Map([
+    ["by step", () => 0], ["longest first", longest],
+    ...(hasVerdicts ? [["fewest correct first", (group) => -accuracy(group)], ["most correct first", accuracy]] : []),
+    ["lowest reward first", (group) => negated(groupMean(group))], ["highest reward first", (group) => groupMean(group)],
+    ...[...parts].map((name) => [`highest ${name} score first`, (group) => groupMean(group, `reward/${name}`)]),
+  ]);
+}
 
 /** The tab with the responses. A group is the responses to a prompt in one step. */
 function rollouts() {
-  const select = (label, options, onchange) => element("select", { "aria-label": label, onchange }, options.map((option) => element("option", {}, option)));
+  const options = (names) => names.map((name) => element("option", { value: name }, name));
+  const select = (label, names, onchange) => element("select", { "aria-label": label, onchange }, options(names));
   const runMenu = select("Run", data.runs.map((run) => run.name), () => openRun());
   const search = element("input", { type: "search", placeholder: "search questions and responses", "aria-label": "Search", oninput: () => list() });
-  const verdict = select("Verdict", ["any verdict", "correct", "wrong", "unverifiable"], () => list());
+  const isRegex = element("input", { type: "checkbox", onchange: () => list() });
+  const verdict = select("Verdict", Object.keys(VERDICT_FILTERS), () => list());
   const number = (label) => element("input", { type: "number", step: "any", placeholder: label, "aria-label": label, oninput: () => list() });
   const low = number("reward from"), high = number("reward to"), step = number("step");
-  const order = element("select", { "aria-label": "Order", onchange: () => list() });
-  const colors = select("Token colors", ["no colors", "color by log-prob", "color by ratio of trainer to engine"], () => selected && openGroup(selected));
+  const order = select("Order", [], () => list());
+  const colors = select("Token colors", Object.keys(TOKEN_COLORS), () => selected && openGroup(selected));
   const change = element("div", { class: "card change" });
-  const summary = element("p", { class: "soft" }), entries = element("div", { class: "list card" }), details = element("div");
-  let run, hasVerdicts, groups, matches, selected;
+  const summary = element("p", { class: "soft", role: "status" }), entries = element("div", { class: "list card" }), details = element("div");
+  const matchNote = element("span");
+  const matchChart = element("div", { class: "matches" }, chart("Responses that match", () => matchCurve(run.rows, charted), { note: matchNote }));
+  let run, fork, hasVerdicts, orders, groups, pattern, matches, selected;
+  let found, charted; // sets of responses: all that the filters find, and those of them that are not found by what they read
 
   function openRun() {
-    const { rollouts: responses, has_verdicts } = data.runs[runMenu.selectedIndex];
-    [run, hasVerdicts] = [responses, has_verdicts];
+    ({ rollouts: run, has_verdicts: hasVerdicts, fork } = data.runs[runMenu.selectedIndex]);
     verdict.hidden = !hasVerdicts;
-    low.hidden = high.hidden = hasVerdicts;
-    const orders = hasVerdicts ? ["fewest correct first", "most correct first"] : ["lowest reward first", "highest reward first"];
-    order.replaceChildren(...["by step", "longest first", ...orders].map((name) => element("option", {}, name)));
+    verdict.selectedIndex = 0;
+    orders = groupOrders(run.rows, hasVerdicts);
+    order.replaceChildren(...options([...orders.keys()]));
     groups = groupBy(run.rows, (row) => `${row.step} ${row.prompt_id}`);
     list();
     showChange(changes(), 0);
   }
-  const score = (group) => (hasVerdicts ? accuracy(group) : meanReward(group));
-  const formatScore = (group) => (hasVerdicts ? percent(accuracy(group)) : rounded(meanReward(group)));
-  const range = (group) => [byReward(group)[0], byReward(group).at(-1)].map((row) => row.reward).join(" to ");
+  const meanText = (group) => (groupMean(group) == null ? "no reward" : `mean reward ${groupMean(group)}`);
+  const range = (group) => (groupMean(group) == null ? "" : ` (${byReward(group)[0].reward} to ${byReward(group).at(-1).reward})`);
   const summarize = (group) => `step ${group[0].step} · ${hasVerdicts
-    ? `${formatScore(group)} of ${group.length} correct` : `mean reward ${formatScore(group)} (${range(group)})`}`;
-  const hasReward = (row) => (low.value === "" || row.reward >= +low.value) && (high.value === "" || row.reward <= +high.value);
-  const isListed = (row) => (hasVerdicts ? verdict.selectedIndex === 0 || row.verdict === verdict.value : hasReward(row));
+    ? `${percent(accuracy(group))} of ${group.length} correct · ${meanText(group)}` : meanText(group) + range(group)}`;
+  const hasBounds = () => low.value !== "" || high.value !== "";
+  const hasReward = (row) => !isUnscored(row) && (low.value === "" || row.reward >= +low.value) && (high.value === "" || row.reward <= +high.value);
 
-  /** Lists the groups that match the filters, and opens the first one. */
+  /** Applies the filters to all responses. Returns the error of an invalid regular expression. */
+  function findResponses() {
+    try {
+      pattern = searchPattern(search.value, isRegex.checked);
+    } catch (error) {
+      found = charted = new Set();
+      matchChart.hidden = true;
+      return error.message;
+    }
+    const rows = run.rows.filter((row) => VERDICT_FILTERS[verdict.value](row) && (!hasBounds() || hasReward(row)));
+    charted = new Set(rows.filter((row) => !pattern || wroteMatch(row, pattern)));
+    found = new Set(rows.filter((row) => charted.has(row) || readMatch(row, run.prompts[row.prompt_id], pattern)));
+    matchChart.hidden = !charted.size || !(pattern || verdict.selectedIndex || hasBounds());
+    const numRead = found.size - charted.size;
+    matchNote.textContent = describeMatches(run.rows, charted, hasVerdicts && !verdict.selectedIndex)
+      + (numRead ? ` The list also has ${counted(numRead, "response")} with a match only in what the policy read.` : "");
+    return null;
+  }
+
+  /** Lists the groups with a response that matches the filters, and opens the first one. */
   function list() {
-    const text = search.value.toLowerCase();
-    matches = groups.filter((group) => {
-      const prompt = run.prompts[group[0].prompt_id];
-      const texts = [group[0].prompt_id, prompt.question, prompt.answer, ...group.map((row) => row.response)];
-      return (step.value === "" || group[0].step === +step.value) && group.some(isListed) && texts.some((part) => part.toLowerCase().includes(text));
-    });
-    const orders = [null, (a, b) => longest(b) - longest(a), (a, b) => score(a) - score(b), (a, b) => score(b) - score(a)];
-    if (order.selectedIndex) matches.sort(orders[order.selectedIndex]);
+    const error = findResponses(), key = (group) => orders.get(order.value)(group) ?? -Number.MAX_VALUE;
+    matches = groups.filter((group) => (step.value === "" || group[0].step === +step.value) && group.some((row) => found.has(row)));
+    matches.sort((a, b) => key(b) - key(a));
     const limit = matches.length > MAX_GROUPS ? `; the first ${MAX_GROUPS} are listed` : "";
-    summary.textContent = `${run.description}. ${matches.length.toLocaleString()} groups match${limit}.`;
+    const earlier = fork ? ` Responses up to step ${fork.rollout_step} are in ${fork.trunk}.` : "";
+    summary.textContent = error ?? `${run.description}. ${matches.length.toLocaleString()} groups match${limit}.${earlier}`;
     entries.replaceChildren(...matches.slice(0, MAX_GROUPS).map((group) =>
       element("button", { type: "button", onclick: () => { openGroup(group); details.scrollIntoView({ block: "nearest" }); } },
         element("span", {}, visible(run.prompts[group[0].prompt_id].question)), element("span", { class: "soft" }, summarize(group)))));
+    selected = null;
     if (matches.length) openGroup(matches[0]);
     else details.replaceChildren(element("p", { class: "soft" }, "No group matches."));
+    if (!matchChart.hidden) plotAll();
   }
 
   /** The first and the last responses to the same prompt: of validations, those with the largest change of the reward
@@ -73,7 +117,8 @@ function rollouts() {
   function changes() {
     const isValidation = run.validated.length > 0, all = isValidation ? groupBy(run.validated, (row) => `${row.step} ${row.prompt_id}`) : groups;
     const visits = groupBy(all, ([row]) => row.prompt_id).filter((visits) => visits.length > 1);
-    const change = ([first, last]) => (isValidation ? Math.abs(last[0].reward - first[0].reward) : last[0].step - first[0].step);
+    const rewardChange = (first, last) => (isUnscored(first) || isUnscored(last) ? 0 : Math.abs(last.reward - first.reward));
+    const change = ([[first], [last]]) => (isValidation ? rewardChange(first, last) : last.step - first.step);
     return visits.map((visits) => [visits[0], visits.at(-1)]).sort((a, b) => change(b) - change(a));
   }
 
@@ -84,71 +129,44 @@ function rollouts() {
     if (change.hidden) return;
     const question = (group) => element("p", { class: "text soft" }, visible(run.prompts[group[0].prompt_id].question));
     const next = element("button", { type: "button", onclick: () => showChange(pairs, (index + 1) % pairs.length) }, "next prompt");
-    const groupResult = (group) => (hasVerdicts ? `${formatScore(group)} correct` : `mean reward ${formatScore(group)}`);
-    const result = (group) => (isValidation ? (hasVerdicts && group[0].verdict) || `reward ${group[0].reward}` : groupResult(group));
+    const groupResult = (group) => (hasVerdicts ? `${percent(accuracy(group))} correct` : meanText(group));
+    const result = (group) => (isValidation ? (hasVerdicts && group[0].verdict) || rewardText(group[0]) : groupResult(group));
     change.replaceChildren(
       element("h2", {}, `First and last responses${isValidation ? " in validation" : ""} `, pairs.length > 1 ? next : null),
       ...(isSame ? [question(pair[0])] : []),
       element("div", { class: "pair" }, pair.map((group) => {
-        const row = byReward(group)[Math.floor((group.length - 1) / 2)];
-        return element("div", {}, element("strong", {}, `step ${group[0].step} · ${result(group)}`), isSame ? null : question(group), element("p", { class: "text" }, turns(row)));
+        const scored = byReward(group), row = scored[Math.floor((scored.length - 1) / 2)] ?? group[0];
+        return element("div", {}, element("strong", {}, `step ${group[0].step} · ${result(group)}`), isSame ? null : question(group), responseBody(row, { rollouts: run }));
       })),
       element("p", { class: "soft" }, isValidation ? `One response of each validation. ${pairs.length} questions are stored, those whose reward changed most first.`
         : isSame ? `The response with the median reward of each step. ${pairs.length.toLocaleString()} prompts were sampled in several steps.`
         : "The response with the median reward of each step. No prompt was sampled in several steps, so the prompts differ."));
   }
 
-  /** Shows the responses of a group, and the other steps that sampled its prompt. */
+  /** Shows the responses of a group, those that match the filters first, and the other steps that sampled its prompt. */
   function openGroup(group) {
     selected = group;
     [...entries.children].forEach((button, i) => button.setAttribute("aria-pressed", matches[i] === group));
     const id = group[0].prompt_id, prompt = run.prompts[id];
     const visits = groups.filter((other) => other[0].prompt_id === id);
-    const means = `${hasVerdicts ? `mean reward ${rounded(meanReward(group))} · ` : ""}mean length ${mean(group.map((row) => row.length)).toFixed(0)} tokens`;
-    const worst = byReward(group)[0], best = byReward(group).at(-1), differs = best.reward > worst.reward;
-    const ordered = differs ? [best, worst, ...group.filter((row) => row !== best && row !== worst)] : group;
+    const visitScore = (visit) => (hasVerdicts ? percent(accuracy(visit)) : groupMean(visit) ?? "–");
+    const scored = byReward(group), worst = scored[0], best = scored.at(-1);
+    const ranks = new Map(best?.reward > worst?.reward ? [[best, " (highest)"], [worst, " (lowest)"]] : []);
+    const ordered = [...new Set([...ranks.keys(), ...scored.reverse(), ...group])].sort((a, b) => found.has(b) - found.has(a));
+    const view = { rollouts: run, hasVerdicts, pattern, colors: TOKEN_COLORS[colors.value] };
     details.replaceChildren(
       element("div", { class: "card" },
-        element("p", { class: "text" }, visible(prompt.question)),
+        element("p", { class: "text" }, marked(prompt.question, pattern)),
         prompt.answer ? element("p", {}, "Reference answer: ", element("strong", {}, visible(prompt.answer))) : null,
-        element("p", { class: "soft" }, `${id} · ${summarize(group)} · ${means}`),
+        element("p", { class: "soft" }, `${id} · ${summarize(group)} · mean length ${mean(group.map((row) => row.length)).toFixed(0)} tokens`),
         visits.length > 1 ? element("p", {}, "All steps with this prompt: ", visits.map((visit) =>
-          element("button", { type: "button", onclick: () => openGroup(visit), "aria-pressed": visit === group }, `${visit[0].step}: ${formatScore(visit)}`))) : null),
-      element("div", { class: "responses" }, ordered.map((row, i) => responseCard(row, (differs && [" (highest)", " (lowest)"][i]) || ""))));
-  }
-
-  function responseCard(row, rank) {
-    const reward = `reward ${row.reward}${rank}`;
-    const answer = row.answer_read == null ? hasVerdicts && "no answer" : `answer “${visible(row.answer_read)}”`;
-    const facts = [
-      answer, hasVerdicts && reward, row.advantage != null && `advantage ${row.advantage}`,
-      `${row.length} tokens${row.truncated ? ", truncated" : ""}`,
-    ];
-    const title = hasVerdicts ? row.verdict : row.verdict ? "no reward" : reward;
-    return element("article", { class: "card" },
-      element("strong", { class: row.verdict }, title), element("span", { class: "soft" }, ` · ${facts.filter(Boolean).join(" · ")}`),
-      element("p", { class: "text" }, colors.selectedIndex && run.vocabulary ? coloredTokens(row) : turns(row)));
-  }
-
-  /** The response; with tools, what the policy wrote and, in another style, what it read. */
-  function turns(row) {
-    if (!row.turns) return visible(row.response);
-    return row.turns.map(([written, text]) => element("span", { class: written ? "written" : "read", title: written ? "written by the policy" : "read by the policy" }, visible(text)));
-  }
-
-  function coloredTokens(row) {
-    const byRatio = colors.selectedIndex === 2, values = byRatio ? row.logprob_gap : row.sampler_logprobs;
-    if (!values.length) return [element("span", { class: "soft" }, "The trainer has not scored this response. "), visible(row.response)];
-    return row.response_ids.map((id, i) => {
-      const opacity = Math.min(1, Math.abs(values[i]) / (byRatio ? 0.2 : 3)).toFixed(2);
-      const color = byRatio && values[i] < 0 ? "31, 119, 180" : "224, 123, 40";
-      const title = byRatio ? `ratio ${Math.exp(values[i]).toFixed(3)}` : `log-prob ${values[i]}`;
-      return element("span", { title, style: `background: rgba(${color}, ${opacity})` }, visible(run.vocabulary[id]));
-    });
+          element("button", { type: "button", onclick: () => openGroup(visit), "aria-pressed": visit === group }, `${visit[0].step}: ${visitScore(visit)}`))) : null),
+      element("div", { class: group.some((row) => row.calls) ? "responses episodes" : "responses" },
+        ordered.map((row) => responseCard(row, view, { rank: ranks.get(row), isMatch: found.has(row) }))));
   }
 
   openRun();
-  const filters = [data.runs.length > 1 ? runMenu : null, search, data.runs.some((shown) => shown.has_verdicts) ? verdict : null, low, high, order, step, colors];
-  return [change, element("div", { class: "filters" }, filters), summary, element("div", { class: "two" }, entries, details)];
+  const filters = [data.runs.length > 1 ? runMenu : null, search, element("label", {}, isRegex, " regular expression"),
+    data.runs.some((shown) => shown.has_verdicts) ? verdict : null, low, high, order, step, colors];
+  return [change, element("div", { class: "filters" }, filters), summary, matchChart, element("div", { class: "two" }, entries, details)];
 }
-
