@@ -10,7 +10,7 @@ parts:
     weight: 1.0            # in the sum
     address: ???           # such as https://api.openai.com/v1 or http://localhost:8000/v1
     model: ???             # its name there
-    instructions: null     # the request, with {question}, {answer} and {response}; null: asks for a score from 0 to 1
+    instructions: null     # the request, with {question}, {response}, {answer} and any {COLUMN}; null: asks for a score from 0 to 1
     options: {temperature: 0.0}  # further fields of each request; models with a fixed temperature get none
     api_key_variable: OPENAI_API_KEY  # environment variable with the key; without one, none is sent
     cache: ${run_dir}/judge  # folder of the replies; a resumed run gets the same ones

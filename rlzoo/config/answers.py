@@ -25,10 +25,12 @@ def has_verifier(reward: DictConfig) -> bool:
 
 
 def reads_answers(reward: DictConfig) -> bool:
-    """Whether a part of a reward needs reference answers: the math verifier, and functions with a
-    parameter `answer` or `ground_truth`."""
+    """Whether a part of a reward needs reference answers: the math verifier unless it counts votes,
+    and functions with a parameter `answer` or `ground_truth`."""
     names = {name for part in reward_parts(reward) for name in signature_of(part).arguments}
-    return has_verifier(reward) or not names.isdisjoint({"answer", "ground_truth"})
+    classes = [ancestors(part["_target_"]) for part in reward_parts(reward)]
+    verifies = any("MathReward" in bases and "MajorityVote" not in bases for bases in classes)
+    return verifies or not names.isdisjoint({"answer", "ground_truth"})
 
 
 def adapt_to_rewards(cfg: DictConfig) -> None:

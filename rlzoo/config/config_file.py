@@ -41,7 +41,7 @@ NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes", "algo_fixed")
 FOLLOWING = {  # settings that have the value of another one, unless set themselves
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
-    "seed": ("algo.seed", "datamodule.seed", "sampler.seed"),
+    "seed": ("algo.seed", "datamodule.seed", "sampler.seed", "reward.parts.judge.seed"),
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
@@ -59,6 +59,7 @@ FOLLOWING = {  # settings that have the value of another one, unless set themsel
         "environment.processes",
         "reward.parts.accuracy.processes",
         "reward.parts.code.processes",
+        "reward.parts.vote.processes",
         *(f"{engine}.processes" for engine in ENGINES),
     ),
     "eval": ("callbacks.validation.suites",),

@@ -65,6 +65,7 @@ class Reward(Protocol):
             with its own `__call__` must set it again.
         after_generation: True if a reward `by_response` is to wait until the engine has finished.
         by_group: True if it is to get one group a call.
+        is_relative: True if its scores compare responses, so that none is called correct or wrong.
         wrong: reward of a wrong response, if every correct one gets 1.
         excludes: True if responses that it gives no reward are excluded from training, also if
             another part decides correctness.

@@ -1,6 +1,8 @@
 """Checks a reward before the first responses are scored: its parts and the reference answers."""
 
 import logging
+import sys
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,7 +11,7 @@ import torch
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
-from rlzoo.rewards.inspection import deciding_parts, mentions, reads_answer
+from rlzoo.rewards.inspection import is_guess, mentions
 from rlzoo.rewards.made_up import GROUP_SIZES, made_up_table, try_groups, try_part
 from rlzoo.rewards.math.grading import unusable_reference
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
@@ -23,6 +25,10 @@ FORMATTED = (  # in the formats that rewards ask for, after the opening tag
 )
 
 log = logging.getLogger(__name__)
+
+
+class GuessedVerdictWarning(DeprecationWarning):
+    """A sum of rewards does not say which part decides correctness."""
 
 
 def try_reward(
@@ -49,13 +55,8 @@ def try_reward(
         return
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     check_parts(reward, checked, environment, group_sizes)
-    if rivals := rival_parts(reward):
-        log.warning(
-            f"Several parts of the reward could decide whether a response is correct:"
-            f" {', '.join([reward.verdict, *rivals])}. {describe_verdict(reward)} Set"
-            f" reward.verdict={reward.verdict} if this is the right one."
-        )
-    elif len(reward.parts) > 1:
+    if len(reward.parts) > 1:
+        warn_of_guess(reward)
         log.info(describe_verdict(reward))
     if getattr(environment, "may_give_reward", False):
         return
@@ -77,19 +78,21 @@ def try_reward(
     reward.warn_once("references", message)
 
 
-def rival_parts(reward: WeightedReward) -> list[str]:
-    """The parts that might decide correctness instead of the one that rlzoo has chosen; none if the
-    user has chosen it, or if it is a verifier of rlzoo."""
+def warn_of_guess(reward: WeightedReward) -> None:
+    """Asks for `reward.verdict` if the choice of that part rests on names, code or order."""
     functions = {name: part.reward for name, part in reward.parts.items()}
-    first = reward.parts[reward.verdict]
-    if reward.is_verdict_named or not first.columns or hasattr(first.reward, "check_prompts"):
-        return []
-    if reward.deciding != deciding_parts(functions):
-        return []
-    rivals = reward.deciding[1:]
-    if not reads_answer(first.columns):
-        rivals += [name for name, part in reward.parts.items() if reads_answer(part.columns)]
-    return list(dict.fromkeys(rivals))
+    if reward.is_verdict_named or not is_guess(functions, reward.deciding):
+        return
+    if not sys.warnoptions:  # Python hides deprecations that arise in a library
+        warnings.simplefilter("default", GuessedVerdictWarning)
+    warnings.warn(
+        "Several parts of the reward could decide whether a response is correct:"
+        f" {', '.join(reward.parts)}. rlzoo has guessed {reward.verdict} from the names, the code"
+        f" and the order of the functions, which is deprecated. Set reward.verdict={reward.verdict}"
+        " if this is the right one, or else name another.",
+        GuessedVerdictWarning,
+        stacklevel=2,
+    )
 
 
 def describe_verdict(reward: WeightedReward) -> str:

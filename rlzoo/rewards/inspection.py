@@ -7,7 +7,7 @@ Imports nothing heavy, because the command line reads it before it imports torch
 import dis
 import inspect
 import re
-from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from functools import partial
 from types import CodeType
 from typing import Any, TypeVar
@@ -131,6 +131,20 @@ def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> l
     return readers or list(named) or list(rewards)
 
 
+def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
+    """Whether `deciding_parts` has chosen these parts by names, code or order. It has not if the
+    first is the only verifier, or the only part that reads a column, which its parameters name."""
+    verifiers = [name for name in deciding if hasattr(rewards[name], "check_prompts")]
+    # A reward of conf/reward may have a verifier that is only logged
+    rivals = {n: x for n, x in rewards.items() if n in deciding or not hasattr(x, "check_prompts")}
+    if len(rivals) == 1 or [*deciding] != deciding_parts(rivals):
+        return False
+    if verifiers:
+        return len(verifiers) > 1
+    readers = [name for name, x in rivals.items() if columns_named(x) or columns_read(x)]
+    return len(readers) != 1 or readers != [*deciding] or not columns_named(rewards[deciding[0]])
+
+
 def precedence(reward: Any) -> tuple[bool, ...]:
     """What speaks for a reward as the one that decides correctness, the strongest reason first."""
     columns = columns_read(reward)
@@ -170,9 +184,21 @@ def columns_read(reward: Any) -> set[str]:
         return names & {"answer", "row"} if "verdicts" not in parameters else set()
     reads = {read for code in codes for read in variables_read(code)}
     rest = {name for name, p in parameters.items() if p.kind is p.VAR_KEYWORD}
-    columns = {*filter(ANSWERS.fullmatch, parameters), *missing_arguments(function, TRL_ARGUMENTS)}
+    columns = columns_named(reward)
     columns &= {name for name, _ in reads}  # functions often have parameters that they ignore
     return columns | {key for name, key in reads if name in rest} - TRL_ARGUMENTS
+
+
+def columns_named(reward: Any) -> set[str]:
+    """The columns that a function of another framework asks for by its parameters."""
+    if is_model(reward):
+        return set()
+    function = called_function(reward)
+    origin = framework(function)
+    if origin != "trl":
+        return set() if origin is None else {"answer"}
+    parameters = inspect.signature(function).parameters
+    return {*filter(ANSWERS.fullmatch, parameters), *missing_arguments(function, TRL_ARGUMENTS)}
 
 
 def reads_answer(columns: Collection[str]) -> bool:

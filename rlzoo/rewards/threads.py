@@ -3,6 +3,9 @@
 TRL and verl call them there, so that many limit their time with `signal.alarm`, which Python allows
 in the main thread alone. Here a timer raises what the handler raises. And the numbers of `random`
 can come from a generator of the call, since threads share that of the module.
+
+For this, functions of `signal` and `random` are replaced while such a thread runs. In all other
+threads the replacements call the originals.
 """
 
 import asyncio
@@ -12,8 +15,9 @@ import os
 import random
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import cache, partialmethod
 from typing import Any, TypeVar
 
@@ -28,7 +32,51 @@ class State(threading.local):
     generator: random.Random | None = None
 
 
+class Replacements:
+    """The functions of `signal` and `random` that are replaced while a call needs them."""
+
+    def __init__(self) -> None:
+        self.calls: set[object] = set()
+        # By owner and name; None if the owner has the function from its class
+        self.originals: dict[tuple[Any, str], Any] = {}
+        self.lock = threading.RLock()
+
+    def begin(self, call: object) -> None:
+        with self.lock:
+            self.calls.add(call)
+            if self.originals:
+                return
+            for name, function in (("signal", handle), ("alarm", ring_in), ("setitimer", ring_in)):
+                self.set(signal, name, by_thread(signal, name, function))
+            for name in RANDOM:
+                replacement = by_thread(random._inst, name)
+                self.set(random._inst, name, replacement)
+                self.set(random, name, replacement)
+
+    def set(self, owner: Any, name: str, replacement: Callable[..., Any]) -> None:
+        self.originals[owner, name] = vars(owner).get(name)
+        setattr(owner, name, replacement)
+
+    def end(self, call: object) -> None:
+        with self.lock:
+            self.calls.discard(call)
+            if not self.calls:
+                self.restore()
+
+    def restore(self) -> None:
+        """Puts the originals back, also if calls that were abandoned still run."""
+        with self.lock:
+            for (owner, name), original in self.originals.items():
+                if original is None:
+                    delattr(owner, name)
+                else:
+                    setattr(owner, name, original)
+            self.originals.clear()
+            self.calls.clear()
+
+
 _state = State()
+replacements = Replacements()
 
 
 def in_background(
@@ -46,11 +94,12 @@ def in_background(
         _state.in_background = True
         _state.generator = generator
         try:
-            future.set_result(call())
+            with replaced_functions():
+                result = call()
+            future.set_result(result)
         except BaseException as error:  # raised again by `future.result`
             future.set_exception(error)
 
-    replace_functions()
     threading.Thread(target=run, name=name, daemon=True).start()
     return future
 
@@ -74,19 +123,21 @@ def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-@cache
-def replace_functions() -> None:
-    """Replaces functions of `signal` and `random` in threads of `in_background`, once for all."""
-    replace(signal, "signal", handle)
-    replace(signal, "alarm", ring_in)
-    replace(signal, "setitimer", ring_in)
-    for name in RANDOM:
-        replace(random._inst, name)
-        setattr(random, name, getattr(random._inst, name))
+@contextmanager
+def replaced_functions() -> Iterator[None]:
+    call = object()
+    replacements.begin(call)
+    try:
+        yield
+    finally:
+        replacements.end(call)
 
 
-def replace(owner: Any, name: str, function: Callable[..., Any] | None = None) -> None:
-    """Replaces a function in these threads; by the method of their generator if none is given."""
+def by_thread(
+    owner: Any, name: str, function: Callable[..., Any] | None = None
+) -> Callable[..., Any]:
+    """The replacement of a function. In threads of `in_background` it calls `function`, or else the
+    method of their generator."""
     original = getattr(owner, name)
 
     def call(*arguments: Any, **keywords: Any) -> Any:
@@ -94,7 +145,7 @@ def replace(owner: Any, name: str, function: Callable[..., Any] | None = None) -
         other = other or getattr(_state.generator, name, None)
         return (other or original)(*arguments, **keywords)
 
-    setattr(owner, name, call)
+    return call
 
 
 def handle(number: int, handler: Any) -> Any:

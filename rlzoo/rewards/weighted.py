@@ -11,6 +11,7 @@ from torch import Tensor
 
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.introspection import checked
+from rlzoo.outages import is_outage
 from rlzoo.rewards.agent_outcomes import AGENT, BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
@@ -26,6 +27,7 @@ from rlzoo.rewards.inspection import (
     reads_answer,
 )
 from rlzoo.rewards.records import load_scores, to_records
+from rlzoo.rewards.threads import replacements
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.targets import Node, build, target_of
 from rlzoo.types import Prompt, Rollouts
@@ -45,8 +47,9 @@ class WeightedReward:
     """Calls the parts of a reward and adds up their scores times their weights; NaN adds nothing.
 
     If a part raises, exceeds its time limit or returns invalid scores, the responses of that call
-    get no score from it, and count with its worst (`counted_scores`). The first message of each
-    kind is logged, and the run continues until `reason_to_stop` gives a reason.
+    get no score from it, and count with its worst (`counted_scores`). After an outage they are
+    unverifiable. The first message of each kind is logged, and the run continues until
+    `reason_to_stop` gives a reason.
 
     Args:
         parts: by name: a node with `_target_`, its arguments and the fields of `Part`; or a `Part`.
@@ -240,6 +243,7 @@ class WeightedReward:
             for i in indices:
                 table.failed_parts[i].append(name)
             table.column(failure_column(name))[list(indices)] = 1.0
+            table.excluded[list(indices)] |= is_outage(error)
             table.errors.setdefault((name, type(error).__name__), self.message(name, error))
             unknown = torch.full((len(indices),), torch.nan)
             scores = Scores(unknown, torch.full_like(unknown, Verdict.UNVERIFIABLE).char())
@@ -287,6 +291,8 @@ class WeightedReward:
         """[N] bool, whether the rewards of a part say which responses are correct."""
         part = self.parts[name]
         rewards = scores.rewards
+        if getattr(part.reward, "is_relative", False):
+            return torch.zeros(len(rewards), dtype=torch.bool)
         may_compare = part.framework is None or (part.columns and not is_loose(part.reward))
         has_answer = torch.tensor([bool(may_compare and prompt.answer) for prompt in prompts])
         if (has_answer & (rewards > 1 + ROUNDING)).any():
@@ -312,7 +318,7 @@ class WeightedReward:
             self.warn_once(
                 key,
                 f"{message} The responses of that call get no score from it, which counts as its"
-                " worst score.",
+                " worst score. After an outage of a network or server, they are excluded instead.",
             )
 
     def total(self, table: ScoreTable) -> Scores:
@@ -410,18 +416,25 @@ class WeightedReward:
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
         """Why a run must not train on a rollout step, or None. The same on every rank."""
         num_unverifiable = int((rollouts.verdicts == Verdict.UNVERIFIABLE).sum())
-        problems = {"could not be verified": num_unverifiable} | {
-            f"got no score from reward.parts.{name}": n for name, n in rollouts.failed.items()
-        }
-        for problem, count in problems.items():
+        for name, count in rollouts.failed.items():
             if self.exceeds_limit(count, len(rollouts)):
+                origin = f"reward.parts.{name}" if name else "the reward"
                 return (
-                    f"{count} of {len(rollouts)} responses {problem}. The warnings above give the"
-                    " reasons; without one, the answers reached a limit of the verifier:"
-                    " seconds_per_answer, memory_mb or max_answer_chars of"
-                    f" reward.parts.{self.verdict}.{self.limit_hint}"
+                    f"{count} of {len(rollouts)} responses got no score from {origin}. The warnings"
+                    f" above give the reasons.{self.limit_hint}"
                 )
-        return None
+        if not self.exceeds_limit(num_unverifiable, len(rollouts)):
+            return None
+        verifier = f"reward.parts.{self.verdict}" if self.verdict else "the reward"
+        limits = (
+            "; without one, the answers reached a limit of the verifier: seconds_per_answer,"
+            f" memory_mb or max_answer_chars of {verifier}"
+        )
+        has_limits = hasattr(self.parts[self.verdict].reward, "check_prompts")
+        return (
+            f"{num_unverifiable} of {len(rollouts)} responses could not be verified. The warnings"
+            f" above give the reasons{limits if has_limits else ''}.{self.limit_hint}"
+        )
 
     def exceeds_limit(self, count: int, total: int) -> bool:
         limit = self.max_unverifiable * total
@@ -456,6 +469,7 @@ class WeightedReward:
         for part in self.parts.values():
             if callable(close := getattr(part.reward, "close", None)):
                 close()
+        replacements.restore()
 
 
 def make_part(name: str, part: Any) -> Part:

@@ -51,7 +51,10 @@ NEEDED = {  # by a choice before it can be built
     "eval=file": {"eval.file.path": "rows.jsonl"},
     "algo=sft": {"limits.max_updates": 200},
     "algo=opd": {"algo.teacher": "tiny"},
-    "reward=judge": {"reward.parts.judge.address": TEXT, "reward.parts.judge.model": "judge"},
+    **{
+        f"reward={name}": {"reward.parts.judge.address": TEXT, "reward.parts.judge.model": "judge"}
+        for name in ("judge", "judge_ranking", "judge_rubric")
+    },
     "reward=classifier": {"reward.parts.classifier.model": "tiny"},
 }
 LOADED_ONCE = {

@@ -49,7 +49,10 @@ NEEDS = {  # what a user has to give besides the choice, and what this machine h
     "experiment/word_problems": ["model.path=tiny"],
     "environment/tools": ["environment.tools=[rlzoo.environments.examples.calculator]"],
     "reward/custom": ["reward.parts.custom._target_=rlzoo.rewards.parts.boxed"],
-    "reward/judge": [f"reward.parts.judge.{key}=x" for key in ("address", "model")],
+    **{
+        f"reward/{name}": [f"reward.parts.judge.{key}=x" for key in ("address", "model")]
+        for name in ("judge", "judge_ranking", "judge_rubric")
+    },
     "datamodule/sft": ["algo=sft"],
     "callbacks/sft": ["algo=sft"],
     "trainer/gpu": ON_CPU,

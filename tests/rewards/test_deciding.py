@@ -1,6 +1,9 @@
 """Which function of a sum decides whether a response is correct."""
 
 import re
+import warnings
+from itertools import permutations
+from types import FunctionType
 
 import pytest
 import torch
@@ -9,7 +12,7 @@ from rlzoo.api.train import reward_choice
 from rlzoo.assembly.rewards import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
-from rlzoo.rewards.checks import describe_verdict, try_reward
+from rlzoo.rewards.checks import describe_verdict, try_reward, warn_of_guess
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 
@@ -220,26 +223,58 @@ def test_tests_decide_before_a_similarity_or_a_length():
     assert as_reward([named("similarity"), len_reward, passes_tests]).verdict == "passes_tests"
 
 
+def warned_choice(reward):
+    """The part that the deprecation warning of a reward names; None without a warning."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        warn_of_guess(reward)
+    assert all(issubclass(warning.category, DeprecationWarning) for warning in caught)
+    return re.search(r"reward.verdict=(\w+)", str(caught[0].message))[1] if caught else None
+
+
 @pytest.mark.parametrize(
-    ("functions", "rivals"),
+    ("functions", "choice"),
     [
-        ([check_answer, check_numbers], "check_numbers, check_answer"),
-        ([len_reward, passes_tests], "passes_tests, len_reward"),
-        ([format_reward, len_reward, accuracy_reward], None),
+        ([check_answer, check_numbers], "check_numbers"),
+        ([len_reward, passes_tests], "passes_tests"),
+        ([format_reward, len_reward, accuracy_reward], "accuracy_reward"),
+        ([format_reward_func, equation_reward_func], "equation_reward_func"),
+        ([format_reward, from_keywords], "from_keywords"),
+        ([format_reward, exact], "exact"),
+        ([format_reward, brief], "format_reward"),
+        (["hashes", check_answer, check_numbers], "check_numbers"),
+        ([format_reward, check_numbers], None),
+        ([format_reward, compute_score], None),
         ([format_reward, "math", check_numbers], None),
+        ([format_reward, "hashes"], None),
     ],
 )
-def test_several_candidates_get_a_warning(functions, rivals, caplog):
-    try_reward(as_reward(functions), [] if "math" in functions else PROMPTS)
-    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert len(warnings) == (rivals is not None)
-    assert all(f": {rivals}. " in text and "reward.verdict=" in text for text in warnings)
+def test_a_guess_gets_a_deprecation_warning(functions, choice):
+    assert warned_choice(as_reward(functions)) == choice
 
 
-def test_named_verdict_gets_no_warning(caplog):
-    parts = as_reward([len_reward, passes_tests]).parts
-    try_reward(WeightedReward(parts, verdict="passes_tests"), PROMPTS)
-    assert "Several parts" not in caplog.text
+def test_a_choice_that_depends_on_names_is_never_silent():
+    def renamed(function, name):
+        copy = FunctionType(function.__code__, globals(), name, function.__defaults__)
+        copy.__qualname__ = name
+        return copy
+
+    functions = [format_reward, check_answer, accuracy_reward, from_keywords, passes_tests, exact]
+    num_dependent = 0
+    for pair in permutations(functions, 2):
+        namings = permutations(["accuracy", "soft_length", "f"], 2)
+        rewards = [as_reward([*map(renamed, pair, names)]) for names in namings]
+        if len({[*reward.parts].index(reward.verdict) for reward in rewards}) > 1:
+            num_dependent += 1
+            assert all(warned_choice(reward) == reward.verdict for reward in rewards), pair
+    assert num_dependent > 10
+
+
+def test_check_before_a_run_warns_unless_the_verdict_is_named():
+    reward = as_reward([len_reward, passes_tests])
+    with pytest.warns(DeprecationWarning, match="reward.verdict=passes_tests"):
+        try_reward(reward, PROMPTS)
+    assert warned_choice(WeightedReward(reward.parts, verdict="passes_tests")) is None
 
 
 def test_acc_decides_for_the_responses_that_have_it():

@@ -1,6 +1,8 @@
 """The judge, against a server of this test on 127.0.0.1."""
 
 import json
+import math
+import re
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -12,7 +14,9 @@ from rlzoo.assembly.rewards import as_reward
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.judge import Judge, proxy_for, read_score
-from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.rewards.ranking_judge import RankingJudge, read_ranking
+from rlzoo.rewards.rubric_judge import RubricJudge
+from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 
 PROMPTS = [Prompt("a", "What is {response}?", "{answer}")] * 4
@@ -33,6 +37,7 @@ class Server(ThreadingHTTPServer):
         self.refused_option = ""  # which gets status 400
         self.retry_after = "0"
         self.finish_reason = "stop"
+        self.reply = None  # a function of the request, in place of `scores`
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -47,6 +52,8 @@ class Handler(BaseHTTPRequestHandler):
             self.server.failures[response] -= 1
             status = 503
         text = f"I think so.\n{self.server.scores.get(response, 'Score: 1')}"
+        if self.server.reply:
+            text = self.server.reply(content)
         answer = {
             "choices": [{"message": {"content": text}, "finish_reason": self.server.finish_reason}],
             "usage": {"total_tokens": 10},
@@ -76,9 +83,9 @@ def server(monkeypatch) -> Iterator[Server]:
     server.server_close()
 
 
-def judge(server: Server, **settings) -> Judge:
+def judge(server: Server, kind: type[Judge] = Judge, **settings) -> Judge:
     address = f"http://127.0.0.1:{server.server_port}/v1"
-    return Judge(address, "model", api_key_variable="JUDGE_KEY", **settings)
+    return kind(address, "model", api_key_variable="JUDGE_KEY", **settings)
 
 
 def test_missing_score_of_the_judge_is_unverifiable(server):
@@ -154,8 +161,8 @@ def test_refusals_of_the_first_request_give_the_reason(server):
 
 
 def test_fields_in_questions_are_not_filled_in(server):
-    body = judge(server).body(PROMPTS[0], "text")
-    assert "What is {response}?" in body["messages"][0]["content"]
+    request = judge(server).request(PROMPTS[0], "text")
+    assert "What is {response}?" in request
 
 
 @pytest.mark.parametrize(
@@ -230,3 +237,150 @@ def test_only_public_addresses_take_the_proxy(address, is_direct, monkeypatch):
     monkeypatch.delenv("no_proxy", raising=False)
     monkeypatch.delenv("NO_PROXY", raising=False)
     assert proxy_for("http://node7:8000/v1") == (None if is_direct else "http://proxy:3128")
+
+
+# Placeholders
+
+
+def with_row(**row) -> Prompt:
+    return Prompt("a", "Q", "7", row=row)
+
+
+@pytest.mark.parametrize(
+    ("text", "filled"),
+    [
+        ("{hint}", "{level}"),
+        ("{level} {two words} {info.tags} {info.tags.0}", '3 x ["ä"] ä'),
+        ("[{nothing}]", "[]"),
+        (
+            r"\boxed{N} \frac{a}{level} x^{n} \boxed{{answer}}",
+            r"\boxed{N} \frac{a}{level} x^{n} \boxed{7}",
+        ),
+        ('{"score": 1} {0, 1} { other }', '{"score": 1} {0, 1} { other }'),
+    ],
+)
+def test_any_column_is_a_placeholder(text, filled):
+    row = {
+        "hint": "{level}",
+        "level": 3,
+        "two words": "x",
+        "info": {"tags": ["ä"]},
+        "nothing": None,
+    }
+    asking = Judge("http://127.0.0.1", "model", instructions="{question}{response}" + text)
+    assert asking.request(with_row(**row), "R") == f"QR{filled}"
+
+
+def test_unknown_placeholder_is_refused_before_any_request(server):
+    asking = judge(server, instructions="{question} {ground_truth} {rubric} {response}")
+    with pytest.raises(
+        UserError, match=r"instructions has the placeholder {ground_truth}.*{rubric}"
+    ):
+        asking([with_row(rubric="Be brief.")], ["good"], [False])
+    assert not server.requests
+
+
+# A judge that ranks
+
+
+def shown(request: str) -> list[str]:
+    return re.findall(r"<response \d+>\n(.*)\n", request)
+
+
+def by_length(request: str) -> str:
+    """Ranks longer responses higher."""
+    lengths = dict(enumerate(map(len, shown(request)), 1))
+    levels = sorted({*lengths.values()}, reverse=True)
+    tiers = [" = ".join(str(i) for i in lengths if lengths[i] == level) for level in levels]
+    return f"Ranking: {' > '.join(tiers)}" if "mute" not in request else "Hm."
+
+
+def score_in_training(reward: WeightedReward, prompts: list[Prompt], texts: list[str]):
+    table = ScoreTable(prompts, is_training=True)
+    table.texts = texts
+    reward.score(table, range(len(texts)), reward.call_order)
+    return reward.total(table), table
+
+
+def test_ranking_gives_the_share_of_the_group_that_a_response_beats(server):
+    server.reply = by_length
+    groups = {"a": ["x", "xxx", "xx", "yy", "x"], "b": ["same"] * 2, "c": ["mute", "z"]}
+    prompts = [Prompt(name, "Q", "7") for name, texts in groups.items() for _ in texts]
+    texts = [text for texts in groups.values() for text in texts]
+    reward = as_reward(judge(server, RankingJudge))
+    scores, table = score_in_training(reward, prompts, texts)
+    assert reward.grouped and len(server.requests) == 2
+    assert scores.rewards[:7].tolist() == [0.125, 1.0, 0.625, 0.625, 0.125, 0.5, 0.5]
+    assert (scores.verdicts == Verdict.UNVERIFIABLE).tolist() == [False] * 7 + [True] * 2
+    assert scores.parts["tokens"].sum() == 20
+    assert not table.has_verdicts
+
+
+def test_order_is_seeded_and_favours_no_response():
+    texts = [*"abcd"]
+    prompts = [Prompt(f"p{i}", "Q", "") for i in range(400)]
+    one, other = (RankingJudge("http://127.0.0.1", "model", seed=seed) for seed in (0, 1))
+    orders = [one.shuffle(prompt, texts) for prompt in prompts]
+    assert orders == [one.shuffle(prompt, texts[::-1]) for prompt in prompts]
+    assert orders != [other.shuffle(prompt, texts) for prompt in prompts]
+    firsts = Counter(order[0] for order in orders)
+    assert all(70 < firsts[text] < 130 for text in texts)
+
+
+def test_validation_of_a_ranking_judge_scores_each_response(server):
+    scores = as_reward(judge(server, RankingJudge))(PROMPTS[:2], ["good", "half"], [False] * 2)
+    assert scores.rewards.tolist() == [1.0, 0.5]
+
+
+@pytest.mark.parametrize(
+    ("reply", "places"),
+    [
+        ("Ranking: 2 > 1 = 3", [1, 0, 1]),
+        ("Ranking: 1 > 2 > 3? No.\n**Ranking:** Response 3 > [2] > **1**.", [2, 1, 0]),
+        ("Final ranking:\n3, 1, 2", [1, 2, 0]),
+        ("Ranking: 2 > 1", None),
+        ("Ranking: 2 > 1 > 1", None),
+        ("Ranking: 1 < 2 < 3", None),
+        ("Ranking: 1 > 2 > 3 > 4", None),
+        ("<think>Ranking: 1 > 2 > 3</think>Hm.", None),
+    ],
+)
+def test_a_ranking_has_every_response_once(reply, places):
+    assert read_ranking(reply, 3) == places
+
+
+# A judge with a rubric
+
+CRITERIA = [
+    {"criterion": "Correct.", "points": 3},
+    {"description": "Brief."},
+    {"criterion": "Rude.", "weight": -2},
+]
+
+
+def decisions(words: str) -> str:
+    return "\n".join(f"**Criterion {i}:** {word}" for i, word in enumerate(words.split(), 1))
+
+
+@pytest.mark.parametrize(
+    ("rubric", "reply", "score"),
+    [
+        ("Be brief.", "Score: 0.5", 0.5),
+        (["Correct.", "Brief."], decisions("Yes no"), 0.5),
+        (CRITERIA, decisions("yes no no"), 0.75),
+        (json.dumps(CRITERIA), decisions("yes yes yes"), 0.5),
+        (CRITERIA, decisions("no yes yes"), 0.0),
+        (CRITERIA, decisions("yes yes"), math.nan),
+        (CRITERIA, decisions("yes yes no") + " doubt that it is", math.nan),
+    ],
+)
+def test_score_is_the_share_of_the_rubric(server, rubric, reply, score):
+    server.reply = lambda request: reply if re.search("<rubric>[^<]*rief", request) else "?"
+    scores = judge(server, RubricJudge, column="rules")([with_row(rules=rubric)], ["R"], [False])
+    assert scores.rewards.tolist() == pytest.approx([score], nan_ok=True)
+
+
+@pytest.mark.parametrize("rubric", [None, " ", [], [{"points": 1}], CRITERIA[2:], {"a": 1}])
+def test_prompt_without_a_rubric_is_refused(rubric):
+    with pytest.raises(UserError, match="column=rubric: the prompt a has"):
+        RubricJudge("http://127.0.0.1", "model")([with_row(rubric=rubric)], ["R"], [False])

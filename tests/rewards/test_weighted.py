@@ -8,6 +8,7 @@ from functools import partial
 
 import pyarrow.parquet
 import pytest
+import requests
 import torch
 from omegaconf import OmegaConf
 
@@ -110,6 +111,18 @@ def test_a_part_that_always_fails_is_an_error_before_generation(returned, messag
     reward = weighted(custom=Part(lambda prompts, texts, truncated: returned))
     with pytest.raises(UserError, match=message):
         try_reward(reward, PROMPTS)
+
+
+@pytest.mark.parametrize(("error", "verdict"), [(requests.ConnectionError, 2), (KeyError, 1)])
+def test_an_outage_in_a_part_is_no_result_of_the_policy(error, verdict):
+    def remote(solution_str):
+        if solution_str == "unlucky":
+            raise error
+        return 0.8
+
+    parts = {"accuracy": Part(lambda solution_str: 1.0), "remote": Part(remote)}
+    result = WeightedReward(parts)(PROMPTS[:2], ["lucky", "unlucky"], [False] * 2)
+    assert result.verdicts.tolist() == [1, verdict]
 
 
 def test_a_part_that_never_returns_is_abandoned(caplog):

@@ -1,0 +1,11 @@
+# A judge ranks the responses to a question. The reward is the share of the others that a response beats.
+defaults:
+  - judge
+  - _self_
+parts:
+  judge:
+    _target_: rlzoo.rewards.ranking_judge.RankingJudge
+    instructions: null     # the request, with {question}, {responses}, {answer} and any {COLUMN}; a line that
+                           # asks for the ranking is added
+    val_instructions: null # of a validation, which scores each response as reward=judge does
+    seed: ${seed}          # of the order in which the judge reads the responses

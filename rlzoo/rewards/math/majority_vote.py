@@ -1,0 +1,109 @@
+"""A reward without reference answers: the most frequent answer of a group takes their place."""
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from rlzoo.introspection import checked
+from rlzoo.rewards.base import Scores, Verdict
+from rlzoo.rewards.inputs import group_indices
+from rlzoo.rewards.math.verifier import MathReward
+from rlzoo.types import Prompt
+
+MAX_CANDIDATES = 8  # spellings of a group that may win; each is compared with all others
+Pair = tuple[str, str]  # a candidate, and an answer
+
+log = logging.getLogger(__name__)
+
+
+@checked
+class MajorityVote(MathReward):
+    """1 for the answer that most responses of a group give, else `wrong` (TTRL, arXiv:2504.16084).
+
+    Answers that the verifier calls equal vote together. Of tied answers the most frequent spelling
+    wins, then the first. A response without an answer does not vote. Unlike in the paper, all
+    responses that vote also train, unless a sampler leaves some out.
+
+    In training, a response counts as correct if it agrees with the majority, and reference answers
+    only give the column `reference`. A validation grades by them, as `MathReward` does.
+
+    Args:
+        verifier: see `MathReward`.
+    """
+
+    def __init__(self, **verifier: Any) -> None:
+        super().__init__(**verifier)
+        self.has_warned = False
+
+    def __call__(
+        self,
+        prompts: Sequence[Prompt],
+        texts: Sequence[str],
+        truncated: Sequence[bool],
+        on_progress: Callable[[int], None] | None = None,
+        is_training: bool = True,
+    ) -> Scores:
+        """See `rlzoo.rewards.base.Reward`."""
+        answered = [i for i, prompt in enumerate(prompts) if prompt.answer.strip()]
+        if not is_training and len(answered) == len(prompts):
+            return super().__call__(prompts, texts, truncated, on_progress)
+        self.verify(["0"] * len(texts), texts, on_progress)  # the workers read the answers
+        answers = [*self.answers_read]
+        agrees = torch.tensor(self.vote(prompts, answers))
+        scores = Scores(torch.where(agrees, 1.0, self.wrong), agrees.char(), answers)
+        graded = super().__call__([prompts[i] for i in answered], [texts[i] for i in answered], ())
+        if not is_training:
+            self.warn_of_missing_answers()
+            scores.rewards[answered] = graded.rewards
+            scores.verdicts[answered] = graded.verdicts
+            return scores
+        self.unparsed_references = []  # they exclude no response
+        reference = torch.full((len(texts),), torch.nan)
+        correct = (graded.verdicts == Verdict.RIGHT).float()
+        reference[answered] = correct.where(graded.verdicts != Verdict.UNVERIFIABLE, torch.nan)
+        return scores._replace(parts={"reference": reference} if answered else {})
+
+    def vote(self, prompts: Sequence[Prompt], answers: Sequence[str | None]) -> list[bool]:
+        """[N] whether each answer is that of the majority of its group."""
+        groups = group_indices(prompts, range(len(prompts)))
+        counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
+        pairs = [(x, answer) for votes in counts for x in candidates(votes) for answer in votes]
+        equal = self.equal_pairs(pairs)
+        agrees = [False] * len(answers)
+        for rows, votes in zip(groups, counts, strict=True):
+            camps = [[i for i in rows if (x, answers[i]) in equal] for x in candidates(votes)]
+            for i in max(camps, key=len, default=[]):
+                agrees[i] = True
+        return agrees
+
+    def equal_pairs(self, pairs: Sequence[Pair]) -> set[Pair]:
+        """Those whose two answers are equal."""
+        unequal_texts = [pair for pair in dict.fromkeys(pairs) if pair[0] != pair[1]]
+        verdicts = self.verify(
+            [rf"\boxed{{{candidate}}}" for candidate, _ in unequal_texts],
+            [rf"\boxed{{{answer}}}" for _, answer in unequal_texts],
+        )
+        checked_pairs = zip(unequal_texts, verdicts, strict=True)
+        return set(pairs) - {pair for pair, verdict in checked_pairs if verdict != Verdict.RIGHT}
+
+    def warn_of_missing_answers(self) -> None:
+        if not self.has_warned:
+            self.has_warned = True
+            log.warning(
+                "reward=majority_vote: questions for validation have no reference answer. Their"
+                " accuracy is the agreement with the majority, which is 100% for a policy that"
+                " always gives the same answer. Give data.val_path a file with answers."
+            )
+
+    def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
+        return super().check_prompts([prompt for prompt in prompts if prompt.answer.strip()])
+
+
+def candidates(votes: Counter[str]) -> list[str]:
+    """The spellings that may win, the most frequent first."""
+    frequent = votes.most_common(MAX_CANDIDATES)
+    is_decided = frequent and 2 * frequent[0][1] > votes.total()
+    return [answer for answer, _ in frequent[: 1 if is_decided else None]]
