@@ -18,7 +18,6 @@ MIN_CORRELATION = 0.2  # of a behaviour that is worth naming
 MIN_ADDED = 0.1  # share of a part's variance that a further behaviour must explain
 TIE = 1.1  # a behaviour that leaves up to this many times the variance of the best is as good
 MAX_ALTERNATIVES = 2
-IS_VERDICT = 0.999  # correlation with correctness of a part that only says what is correct
 MAX_POINTS = 20  # of a curve
 MIN_POINT = 64  # responses of a point, as far as the sample has them
 CAUTION = "These are correlations within groups, not proofs of a cause."
@@ -127,14 +126,9 @@ class Analysis:
         scores = [x.reward if name == WHOLE else x.parts.get(name, 0.0) for x in self.responses]
         return self.grouping.centred(np.nan_to_num(scores))
 
-    def agreement(self, part: str) -> float:
-        """The correlation of a part with correctness."""
-        return self.grouping.correlation(self.correct.values, self.scores[part])
-
-    def suspects(self) -> list[str]:
-        """The parts that score wrong responses higher on the whole, which takes no search. A reward
-        without parts may hide such a one behind its accuracy."""
-        return [x for x in self.scores if self.agreement(x) < (IS_VERDICT if x == WHOLE else 0)]
+    def is_verdict(self, part: str) -> bool:
+        """Whether a part only says which responses are correct."""
+        return self.grouping.correlation(self.correct.values, self.scores[part]) > 0.999
 
     def search(self, parts: Sequence[str] | None = None) -> list[Incentive]:
         """What some parts, or all, favour among all behaviours; the harmful incentives first."""
@@ -167,7 +161,7 @@ class Analysis:
         """The behaviour that explains most of a part, then the one that explains most of the rest,
         and so on."""
         scores = self.scores[part]
-        if self.agreement(part) < IS_VERDICT:  # else it says nothing
+        if not self.is_verdict(part):  # else it says nothing
             measures = [self.correct, *measures]
         num_tried = len(measures) + phrases.num_tried + len(limits)
         rest = scores

@@ -68,7 +68,9 @@ class IncentiveWatch:
         columns = {name for group in groups for name in group[0].parts}
         weights = {name: part.weight for name, part in self.parts.items() if name in columns}
         analysis = Analysis(groups, weights or {WHOLE: 1.0}, level)
-        suspects = [part for part in analysis.suspects() if part not in self.warned]
+        suspects = [
+            x for x in analysis.scores if x not in self.warned and not analysis.is_verdict(x)
+        ]
         incentives: dict[str, Incentive] = {}
         for incentive in analysis.search(suspects):
             if incentive.is_harmful:

@@ -7,6 +7,7 @@ import logging
 import random
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow
@@ -274,21 +275,24 @@ def test_sample_stays_within_its_limits(hacked, monkeypatch):
 
 @pytest.mark.parametrize(("part", "num_warnings"), [(has_shortcut, 1), (lambda x: "ban" in x, 0)])
 def test_watch_warns_once_of_a_harmful_part(part, num_warnings, caplog, monkeypatch):
-    class Part:
-        weight = 1.0
-
-    class Step:
-        def __init__(self, rollout_step):
-            self.rollout_step = rollout_step
-
     groups = make_groups(part, shares=(0.4,) * 12)
-    watch = IncentiveWatch({"accuracy": Part, "bonus": Part}, str)
+    watch = IncentiveWatch(dict.fromkeys(["accuracy", "bonus"], SimpleNamespace(weight=1.0)), str)
     monkeypatch.setattr(watch, "add", lambda x: watch.window.extend(groups[x.rollout_step :: 12]))
     with caplog.at_level(logging.WARNING):
         for step in range(12):
-            watch.check(Step(step), Path("mine"))
+            watch.check(SimpleNamespace(rollout_step=step), Path("mine"))
     assert caplog.text.count("`bonus` favours") == num_warnings
     assert caplog.text.count("`rlzoo why mine`") == num_warnings
+
+
+def test_watch_examines_a_part_that_mostly_agrees():
+    def with_accuracy(x: Response) -> Response:
+        return x._replace(parts={"bonus": 2 * x.correct + x.parts["bonus"]})
+
+    watch = IncentiveWatch({"bonus": SimpleNamespace(weight=1.0)}, str)
+    groups = make_groups(has_shortcut, shares=(0.4,) * 12)
+    watch.window.extend([*map(with_accuracy, group)] for group in groups)
+    assert [incentive.part for incentive in watch.harmful()] == ["bonus"]
 
 
 def falling_run(folder: Path, rewards: list[float], prefix: str = "val/") -> Run:
