@@ -41,6 +41,7 @@ from torch import Tensor
 
 from rlzoo.errors import check_at_least
 from rlzoo.learning.microbatching import assign_microbatches, balance
+from rlzoo.learning.pieces import rollout_of
 from rlzoo.rollouts.shares import Slice, split_over_ranks
 from rlzoo.samplers.gvm import GVM, gvm_weights
 
@@ -175,7 +176,9 @@ def loads(
         )
         for step, parts in enumerate(assignments):
             for part in parts:
-                mine = torch.tensor([sizes[i] for i in part.rollouts], dtype=torch.double)
+                mine = torch.tensor(
+                    [sizes[rollout_of(x)] for x in part.rollouts], dtype=torch.double
+                )
                 slots = len(mine) * max(mine.tolist(), default=0)
                 attention = (mine * (1 + mine / ATTENTION)).sum()
                 totals[step][rank].append((float(mine.sum()), slots, float(attention)))

@@ -4,7 +4,12 @@ from typing import Any
 from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
-from rlzoo.learning.losses import LossOutput, clipped_weight_loss, zero_without_advantage
+from rlzoo.learning.losses import (
+    LossOutput,
+    clipped_weight_loss,
+    token_level,
+    zero_without_advantage,
+)
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch
 from rlzoo.values import ClipHigh, ClipLow, DualClip, LearningRate
@@ -49,6 +54,7 @@ class CISPO(GRPO):
             **shared,
         )
 
+    @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
         return clipped_weight_loss(

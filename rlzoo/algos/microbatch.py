@@ -7,7 +7,7 @@ from torch import Tensor
 from rlzoo.algos.passes import LogprobPasses
 from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.compatibility.moved_methods import honors_override
-from rlzoo.learning.losses import LossOutput, TISMode, correct_off_policy
+from rlzoo.learning.losses import LossOutput, correct_off_policy
 from rlzoo.learning.optimization import WeightedMeans
 from rlzoo.types import RolloutBatch, Update
 
@@ -19,7 +19,6 @@ class TrainedAlgorithm(ScoringAlgorithm, Protocol):
     means: WeightedMeans
     divisor: float
     tis_min: float
-    tis_mode: TISMode
 
     def total_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput: ...
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
@@ -10,17 +11,21 @@ from torch import Tensor
 
 from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.learning.microbatching import update_groups
+from rlzoo.learning.pieces import Cuts, cuts_of
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches, select_scores
 from rlzoo.learning.traits import kl_in_reward, updates_per_step
 from rlzoo.models.gather import run_as_forward
 from rlzoo.models.logprobs import is_packed, shares_prompts
 from rlzoo.types import Credit, RolloutBatch, Rollouts
 
+log = logging.getLogger(__name__)
+
 # The loss is 0 without an advantage if all of these are marked with `zero_without_advantage`.
 LOSS_METHODS = (
     *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
     *("microbatch_loss", "correct_off_policy"),  # deprecated, but a subclass may override them
 )
+SCORE_METHODS = ("policy_scores", "score_batch")
 OLD_TOKENS_CAP = 2.0  # `tis_cap` of a rollout step with tokens of older weights, unless it is set
 
 
@@ -39,6 +44,8 @@ class LogprobPasses:
         engine_is_exact: whether the engine's log-probs equal the trainer's in this rollout step.
         has_old_tokens: see `Rollouts.has_old_tokens`.
         is_first: see `Rollouts.is_first`.
+        oversized: a message, if an episode exceeds a microbatch in this rollout step and cannot be
+            split.
     """
 
     def __init__(self, algo: ScoringAlgorithm) -> None:
@@ -46,10 +53,13 @@ class LogprobPasses:
         self.engine_is_exact = False
         self.has_old_tokens = False
         self.is_first = True
+        self.oversized: str | None = None
+        self.has_warned_of_size = False
 
     def begin_step(self, rollouts: Rollouts) -> None:
         self.has_old_tokens = rollouts.has_old_tokens
         self.is_first = rollouts.is_first
+        self.oversized = None
         self.engine_is_exact = self.tis_cap is None and self.algo.mismatch.is_exact(rollouts)
 
     @property
@@ -100,6 +110,39 @@ class LogprobPasses:
     def pads(self) -> bool:
         """Whether rows of a microbatch are padded, since the policy does not support packing."""
         return not is_packed(self.algo.policy)
+
+    def first_undeclared(self, methods: Sequence[str]) -> str | None:
+        """The first of some methods of the algorithm that is not marked with `token_level`."""
+        return next((x for x in methods if not hasattr(getattr(self.algo, x), "token_level")), None)
+
+    def training_cuts(self, rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Cuts:
+        """Where the updates may split episodes; warns, once, of one that has to stay too large."""
+        algo = self.algo
+        cuts = cuts_of(rollouts)
+        if not cuts.pieces:
+            return cuts
+        reason = None
+        if any(len(group) > 1 for group in groups):
+            reason = f"{type(algo).__name__}.select keeps several responses together"
+        elif method := self.first_undeclared((*LOSS_METHODS, "policy_scores")):
+            reason = f"{type(algo).__name__}.{method} is not declared as `token_level`"
+        elif self.tis_cap is not None and algo.tis_mode == "geometric_mask":
+            reason = "algo.tis_mode=geometric_mask reads whole responses"
+        if reason is None:
+            return cuts
+        budget = algo.tokens_per_microbatch
+        trained = rollouts.forward_indices
+        sizes = [rollouts.num_tokens(i) for i in trained if cuts.is_oversized(i, budget, self.pads)]
+        if sizes:
+            self.oversized = (
+                f"An episode of {max(sizes):,} tokens exceeds algo.tokens_per_microbatch={budget}"
+                f" and stays in one pass, since {reason}. To need less memory, lower"
+                " environment.max_turns, or use a loss that is a sum over tokens, as algo=grpo has."
+            )
+            if algo.trainer.global_rank == 0 and not self.has_warned_of_size:
+                log.warning(self.oversized)
+            self.has_warned_of_size = True
+        return cuts._replace(may_split=False)
 
     def logging_for(self, batch: RolloutBatch) -> AbstractContextManager[None]:
         """Sends the algorithm's `self.log` to the rollout step's row, unless the microbatch is an
@@ -180,7 +223,9 @@ class LogprobPasses:
         algo.mismatch.begin(rollouts)
         if not names:
             return
-        batches = scoring_batches(rollouts, indices, algo.tokens_per_microbatch, self.pads)
+        may_split = self.first_undeclared(SCORE_METHODS) is None
+        budget = algo.tokens_per_microbatch
+        batches = scoring_batches(rollouts, indices, budget, self.pads, may_split)
         tokens = sum(rollouts.num_tokens(i) for i in indices)
         if shares_prompts(algo.policy):
             tokens = count_tokens(rollouts, batches)

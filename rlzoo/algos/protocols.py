@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
 from rlzoo.diagnosis.causes import TrainedModule
+from rlzoo.learning.losses import TISMode
 from rlzoo.learning.traits import Described
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ class ScoringAlgorithm(TrainedModule, Described, Protocol):
     entropy_coef: float
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
+    tis_mode: TISMode
     tokens_per_microbatch: int
     pad_token_id: int
     seed: int

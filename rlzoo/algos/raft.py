@@ -1,7 +1,12 @@
 from torch import Tensor
 
 from rlzoo.algos.raft_pp import RAFTPlusPlus
-from rlzoo.learning.losses import LossOutput, policy_gradient_loss, zero_without_advantage
+from rlzoo.learning.losses import (
+    LossOutput,
+    policy_gradient_loss,
+    token_level,
+    zero_without_advantage,
+)
 from rlzoo.types import RolloutBatch
 
 
@@ -25,6 +30,7 @@ class RAFT(RAFTPlusPlus):
 
     scores = ()
 
+    @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
         return policy_gradient_loss(logprobs, batch.advantages, batch.weights)

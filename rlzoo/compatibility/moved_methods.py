@@ -29,6 +29,7 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
     vars(method)["zero_without_advantage"] = True  # only an override may add to the loss
+    vars(method)["token_level"] = True
     return method
 
 

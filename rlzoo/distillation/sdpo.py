@@ -27,11 +27,20 @@ class SDPO(OPSD):
     def hints(self, rollouts: Rollouts) -> list[Tensor | None]:
         """[N] the first correct response of the group, but never the response itself."""
         groups = rollouts.group_ids.tolist()
+        solutions = [solution_ids(rollouts, i) for i in range(len(rollouts))]
         hints = []
         correct: dict[int, list[int]] = {group: [] for group in groups}
         for i in rollouts.correct.nonzero()[:, 0].tolist():
             correct[groups[i]].append(i)
         for i, group in enumerate(groups):
             others = [j for j in correct[group][:2] if j != i]
-            hints.append(rollouts.responses[others[0]] if others else None)
+            hints.append(solutions[others[0]] if others else None)
         return hints
+
+
+def solution_ids(rollouts: Rollouts, i: int) -> Tensor:
+    """The tokens of a response; of an episode whose calls read other prompts, its last answer."""
+    turns = rollouts.turns[i]
+    if not turns or not rollouts.spans(i):
+        return rollouts.responses[i]
+    return rollouts.responses[i][turns[-1].start : turns[-1].stop]

@@ -33,6 +33,14 @@ def zero_without_advantage(method: Method) -> Method:
     return method
 
 
+def token_level(method: Method) -> Method:
+    """Declares that a method of an algorithm treats each token of a microbatch by itself, as a loss
+    that is a sum over tokens does. The sequences of a long episode may then be in different
+    microbatches. An override has to declare it again."""
+    vars(method)["token_level"] = True
+    return method
+
+
 def policy_gradient_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor) -> LossOutput:
     """-A * log pi summed over response tokens: no ratio, no clip (RAFT; arXiv:2504.11343 Eq. 1).
 

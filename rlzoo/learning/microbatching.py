@@ -1,13 +1,14 @@
 """Splits the rollouts that train into updates, ranks and microbatches, and weights their tokens."""
 
 import heapq
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from rlzoo.learning.pieces import NO_CUTS, Cuts, Entry, cut_row, rollout_of
 from rlzoo.rng import derive_seed
 from rlzoo.types import Credit, EmptyStepBatch, RolloutBatch, Rollouts, collate
 
@@ -83,20 +84,24 @@ def update_groups(
 
 
 def join_prompts(
-    groups: Sequence[Sequence[int]], prompts: Sequence[int], tokens: Sequence[int], limit: int
-) -> list[list[int]]:
+    groups: Sequence[Sequence[Entry]],
+    prompts: Sequence[int],
+    tokens: Mapping[Entry, int],
+    limit: int,
+) -> list[list[Entry]]:
     """Joins groups of the same prompt, as long as they have at most `limit` tokens."""
-    joined: list[list[int]] = []
-    last: dict[int, tuple[list[int], int]] = {}  # by prompt, with its tokens
+    joined: list[list[Entry]] = []
+    last: dict[int, tuple[list[Entry], int]] = {}  # by prompt, with its tokens
     for group in groups:
-        size = sum(tokens[i] for i in group)
-        unit, used = last.get(prompts[group[0]], ([], limit))
+        size = sum(tokens[entry] for entry in group)
+        prompt = prompts[rollout_of(group[0])]
+        unit, used = last.get(prompt, ([], limit))
         if used + size > limit:
             unit = []
             used = 0
             joined.append(unit)
         unit += group
-        last[prompts[group[0]]] = unit, used + size
+        last[prompt] = unit, used + size
     return joined
 
 
@@ -116,7 +121,7 @@ def balance(costs: Sequence[float], parts: int) -> list[list[int]]:
 class Size(NamedTuple):
     """Size of a group of rollouts that train together: a single one or a pair."""
 
-    rows: int
+    rows: int  # of a forward pass: its sequences
     longest: int  # tokens of its longest row, prompt included
     tokens: int  # of all its rows
 
@@ -194,27 +199,30 @@ def microbatches(
     budget: int,
     padded: bool,
     ranks: int,
-) -> list[list[list[int]]]:
+    cuts: Cuts = NO_CUTS,
+) -> list[list[list[Entry]]]:
     """For each rank its microbatches of rollouts, an equal number of them; see `pack`.
 
     Args:
         units: rollouts that stay together.
-        num_tokens, prompts: of each rollout, see `assign_microbatches`.
+        num_tokens, prompts, cuts: see `assign_microbatches`.
     """
+    groups = cuts.split(units, budget, padded)
+    lengths = {entry: cuts.lengths(entry, num_tokens) for group in groups for entry in group}
     if prompts is not None and not padded:
         share = sum(num_tokens[i] for unit in units for i in unit) // ranks
         limit = budget // 4 if ranks == 1 else min(budget // 4, share // PARTS_OF_RANK)
-        units = join_prompts(units, prompts, num_tokens, limit)
-    packed = pack(
-        [group_size([num_tokens[i] for i in unit]) for unit in units], ranks, budget, padded
-    )
-    return [[[i for unit in part for i in units[unit]] for part in parts] for parts in packed]
+        tokens = {entry: sum(each) for entry, each in lengths.items()}
+        groups = join_prompts(groups, prompts, tokens, limit)
+    sizes = [group_size([n for entry in group for n in lengths[entry]]) for group in groups]
+    packed = pack(sizes, ranks, budget, padded)
+    return [[[entry for i in part for entry in groups[i]] for part in parts] for parts in packed]
 
 
 class Assignment(NamedTuple):
     """The rollouts of one microbatch of this rank."""
 
-    rollouts: list[int]  # indices
+    rollouts: list[Entry]  # indices, or pieces
     per_token: Tensor  # [len(rollouts)] float32, weight of every response token of a rollout
     divisor: float  # of the optimizer step, see `RolloutBatch`
 
@@ -231,6 +239,7 @@ def assign_microbatches(
     passes: int = 1,
     budget: int,
     padded: bool = False,
+    cuts: Cuts = NO_CUTS,
     rank: int,
     world_size: int,
     aggregation: str,
@@ -255,6 +264,7 @@ def assign_microbatches(
         updates: optimizer steps of one pass over the groups.
         passes: number of passes over the groups, each in another order.
         budget, padded: see `pack`.
+        cuts: of the episodes. A piece has the weights of its whole episode.
     """
     weights = torch.ones(len(lengths)) if weights is None else weights
     steps = []
@@ -267,8 +277,10 @@ def assign_microbatches(
             if needs_forward is not None:
                 units = [unit for unit in units if needs_forward[unit].all()]
             assignments = []
-            for rows in microbatches(units, num_tokens, prompts, budget, padded, world_size)[rank]:
-                stacked = torch.stack([per_token[i] for i in rows]) if rows else torch.zeros(0)
+            by_rank = microbatches(units, num_tokens, prompts, budget, padded, world_size, cuts)
+            for rows in by_rank[rank]:
+                row_weights = [per_token[rollout_of(entry)] for entry in rows]
+                stacked = torch.stack(row_weights) if rows else torch.zeros(0)
                 assignments.append(Assignment(rows, stacked, token.divisor))
             steps.append(assignments)
     return steps
@@ -282,9 +294,10 @@ def microbatch(
     outcomes = {"rewards": rollouts.rewards, "correct": rollouts.correct}
     scores: dict[str, Tensor | Sequence[Tensor]] = {**outcomes, **rollouts.scores, **credit.targets}
     rows = []
-    for i, weight, row in zip(
-        assignment.rollouts, assignment.per_token, rollouts.rows(assignment.rollouts), strict=True
-    ):
+    entries = assignment.rollouts
+    whole_rows = rollouts.rows(map(rollout_of, entries))
+    for entry, weight, row in zip(entries, assignment.per_token, whole_rows, strict=True):
+        i = rollout_of(entry)
         row_scores = {name: values[i] for name, values in scores.items()}
         for name, values in row_scores.items():
             if values.ndim and len(values) != len(row.response_ids):
@@ -293,7 +306,7 @@ def microbatch(
                     f" values of {name}: every rollout that trains must be scored."
                 )
         tokens = {**row.tokens, **row_scores, "weights": weight, "advantages": credit.advantages[i]}
-        rows.append(row._replace(tokens=tokens))
+        rows.append(cut_row(row._replace(tokens=tokens), entry))
     batch = collate(rows, pad_token_id, assignment.divisor, [*scores, *rollouts.batch_values()])
     if not len(rollouts):
         batch = EmptyStepBatch(batch.tensors(), batch.divisor)
@@ -310,6 +323,6 @@ def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
 
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
     """Tokens of each sequence in the training passes, and generated tokens of each rollout."""
-    indices = torch.arange(len(rollouts))[rollouts.needs_forward].flatten().tolist()
+    indices = rollouts.forward_indices
     lengths = [length for i in indices for length in rollouts.sequence_lengths(i)]
     return torch.tensor(lengths, dtype=torch.long), rollouts.lengths[indices]

@@ -1,12 +1,13 @@
 """Passes without training, which compute per-token scores of rollouts on all ranks."""
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from rlzoo.learning.microbatching import microbatches
+from rlzoo.learning.pieces import Entry, Piece, cuts_of, entry_rows, rollout_of
 from rlzoo.ranks import all_gather, world
 from rlzoo.types import NoSuchScore, RolloutBatch, Rollouts, collate
 
@@ -40,21 +41,26 @@ def select_scores(
 
 
 def scoring_batches(
-    rollouts: Rollouts, indices: Sequence[int], max_tokens: int, padded: bool = True
-) -> list[list[list[int]]]:
+    rollouts: Rollouts,
+    indices: Sequence[int],
+    max_tokens: int,
+    padded: bool = True,
+    may_split: bool = True,
+) -> list[list[list[Entry]]]:
     """For each rank its microbatches of a pass without training, of at most `max_tokens` tokens.
-    There is always one, which may be empty."""
+    There is always one, which may be empty. With `may_split` a larger episode is in pieces."""
     tokens = map(rollouts.num_tokens, range(len(rollouts)))
     prompts = rollouts.group_ids.tolist()
     units = [[i] for i in indices]
-    return microbatches(units, [*tokens], prompts, max_tokens, padded, world()[1])
+    cuts = cuts_of(rollouts, may_split)
+    return microbatches(units, [*tokens], prompts, max_tokens, padded, world()[1], cuts)
 
 
-def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[int]]]) -> int:
+def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[Entry]]]) -> int:
     """Tokens of a pass that computes each prompt of a microbatch once."""
     tokens = 0
     for batch in itertools.chain(*batches):
-        rows = [sequence for row in rollouts.rows(batch) for sequence in row.sequences()]
+        rows = [sequence for row in entry_rows(rollouts, batch) for sequence in row.sequences()]
         tokens += sum(len(prompt.token_ids) for prompt in {row.input_key for row in rows})
         tokens += sum(len(row.response_ids) for row in rows)
     return tokens
@@ -63,7 +69,7 @@ def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[int]]])
 @torch.no_grad()
 def score_rollouts(
     rollouts: Rollouts,
-    batches: Sequence[Sequence[Sequence[int]]],
+    batches: Sequence[Sequence[Sequence[Entry]]],
     score_batch: Callable[[RolloutBatch], Scores],
     *,
     pad_token_id: int,
@@ -76,22 +82,36 @@ def score_rollouts(
         score_batch: computes the scores of a microbatch.
 
     Returns:
-        Indices of the rollouts that this rank scored.
+        Indices of the rollouts that this rank scored, or their first piece.
     """
-    rank_scores: dict[str, dict[int, Tensor]] = {}
+    rank_scores: dict[str, dict[Entry, Tensor]] = {}
     scored = list[int]()
     for batch in batches[world()[0]]:
-        for name, scores in score_batch(collate(rollouts.rows(batch), pad_token_id)).items():
-            rows = zip(batch, scores.cpu(), strict=False)  # an empty batch has one row
+        rows = entry_rows(rollouts, batch)
+        for name, scores in score_batch(collate(rows, pad_token_id)).items():
+            padded = zip(batch, rows, scores.cpu(), strict=False)  # an empty batch has one row
             rank_scores.setdefault(name, {}).update(
-                {i: row[: len(rollouts.responses[i])].clone() for i, row in rows}
+                {entry: values[: len(row.response_ids)].clone() for entry, row, values in padded}
             )
-        scored += batch
-        on_progress(len(batch))
-    for gathered in all_gather(rank_scores):
-        for name, by_index in gathered.items():
-            empty = [torch.zeros(0)] * len(rollouts)
-            all_scores = rollouts.scores.setdefault(name, empty)
-            for i, row in by_index.items():
-                all_scores[i] = row
+        begun = [rollout_of(x) for x in batch if not (isinstance(x, Piece) and x.span.context)]
+        scored += begun
+        on_progress(len(begun))
+    by_rank = all_gather(rank_scores)
+    for name in dict.fromkeys(itertools.chain(*by_rank)):
+        entries = (item for gathered in by_rank for item in gathered.get(name, {}).items())
+        write_scores(rollouts, name, entries)
     return scored
+
+
+def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Tensor]]) -> None:
+    """Sets `rollouts.scores[name]` of some rollouts, from their scores or those of all their
+    pieces. The prompts of pieces get 0."""
+    all_scores = rollouts.scores.setdefault(name, [torch.zeros(0)] * len(rollouts))
+    for entry, values in scores:
+        if isinstance(entry, Piece):
+            size = len(rollouts.responses[entry.rollout])
+            if len(all_scores[entry.rollout]) != size:
+                all_scores[entry.rollout] = values.new_zeros(size)
+            all_scores[entry.rollout][entry.span.start : entry.span.stop] = values
+        else:
+            all_scores[entry] = values

@@ -51,6 +51,16 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
     return wrong & negative
 
 
+def limited_lengths(rollouts: Rollouts) -> Tensor:
+    """[N] int64, the tokens that count against the length limit: those of a response with the
+    replies of tools, or of an episode's longest sequence after its first prompt."""
+    lengths = [
+        max((span.stop - span.start for span in rollouts.spans(i)), default=size)
+        for i, size in enumerate(rollouts.sizes)
+    ]
+    return torch.tensor(lengths, dtype=torch.long)
+
+
 def kl_penalties(rollouts: Rollouts, coef: float, estimator: str) -> list[Tensor]:
     """N x [L] penalty of each token: `coef` times the KL to the reference at sampling time."""
     pairs = zip(rollouts.scores["old_logprobs"], rollouts.scores["ref_logprobs"], strict=True)

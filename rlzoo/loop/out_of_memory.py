@@ -242,6 +242,8 @@ class MemoryGuard:
         Args:
             tokens: of the largest microbatch that fits, if that is measured.
         """
+        if oversized := self.algo.logprob_passes.oversized:
+            return oversized
         configured = self.algo.tokens_per_microbatch
         _, *smaller = self.leeway.microbatch_sizes(configured)
         candidates = [size for size in smaller if tokens is None or size <= tokens]

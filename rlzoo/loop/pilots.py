@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from rlzoo.learning.microbatching import microbatches
+from rlzoo.learning.pieces import Entry, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.scoring import scoring_batches
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.gather import gathered_in_place, run_as_forward
@@ -17,7 +19,7 @@ from rlzoo.models.logprobs import is_packed, response_hidden
 from rlzoo.models.vocabulary import transform_of
 from rlzoo.ranks import all_gather, world
 from rlzoo.samplers.base import Observation, Sampler, successes
-from rlzoo.types import NormOf, RolloutBatch, Rollouts, collate
+from rlzoo.types import NormOf, Rollouts, collate
 
 if TYPE_CHECKING:
     from rlzoo.algos.base import PolicyAlgorithm
@@ -97,24 +99,55 @@ def gradient_norms(
     """
     if norm_of != "head":
         return backward_norms(policy, rollouts, indices, norm_of, temperature)
-    device = policy.get_output_embeddings().weight.device
+    rank = world()[0]
     rank_norms: dict[int, float] = {}
     padded = not is_packed(policy)
-    for group in scoring_batches(rollouts, indices, max_tokens, padded)[world()[0]]:
-        batch = collate(rollouts.rows(group)).to(device)
-        norms = run_as_forward(policy, head_norms, policy, batch, temperature)
-        rank_norms |= dict(zip(group, norms.tolist(), strict=False))  # an empty batch has one row
+    cuts = cuts_of(rollouts)
+    tokens = [rollouts.num_tokens(i) for i in range(len(rollouts))]
+
+    def passes_of(group: list[Entry]) -> list[list[Entry]]:
+        """A norm needs all pieces of its episode, so they are made on one rank."""
+        if cuts.pieces.keys().isdisjoint(group):
+            return [group]
+        units = [[rollout_of(entry)] for entry in group]
+        return microbatches(units, tokens, None, max_tokens, padded, 1, cuts)[0]
+
+    by_rank = scoring_batches(rollouts, indices, max_tokens, padded, may_split=False)
+    for groups in zip(*by_rank, strict=True):
+        passes = [passes_of(group) for group in groups]
+        missing = max(map(len, passes)) - len(passes[rank])  # sharded weights need equal numbers
+        rank_norms |= head_norms(policy, rollouts, passes[rank] + [[]] * missing, temperature)
     all_norms = {i: norm for part in all_gather(rank_norms) for i, norm in part.items()}
     return torch.tensor([all_norms[i] for i in indices], dtype=torch.float32)
 
 
-def head_norms(policy: PreTrainedModel, batch: RolloutBatch, temperature: float) -> Tensor:
-    """[B] gradient norm of each response at the output head."""
+def head_norms(
+    policy: PreTrainedModel, rollouts: Rollouts, passes: list[list[Entry]], temperature: float
+) -> dict[int, float]:
+    """The gradient norm at the output head of each rollout in some forward passes."""
     head = policy.get_output_embeddings()
-    lengths = batch.response_mask.sum(-1).tolist()
-    tokens = batch.response_ids[batch.response_mask].split(lengths)
-    hidden = response_hidden(policy, batch).split(lengths)
-    with gathered_in_place(head.parameters()):
-        bias = getattr(head, "bias", None)
-        transform = transform_of(policy)
-        return head_gradient_norms(hidden, head.weight, tokens, temperature, bias, transform)
+    hidden: dict[int, list[Tensor]] = {}  # of each piece of a rollout
+    tokens: dict[int, list[Tensor]] = {}
+
+    def read(entries: list[Entry]) -> None:
+        batch = collate(entry_rows(rollouts, entries)).to(head.weight.device)
+        lengths = batch.response_mask.sum(-1).tolist()
+        row_tokens = batch.response_ids[batch.response_mask].split(lengths)
+        row_hidden = response_hidden(policy, batch).split(lengths)
+        for row, entry in enumerate(entries):
+            hidden.setdefault(rollout_of(entry), []).append(row_hidden[row])
+            tokens.setdefault(rollout_of(entry), []).append(row_tokens[row])
+
+    def read_last() -> Tensor:
+        read(passes[-1])
+        states = [torch.cat(pieces) for pieces in hidden.values()]
+        ids = [torch.cat(pieces) for pieces in tokens.values()]
+        with gathered_in_place(head.parameters()):
+            bias = getattr(head, "bias", None)
+            transform = transform_of(policy)
+            return head_gradient_norms(states, head.weight, ids, temperature, bias, transform)
+
+    for entries in passes[:-1]:
+        run_as_forward(policy, partial(read, entries))
+    norms = run_as_forward(policy, read_last)
+    return dict(zip(hidden, norms.tolist(), strict=True))

@@ -12,6 +12,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.learning.auto_lr import AutoLR, PolicyChange, peak_lr, set_peak_lr, target_share
+from rlzoo.learning.pieces import Entry, entry_rows
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.out_of_memory import Repeat, run_once
@@ -142,13 +143,13 @@ class ChangeMeter:
         logprobs = []
         with algo.ledger.phase("policy_change"), algo.trainer.precision_plugin.forward_context():
             for indices in self.fitting_microbatches():
-                batch = collate(self.rollouts.rows(indices), algo.pad_token_id)
+                batch = collate(entry_rows(self.rollouts, indices), algo.pad_token_id)
                 arguments = algo.policy, batch.to(algo.device), self.stride
                 logits = run_as_forward(algo.policy, strided_logits, *arguments)
                 logprobs.append((logits / algo.temperature).log_softmax(-1))
         return torch.cat(logprobs)
 
-    def fitting_microbatches(self) -> list[list[int]]:
+    def fitting_microbatches(self) -> list[list[Entry]]:
         """The responses of each pass, always in the same order: one by one if a single process has
         lowered the size of microbatches since the first pass."""
         if self.algo.tokens_per_microbatch >= self.packed_tokens or world()[1] > 1:

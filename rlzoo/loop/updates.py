@@ -208,6 +208,7 @@ def make_updates(
         passes=algo.passes,
         budget=algo.tokens_per_microbatch,
         padded=algo.logprob_passes.pads,
+        cuts=algo.logprob_passes.training_cuts(rollouts, groups),
         rank=rank,
         world_size=world_size,
         aggregation=algo.aggregation,

@@ -73,11 +73,16 @@ def backward_norms(
     parameters = norm_parameters(policy, norm_of)
     norms = dict[int, float]()
     for i in indices[rank::world_size]:
-        batch = collate(rollouts.rows([i])).to(parameters[0].device)
-        with torch.enable_grad():
-            total = response_scores(policy, batch, temperature).logprobs.sum()
-            grads = torch.autograd.grad(total, parameters, allow_unused=True)
-        norms[i] = float(torch.stack([g.float().norm() for g in grads if g is not None]).norm())
+        sums: dict[int, Tensor] = {}  # by parameter
+        for row in rollouts.rows([i])[0].sequences():  # an episode may not fit in one pass
+            batch = collate([row]).to(parameters[0].device)
+            with torch.enable_grad():
+                total = response_scores(policy, batch, temperature).logprobs.sum()
+                grads = torch.autograd.grad(total, parameters, allow_unused=True)
+            for k, grad in enumerate(grads):
+                if grad is not None:
+                    sums[k] = sums[k] + grad if k in sums else grad
+        norms[i] = float(torch.stack([grad.float().norm() for grad in sums.values()]).norm())
     all_norms = {i: norm for part in all_gather(norms) for i, norm in part.items()}
     return torch.tensor([all_norms[i] for i in indices], dtype=torch.float32)
 

@@ -179,7 +179,10 @@ class Rollouts:
 
     def __post_init__(self) -> None:
         for name, declared in FIELDS.items():
-            if isinstance(declared, ObjectPerResponse) and not getattr(self, name):
+            if not isinstance(declared, ObjectPerResponse):
+                continue
+            # Also after `dataclasses.replace` has changed the number of responses
+            if all(x is None for x in getattr(self, name) or ()):
                 setattr(self, name, [None] * len(self))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -272,6 +275,13 @@ class Rollouts:
     def has_old_tokens(self) -> bool:
         """Whether older weights than `policy_version` have sampled a token."""
         return any(ages.any() for ages in self.token_ages or ())
+
+    @property
+    def forward_indices(self) -> list[int]:
+        """The rollouts in the training passes; all, if that is not yet known."""
+        if self.needs_forward is None:
+            return list(range(len(self)))
+        return [i for i, is_needed in enumerate(self.needs_forward.tolist()) if is_needed]
 
     def num_tokens(self, i: int) -> int:
         """Tokens of rollout i, prompt and response."""

@@ -31,6 +31,7 @@ from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
 from tests.recorded import judged, recorded_rollouts
+from tests.recorded_episodes import recorded_episodes, unmerged
 from tests.zoo import build, split, train_all
 
 STRATEGIES = {
@@ -61,6 +62,7 @@ class Case:
     decay: bool = False  # momentum and weight decay, which move weights without a gradient too
     precision: str = "32-true"
     every_response: bool = False  # is scored and trained on, also if it has no gradient
+    episodes: bool = False  # of several sequences; with `every_response`, of one for each call
     lopsided: bool = (
         False  # all microbatches but the first are a 600th of it, lost in a sum of bfloat16
     )
@@ -95,6 +97,7 @@ DISTILLED = [  # by another model, or by the policy with another prompt
     Case("sdpo", parts=2),
     Case("hdpo", parts=2, rights=1),
 ]
+EPISODES = Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),))  # some in pieces
 # Where the optimizer lies is all that is other: parts, groups, adapters, a step that is skipped.
 OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora or case.poison]
 
@@ -102,13 +105,14 @@ OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora
 def cases_of(strategy: str) -> list[Case]:
     if strategy == "zero3_offload":
         return OFFLOADED
-    return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3"))
+    episodes = [EPISODES] * (strategy in ("fsdp", "zero2", "zero3"))
+    return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3")) + episodes
 
 
 # 31 / 600 of the gradient are in microbatches that bfloat16 loses one by one.
 HALF = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed", lopsided=True)
 FACTOR = 1 / 600
-ALL_CASES = [*CASES, *DISTILLED, HALF]
+ALL_CASES = [*CASES, *DISTILLED, HALF, EPISODES]
 
 
 class OneStep(lightning.LightningDataModule):
@@ -122,6 +126,9 @@ class OneStep(lightning.LightningDataModule):
 
     def rollouts(self) -> Rollouts:
         rollouts = recorded_rollouts((3, 1, 4, 2))
+        if self.case.episodes:
+            rollouts = recorded_episodes()
+            rollouts = unmerged(rollouts) if self.case.every_response else rollouts
         rewards = torch.zeros(10)
         rewards[[0, 3, 4, 5, 8][: self.case.rights]] = 1.0
         return judged(rollouts, rewards)
@@ -218,8 +225,9 @@ class Last(lightning.Callback):
         critic = (pair for pair in algo.named_parameters() if pair[0].startswith("critic."))
         self.found = {name: tensor.clone() for name, tensor in engine_weights(algo, "auto")}
         self.found |= {name: tensor.clone() for name, tensor in gather_parameters(critic)}
+        max_tokens = 8 if data.case.episodes else 60
         norms = gradient_norms(
-            algo.policy, data.rollouts(), [0, 4, 5], temperature=1.0, max_tokens=60
+            algo.policy, data.rollouts(), [0, 4, 5], temperature=1.0, max_tokens=max_tokens
         )
         grads = {k: v for norms_ in algo.update_watch.grad_norms for k, v in norms_.items()}
         self.found |= {

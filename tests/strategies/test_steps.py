@@ -84,6 +84,8 @@ def test_two_ranks_make_the_update_of_one_process(case, strategy, folder, alone)
     for name in (name for name in expected if name.startswith("critic.")):
         torch.testing.assert_close(found[name], expected[name], rtol=1e-4, atol=1e-6)
     torch.testing.assert_close(found["grad_norms"], expected["grad_norms"], rtol=1e-5, atol=1e-6)
+    if case.episodes:
+        torch.testing.assert_close(found["head_norms"], expected["head_norms"], rtol=1e-4, atol=0)
 
 
 @pytest.mark.quick(*QUICK)
