@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
+import torch
 from torch import Tensor
 
 from rlzoo.logs.scores import scored_mean
@@ -61,10 +62,43 @@ def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
     return rewards.double().new_tensor([*means])
 
 
+def ungraded(rollouts: Rollouts) -> Tensor:
+    """[N] bool, the responses that are unverifiable because an environment has failed."""
+    return failed_episodes(rollouts)
+
+
+def failed_episodes(rollouts: Rollouts) -> Tensor:
+    """[N] bool."""
+    flags = [episode is not None and episode.failed is not None for episode in rollouts.episodes]
+    return torch.tensor(flags, dtype=torch.bool)
+
+
+def grades(rollouts: Rollouts) -> Tensor:
+    """[N] float64: 1 for a correct response, NaN for an ungraded one, and 0 for the others."""
+    return rollouts.correct.double().masked_fill(ungraded(rollouts), math.nan)
+
+
+def unscored_shares(rollouts: Rollouts) -> Metrics:
+    """The shares of the responses that mean rewards leave out, and that accuracies do."""
+    return {
+        "unverifiable": float((rollouts.verdicts == UNVERIFIABLE).double().mean()),
+        "ungraded": float(ungraded(rollouts).double().mean()),
+    }
+
+
+def part_means(rollouts: Rollouts) -> Metrics:
+    """The unweighted mean of each part of the reward where it applies, if there are several."""
+    failed = failed_episodes(rollouts)
+    means = {
+        name: scored_mean(x.double(), x.isnan() | failed) for name, x in rollouts.parts.items()
+    }
+    return {f"reward/{name}": mean for name, mean in means.items() if not math.isnan(mean)}
+
+
 def accept_rate(rollouts: Rollouts) -> Metrics:
-    """The share of correct responses among those with a verdict, if there are any."""
-    correct = rollouts.correct[rollouts.judged]
-    return {"accept_rate": float(correct.double().mean())} if len(correct) else {}
+    """The share of correct responses among the graded ones with a verdict, if there are any."""
+    rate = scored_mean(rollouts.correct.double(), ~rollouts.judged | ungraded(rollouts))
+    return {} if math.isnan(rate) else {"accept_rate": rate}
 
 
 def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]) -> Metrics:

@@ -1,5 +1,6 @@
 """Metrics of an evaluation, for `figures.json`, and as tables in Markdown."""
 
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -40,9 +41,10 @@ def suite_metrics(
             their values.
     """
     num_questions, k = responses.verdicts.shape
-    correct = responses.correct
+    grades = responses.grades
     lengths = responses.lengths.double()
     unverifiable = float(responses.verdicts.eq(Verdict.UNVERIFIABLE).double().mean())
+    unscored = {"unverifiable": unverifiable, "ungraded": float(grades.isnan().double().mean())}
     if responses.rewards is not None:
         return {
             "questions": num_questions,
@@ -50,19 +52,19 @@ def suite_metrics(
             "reward": estimate_reward(responses.scores)._asdict(),
             "length": float(lengths.mean()),
             "truncated": float(responses.truncated.double().mean()),
-            "unverifiable": unverifiable,
+            **unscored,
             "by": {column: group_metrics(responses, column) for column in by},
         }
-    scores = question_scores(correct)
+    scores = question_scores(grades)
     if any(answer is not None for answers in responses.answers for answer in answers):
         scores[f"majority_at_{k}"] = majority_scores(responses, verify)
     values = {
-        "std_of_one_response": std_over_runs(correct),
+        "std_of_one_response": std_over_runs(grades),
         "length": float(lengths.mean()),
-        "length_right": float(lengths[correct].mean()),
-        "length_wrong": float(lengths[~correct].mean()),
+        "length_right": float(lengths[grades == 1].mean()),
+        "length_wrong": float(lengths[grades == 0].mean()),
         "truncated": float(responses.truncated.double().mean()),
-        "unverifiable": unverifiable,
+        **unscored,
     }
     return {
         "questions": num_questions,
@@ -99,17 +101,18 @@ def natural_order(text: str) -> list[str | float]:
 def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
     """[Q] float64: whether the most frequent answer to each question is correct.
 
-    Responses without an answer do not vote. All correct answers are equal. Wrong answers are equal
-    if they are spelled equally (`normalise`) or the verifier accepts one for the other; it is only
-    called where that can change the result.
+    Ungraded responses and those without an answer do not vote. All correct answers are equal. Wrong
+    answers are equal if they are spelled equally (`normalise`) or the verifier accepts one for the
+    other; it is only called where that can change the result. NaN if no response is graded.
 
     Args:
         verify: verdicts on answers in boxes, such as `VerifierPool.verify`.
     """
     num_correct: list[int] = []
     wrong: list[Counter[str]] = []
-    for answers, correct in zip(responses.answers, responses.correct.tolist(), strict=True):
-        pairs = [(text, ok) for text, ok in zip(answers, correct, strict=True) if text]
+    for answers, grades in zip(responses.answers, responses.grades.tolist(), strict=True):
+        ballots = zip(answers, grades, strict=True)
+        pairs = [(text, grade == 1) for text, grade in ballots if text and not math.isnan(grade)]
         num_correct.append(sum(ok for _, ok in pairs))
         wrong.append(Counter(normalise(text[:MAX_ANSWER_CHARS]) for text, ok in pairs if not ok))
     merge_equal_answers(
@@ -121,7 +124,8 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
         verify,
     )
     scores = [majority(c, list(v.values())) for c, v in zip(num_correct, wrong, strict=True)]
-    return torch.tensor(scores, dtype=torch.float64)
+    is_ungraded = responses.grades.isnan().all(1)
+    return torch.tensor(scores, dtype=torch.float64).masked_fill(is_ungraded, math.nan)
 
 
 def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
@@ -143,7 +147,15 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
     with_rewards = {name: metrics for name, metrics in suites.items() if "reward" in metrics}
     others = {name: metrics for name, metrics in suites.items() if name not in with_rewards}
     tables = [reward_table(with_rewards)] if with_rewards else []
-    return "\n\n".join([*tables, *([accuracy_tables(others)] if others else [])])
+    tables += [accuracy_tables(others)] if others else []
+    notes = [
+        f"{name}: the scores leave out {metrics['ungraded']:.1%} of the responses, on which a"
+        " judge, a reward's server or the environment has failed. rescore=DIR asks judges and"
+        " rewards again."
+        for name, metrics in suites.items()
+        if metrics.get("ungraded")
+    ]
+    return "\n\n".join([*tables, *notes])
 
 
 def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:

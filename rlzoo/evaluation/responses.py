@@ -12,21 +12,23 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+import pyarrow.parquet as pq
 import torch
 from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.callbacks.source_metrics import prompt_rewards
+from rlzoo.callbacks.source_metrics import failed_episodes, prompt_rewards
 from rlzoo.data.rollout_files import (
     MEDIA,
     RolloutWriter,
     answer_spans,
+    column_names,
     read_rollouts,
     write_rollouts,
 )
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError, atomic_write
-from rlzoo.evaluation.scores import CURRENT, read_columns, response_files
+from rlzoo.evaluation.scores import CURRENT, read_columns, read_graded, response_files
 from rlzoo.models.tokenizer import response_text
 from rlzoo.ranks import all_gather, world
 from rlzoo.rewards.base import Verdict
@@ -34,7 +36,7 @@ from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.tasks.grading import ENTRY, TaskPool
-from rlzoo.types import InputKey, Prompt
+from rlzoo.types import Episode, InputKey, Prompt
 from rlzoo.types.prompts import to_bytes
 
 CONDITIONS = "_about.json"  # what the responses of a folder depend on
@@ -54,6 +56,13 @@ class SuiteResponses(NamedTuple):
     truncated: Tensor  # [Q, k] bool
     answers: list[list[str | None]]  # [Q][k] extracted from the response; None without an answer
     rewards: Tensor | None = None  # [Q, k] if these are numbers without verdicts
+    ungraded: Tensor | None = None  # [Q, k] bool, by a failure of something else; None: none is
+
+    @property
+    def grades(self) -> Tensor:
+        """[Q, k] float64: 1 for a correct response, NaN for an ungraded one, else 0."""
+        correct = self.correct.double()
+        return correct if self.ungraded is None else correct.masked_fill(self.ungraded, torch.nan)
 
     @property
     def correct(self) -> Tensor:
@@ -62,9 +71,9 @@ class SuiteResponses(NamedTuple):
 
     @property
     def scores(self) -> Tensor:
-        """[Q] float64, the share of correct responses, or without verdicts the `scored_mean`."""
+        """[Q] float64, the mean grade, or without verdicts the mean reward; NaN without any."""
         if self.rewards is None:
-            return self.correct.double().mean(1)
+            return self.grades.nanmean(1)
         return prompt_rewards(self.rewards, self.verdicts)
 
 
@@ -86,7 +95,7 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
     Args:
         k: responses to each question; None is the smallest number that a question has.
     """
-    responses = read_columns(
+    responses = read_graded(
         folder, "prompt_id", "row", "verdict", "reward", "length", "truncated", "answer_read"
     ).to_pandas()
     if (folder / CURRENT).exists():
@@ -114,15 +123,17 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
         torch.tensor([group["truncated"].tolist() for group in questions]),
         [group["answer_read"].tolist() for group in questions],
         None if all(all(group["verdict"]) for group in questions) else rewards,
+        torch.tensor([group["ungraded"].tolist() for group in questions]),
     )
 
 
 def pass_rates(folder: Path) -> dict[str, tuple[int, int]]:
-    """The numbers of correct and of all responses, by question id."""
-    responses = read_columns(folder, "prompt_id", "verdict").to_pandas()
-    correct = responses["verdict"] == Verdict.RIGHT.name.lower()
-    rates = correct.groupby(responses["prompt_id"], sort=False).agg(["sum", "size"])
-    return {row.Index: (int(row.sum), int(row.size)) for row in rates.itertuples()}
+    """The numbers of correct and of all responses, without the ungraded ones, by question id."""
+    responses = read_graded(folder, "prompt_id", "verdict").to_pandas()
+    responses["correct"] = responses["verdict"] == Verdict.RIGHT.name.lower()
+    responses["graded"] = ~responses["ungraded"]
+    rates = responses.groupby("prompt_id", sort=False)[["correct", "graded"]].sum()
+    return {row.Index: (int(row.correct), int(row.graded)) for row in rates.itertuples()}
 
 
 def generate_missing(
@@ -205,7 +216,7 @@ def rescore(
     target.mkdir(parents=True, exist_ok=True)
     stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
     for path in response_files(source):
-        rollouts = read_rollouts(path, 0)
+        rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
         answers = [  # a reward gets the last one, if the policy used tools
             response[slice(*answer_spans(mask)[-1])]
             for response, mask in zip(rollouts.responses, rollouts.masks, strict=True)
@@ -221,11 +232,23 @@ def rescore(
         prompts = [graded[group] for group in rollouts.group_ids.tolist()]
         scores = reward(prompts, texts, rollouts.truncated.tolist(), rollouts.responses)
         rescored = replace(rollouts, **scores._asdict())
+        failed = failed_episodes(rollouts)
+        rescored.verdicts[failed] = int(Verdict.UNVERIFIABLE)
+        rescored.rewards[failed] = 0.0
         write_rollouts(target / path.name, rescored, tokenizer)
     if (source / CURRENT).exists():
         (target / CURRENT).write_bytes((source / CURRENT).read_bytes())
     conditions = json.loads((source / CONDITIONS).read_text()) | dict(about)
     (target / CONDITIONS).write_text(json.dumps(conditions, indent=2) + "\n")
+
+
+def read_episodes(path: Path) -> list[Episode]:
+    """What a file has of the episode of each response; empty without an environment."""
+    columns = ["tool_calls", "environment_error"]
+    if columns[1] not in column_names(path):
+        return []
+    rows = pq.read_table(path, columns=columns).to_pylist()
+    return [Episode(calls=row["tool_calls"], failed=row["environment_error"]) for row in rows]
 
 
 def response_conditions(

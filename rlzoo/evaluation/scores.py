@@ -1,9 +1,9 @@
 """Reads the scores of an evaluation's responses. Imports no PyTorch, which takes seconds."""
 
 import json
+import math
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,12 +14,14 @@ from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
 
 CURRENT = "_asked.json"  # ids of the current questions; the folder may have others
+FAILURES = ("ungraded", "environment_error")  # optional columns; either marks an ungraded response
 
 
 class Scores(NamedTuple):
     """The scores of a model on a suite."""
 
-    by_question: dict[str, dict[str, float]]  # `reward`; with verdicts also `avg` and `pass`
+    # `reward`; with verdicts also `avg` and `pass`; `unscored`, if these leave out any response
+    by_question: dict[str, dict[str, float]]
     k: int  # responses to each question
 
 
@@ -60,9 +62,18 @@ def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> p
     return pyarrow.concat_tables(tables, promote_options="default")
 
 
+def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
+    """`read_columns`, with the column `ungraded`: whether something else than the policy failed."""
+    table = read_columns(folder, *columns, optional=FAILURES)
+    ungraded = np.zeros(len(table), bool)
+    for name in {*FAILURES} & {*table.column_names}:
+        ungraded |= np.array([x not in (None, False) for x in table[name].to_pylist()], bool)
+    return table.select(columns).append_column("ungraded", pyarrow.array(ungraded))
+
+
 def read_scores(folder: Path, k: int | None = None) -> Scores:
     """Scores of the current questions, by their first k responses; None: all that each has."""
-    table = read_columns(folder, "prompt_id", "verdict", "reward")
+    table = read_graded(folder, "prompt_id", "verdict", "reward")
     if (folder / CURRENT).exists():
         current = {*json.loads((folder / CURRENT).read_text())}
         table = table.filter(pyarrow.array([x in current for x in table["prompt_id"].to_pylist()]))
@@ -72,15 +83,23 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
     for row in table.to_pylist():
         groups.setdefault(row["prompt_id"], []).append(row)
     k = k or min(map(len, groups.values()))
-    scores = {"reward": {id_: question_reward(rows[:k]) for id_, rows in groups.items()}}
-    if all(table["verdict"].to_pylist()):
-        correct = {id_: [x["verdict"] == "right" for x in rows[:k]] for id_, rows in groups.items()}
-        scores["avg"] = {id_: fmean(values) for id_, values in correct.items()}
-        scores["pass"] = {id_: float(any(values)) for id_, values in correct.items()}
+    has_verdicts = all(table["verdict"].to_pylist())
+    scores = dict[str, dict[str, float]]()
+    for id_, rows in groups.items():
+        for kind, score in scores_of_question(rows[:k], has_verdicts).items():
+            scores.setdefault(kind, {})[id_] = score
+    if not any(scores["unscored"].values()):
+        del scores["unscored"]
     return Scores(scores, k)
 
 
-def question_reward(rows: Sequence[dict[str, Any]]) -> float:
-    """The `scored_mean` of the responses to a question."""
-    unscored = np.array([row["verdict"] == "unverifiable" for row in rows])
-    return scored_mean(np.array([row["reward"] for row in rows], float), unscored)
+def scores_of_question(rows: Sequence[dict[str, Any]], has_verdicts: bool) -> dict[str, float]:
+    """Each kind of `Scores` from the responses to a question; NaN if none has a score."""
+    unverifiable = np.array([row["verdict"] == "unverifiable" for row in rows])
+    reward = scored_mean(np.array([row["reward"] for row in rows], float), unverifiable)
+    if not has_verdicts:
+        return {"reward": reward, "unscored": float(unverifiable.mean())}
+    ungraded = np.array([row["ungraded"] for row in rows])
+    avg = scored_mean(np.array([row["verdict"] == "right" for row in rows], float), ungraded)
+    passed = avg if math.isnan(avg) else float(avg > 0)
+    return {"reward": reward, "avg": avg, "pass": passed, "unscored": float(ungraded.mean())}

@@ -13,7 +13,7 @@ import numpy as np
 from scipy.special import ndtr, ndtri, stdtr, stdtrit  # faster to import than scipy.stats
 
 if TYPE_CHECKING:  # `rlzoo evaluate compare=` runs without PyTorch, whose import takes seconds
-    from numpy.typing import ArrayLike
+    from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
 CONFIDENCE = 0.95
@@ -42,7 +42,8 @@ def question_scores(correct: Tensor) -> dict[str, Tensor]:
     """The score of each question, [Q] float64 in [0, 1], by metric.
 
     Args:
-        correct: [Q, k] bool.
+        correct: [Q, k] 1 or 0, and NaN for an ungraded response. A question with no other has
+            the score NaN.
 
     Returns:
         `avg_at_k`: the share of correct responses; `pass_at_j`, for j = 2, 4, 8 ... and k: the
@@ -51,8 +52,8 @@ def question_scores(correct: Tensor) -> dict[str, Tensor]:
     from rlzoo.callbacks.validation import pass_at_k
 
     k = correct.shape[1]
-    num_correct = correct.double().sum(1)
-    count = num_correct.new_full(num_correct.shape, k)
+    num_correct = correct.double().nansum(1)
+    count = (~correct.isnan()).double().sum(1)
     ks = sorted({k, *(2**i for i in range(1, k.bit_length()))} - {1})
     passes = {f"pass_at_{j}": pass_at_k(count, num_correct, j) for j in ks}
     return {f"avg_at_{k}": num_correct / count, **passes}
@@ -64,9 +65,9 @@ def std_over_runs(correct: Tensor) -> float:
     SOBER (arXiv:2504.07086) reports it "over seeds". NaN for k = 1.
 
     Args:
-        correct: [Q, k] bool; column i is run i.
+        correct: [Q, k], see `question_scores`; column i is run i.
     """
-    return float(correct.double().mean(0).std()) if correct.shape[1] > 1 else math.nan
+    return float(correct.double().nanmean(0).std()) if correct.shape[1] > 1 else math.nan
 
 
 def mean_of_suites(estimates: Sequence[Estimate]) -> Estimate:
@@ -92,16 +93,19 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
     same questions tell about other questions.
 
     Args:
-        scores: [Q] float64 in [0, 1], such as the share of correct responses; Q > 0.
+        scores: [Q] float64 in [0, 1], such as the share of correct responses. NaN leaves the
+            question out.
         num_responses: responses behind each score.
     """
-    scores = np.asarray(scores, float)
-    count = len(scores)
-    mean = float(scores.mean())
+    values = without_nans(scores)
+    count = len(values)
+    if not count:
+        return Estimate(math.nan, math.nan, math.nan, math.nan)
+    mean = float(values.mean())
     if count == 1:
         return Estimate(mean, 0.0, 1.0, math.nan)
-    stderr = standard_error(scores)
-    uncertain = 4 * float((scores * (1 - scores)).mean())  # from 0, if all are 0 or 1, to 1
+    stderr = standard_error(values)
+    uncertain = 4 * float((values * (1 - values)).mean())  # from 0, if all are 0 or 1, to 1
     most = count * (1 + (num_responses - 1) * uncertain)
     independent = min(most, mean * (1 - mean) / stderr**2) if stderr else most
     quantile = float(stdtrit(count - 1, QUANTILE))
@@ -118,12 +122,16 @@ def estimate_reward(rewards: ArrayLike) -> Estimate:
         rewards: [Q] float64, mean reward of the responses to each question; NaN if none has a
             score, which leaves the question out.
     """
-    scores = np.asarray(rewards, float)
-    scores = scores[~np.isnan(scores)]
+    scores = without_nans(rewards)
     if not len(scores):
         return Estimate(math.nan, math.nan, math.nan, math.nan)
     mean, margin = mean_and_margin(scores)
     return Estimate(mean, mean - margin, mean + margin, standard_error(scores))
+
+
+def without_nans(values: ArrayLike) -> NDArray[np.float64]:
+    numbers = np.asarray(values, float)
+    return np.compress(~np.isnan(numbers), numbers)
 
 
 def standard_error(values: ArrayLike) -> float:
@@ -143,8 +151,7 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
         first, second: [Q] float64 in [0, 1], scores of the same questions, or of the same seeds, in
             the same order; Q > 1. A pair with a NaN, which is no score, is left out.
     """
-    differences = np.asarray(first, float) - np.asarray(second, float)
-    differences = differences[~np.isnan(differences)]
+    differences = without_nans(np.asarray(first, float) - np.asarray(second, float))
     count = len(differences)
     if not count:
         return Difference(math.nan, math.nan, math.nan, math.nan)

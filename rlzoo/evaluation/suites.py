@@ -12,8 +12,13 @@ from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.assembly.templates import Template, difference
-from rlzoo.callbacks.source_metrics import mean_reward, prompt_rewards
-from rlzoo.callbacks.validation import part_means
+from rlzoo.callbacks.source_metrics import (
+    grades,
+    mean_reward,
+    part_means,
+    prompt_rewards,
+    unscored_shares,
+)
 from rlzoo.cluster.processes import is_first
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.engines.base import SamplingParams
@@ -21,6 +26,7 @@ from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.statistics import estimate, question_scores
 from rlzoo.introspection import checked
+from rlzoo.logs.scores import scored_mean
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.sources import SOURCE_COLUMN
@@ -53,15 +59,16 @@ class PreparedSuite(NamedTuple):
         """Columns of metrics.csv after `val/NAME/`."""
         metrics: dict[str, float] = {}
         if rollouts.has_verdicts:
-            scores = question_scores(rollouts.correct.view(-1, self.k))
+            scores = question_scores(grades(rollouts).view(-1, self.k))
             avg = estimate(scores[f"avg_at_{self.k}"], self.k)
-            metrics = {name: float(values.mean()) for name, values in scores.items()}
+            metrics = {name: scored_mean(values, values.isnan()) for name, values in scores.items()}
             metrics |= {"low": avg.low, "high": avg.high, "stderr": avg.stderr}
         return metrics | {
             "reward": mean_reward(rollouts),
             **part_means(rollouts),
             "length": float(rollouts.lengths.double().mean()),
             "truncated": float(rollouts.truncated.double().mean()),
+            **unscored_shares(rollouts),
             **self.group_scores(rollouts),
         }
 
@@ -69,7 +76,7 @@ class PreparedSuite(NamedTuple):
         """avg@k, or without verdicts the mean reward, for each value of the columns `by`."""
         name = f"avg_at_{self.k}" if rollouts.has_verdicts else "reward"
         if rollouts.has_verdicts:
-            scores = rollouts.correct.double().view(-1, self.k).mean(1)
+            scores = grades(rollouts).view(-1, self.k).nanmean(1)
         else:
             verdicts = rollouts.verdicts.view(-1, self.k)
             scores = prompt_rewards(rollouts.rewards.view(-1, self.k), verdicts)

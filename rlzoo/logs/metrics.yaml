@@ -21,6 +21,7 @@ panels:
   Entropy: {unit: nats per token}
   KL: {unit: nats per token}
   No training signal: {unit: "%", scale: 100}
+  No score in validation: {unit: "%", scale: 100}
   Clipped: {unit: "% of tokens", scale: 100}
   Gradient norm: {unit: ""}
   Log-prob mismatch of engine and trainer: {unit: nats per token}
@@ -63,6 +64,13 @@ sections:
       meaning: mean length of the responses, in tokens
       curves:
         val/length: {panel: Response length, label: validation, position: 1}
+    - names: [val/unverifiable, val/ungraded]
+      meaning: >-
+        share of the responses that `val/reward` leaves out, and of those that accuracies [leave
+        out](evaluation.md#responses-without-a-score)
+      curves:
+        val/unverifiable: {panel: No score in validation, label: unverifiable, position: 1}
+        val/ungraded: {panel: No score in validation, label: ungraded, position: 2}
     - names: [val/task/TASK]
       meaning: accuracy on each generated task
       curves:

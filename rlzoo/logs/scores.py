@@ -6,18 +6,17 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 
-def scored_mean(rewards: Any, unscored: Any) -> float:
-    """The mean reward of the responses that have a score; NaN if none has.
-
-    An accuracy is no such mean. It counts an unverifiable response as not correct, or a policy
-    could raise it with answers that exceed the verifier's limits.
+def scored_mean(scores: Any, unscored: Any) -> float:
+    """The mean over the responses or questions that have a score; NaN if none has.
 
     Args:
-        rewards: [N] float64, a tensor or an array.
-        unscored: [N] bool, the unverifiable responses.
+        scores: [N] float64, a tensor or an array.
+        unscored: [N] bool. For a reward, the unverifiable responses. For an accuracy, only those
+            that a failure of something else has left ungraded: a policy must not raise it with
+            answers that exceed the verifier's limits.
     """
-    scores = rewards[~unscored]
-    return float(scores.mean()) if len(scores) else math.nan
+    scored = scores[~unscored]
+    return float(scored.mean()) if len(scored) else math.nan
 
 
 class ScoreHistory(NamedTuple):

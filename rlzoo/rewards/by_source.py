@@ -58,6 +58,7 @@ class RewardBySource(WeightedReward):
         super().__init__(
             parts, verdict=self.label(source, first.verdict), truncated=first.truncated
         )
+        self.max_unverifiable = default.max_unverifiable  # of a validation with all sources
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
         self.grouped = [self.label(s, name) for s, x in members for name in x.grouped]

@@ -1,7 +1,12 @@
-"""A response without a score enters no mean reward, and does not raise an accuracy."""
+"""A response without a score enters no mean reward. An accuracy leaves it out only if something
+else than the policy has failed."""
 
 import math
+import random
 from dataclasses import replace
+from itertools import combinations
+from statistics import fmean
+from types import SimpleNamespace
 
 import pyarrow
 import pyarrow.parquet as pq
@@ -10,13 +15,17 @@ import torch
 
 from rlzoo.callbacks.rollout_log import rollout_metrics
 from rlzoo.callbacks.source_metrics import training_scores
-from rlzoo.callbacks.validation import mean_scores
+from rlzoo.callbacks.validation import Validation, mean_scores
+from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
-from rlzoo.evaluation.responses import read_responses
-from rlzoo.evaluation.scores import read_scores
+from rlzoo.evaluation.responses import pass_rates, read_responses
+from rlzoo.evaluation.scores import read_scores, suite_folder
 from rlzoo.evaluation.statistics import difference
+from rlzoo.evaluation.suites import SOBER, PreparedSuite
+from rlzoo.report.comparison.folders import Folder, compare_folders
 from rlzoo.report.comparison.metrics import make_benchmark
 from rlzoo.rewards.base import Verdict
+from rlzoo.types import Episode
 from tests.recorded import recorded_rollouts
 
 UNSCORED = torch.tensor([False, True, False, False, True, True])  # three prompts, two responses
@@ -55,5 +64,83 @@ def test_evaluation_and_comparison(tmp_path):
     assert metrics["by"]["level"]["1"]["reward"]["value"] == 0.75
     assert "unverifiable" in metrics_tables({"file": metrics})
     scores = read_scores(tmp_path).by_question
-    assert make_benchmark(2, scores, "abc").means == {"reward": 0.75}
+    assert make_benchmark(2, scores, "abc").means == {"reward": 0.75, "unscored": 0.5}
     assert difference([*scores["reward"].values()], [0.5, 0.5, 0.0]).value == 0.25
+
+
+K = 4
+TOKENIZER = SimpleNamespace(decode=str)
+VERDICTS = {"1": Verdict.RIGHT, "0": Verdict.WRONG}
+
+
+def with_outcomes(groups):
+    """Rollouts with a text for each prompt. Its characters say that a response is correct (1),
+    wrong (0), beyond a limit of the verifier (L), or that its environment failed (E)."""
+    outcomes = "".join(groups)
+    return replace(
+        recorded_rollouts((K,) * len(groups)),
+        rewards=torch.tensor([float(x == "1") for x in outcomes]),
+        verdicts=torch.tensor([VERDICTS.get(x, Verdict.UNVERIFIABLE) for x in outcomes]).char(),
+        episodes=[Episode(failed="down" if x == "E" else None) for x in outcomes],
+    )
+
+
+def write_evaluation(run_dir, rollouts):
+    folder = suite_folder(run_dir, "file")
+    folder.mkdir(parents=True)
+    write_rollouts(folder / "part_0.parquet", rollouts, TOKENIZER)
+    return folder
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_accuracies_are_those_of_the_graded_responses(seed, tmp_path):
+    rng = random.Random(seed)
+    groups = ["EEEE", "E0EE", "1LE0", *("".join(rng.choices("10LE", k=K)) for _ in range(6))]
+    rollouts = with_outcomes(groups)
+    graded = [own for group in groups if (own := group.replace("E", ""))]
+    expected = {f"avg_at_{K}": fmean(own.count("1") / len(own) for own in graded)}
+    for j in (2, K):
+        subsets = ([*combinations(own, min(j, len(own)))] for own in graded)
+        expected[f"pass_at_{j}"] = fmean(fmean("1" in x for x in own) for own in subsets)
+    num_graded = len("".join(graded))
+    expected["ungraded"] = 1 - num_graded / len(rollouts)
+    expected["unverifiable"] = fmean(x not in VERDICTS for x in "".join(groups))
+
+    folder = write_evaluation(tmp_path, rollouts)
+    figures = suite_metrics(read_responses(folder), None)
+    evaluation = {name: x["value"] if "_at_" in name else x for name, x in figures.items()}
+    suite = PreparedSuite(rollouts.prompts, K, SOBER, ()).metrics(rollouts)
+    for metrics in (mean_scores(rollouts, K), suite, evaluation):
+        assert {name: metrics[name] for name in expected} == pytest.approx(expected)
+    assert f"leave out {expected['ungraded']:.1%}" in metrics_tables({"file": figures})
+    assert training_scores(rollouts)["accept_rate"] == "".join(graded).count("1") / num_graded
+    assert [*pass_rates(folder).values()] == [(x.count("1"), K - x.count("E")) for x in groups]
+
+    (row,) = compare_folders([Folder(tmp_path)]).rows
+    means = [mean.value / 100 for mean in row.scores.values()]
+    assert means == pytest.approx([expected[f"avg_at_{K}"], expected[f"pass_at_{K}"]])
+    assert f"file leaves out {expected['ungraded']:.1%}" in " ".join(row.notes)
+
+
+def test_validation_names_what_it_leaves_out_and_has_no_score_beyond_the_limit(caplog):
+    validation = Validation()
+
+    def validate(*groups):
+        caplog.clear()
+        rollouts = with_outcomes(groups)
+        reward = SimpleNamespace(max_unverifiable=0.5)
+        generator = SimpleNamespace(generate=lambda *_: rollouts, reward=reward)
+        data = SimpleNamespace(val_responses=K, val_prompts=rollouts.prompts, rollout_step=0)
+        data.source_weights = None
+        return validation.validate(SimpleNamespace(generator=generator), data)
+
+    assert validate("1L00", "1100")["val/avg_at_4"] == 3 / 8 and not caplog.text
+    assert validate("11EE", "1100")["val/avg_at_4"] == 0.75
+    assert "25% of a validation's responses have no score (val/ungraded)" in caplog.text
+    assert validate("11EE", "1100")["val/ungraded"] == 0.25 and not caplog.text
+    row = validate("1EEE", "1EEE")
+    assert all(math.isnan(row[f"val/{name}"]) for name in ("avg_at_4", "pass_at_2", "reward"))
+    assert "75%" in caplog.text and "cannot be the best" in caplog.text
+    row = validate("1LLL", "1LLL")
+    assert row["val/avg_at_4"] == 0.25 and math.isnan(row["val/reward"])
+    assert math.isnan(validate("EEEE", "EEEE")["val/stderr"])

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import re
 import subprocess
 import sys
@@ -243,15 +244,14 @@ class PassRate:
         for index, start in enumerate(range(0, len(rows), QUESTIONS_AT_ONCE)):
             shard = rows.select(range(start, min(len(rows), start + QUESTIONS_AT_ONCE)))
             counts |= self.evaluate(shard, self.folder / f"{index:03d}")
-        rates = [
-            correct / total for correct, total in (counts[i] for i in cells(rows, "prompt_id"))
-        ]
+        pairs = (counts[i] for i in cells(rows, "prompt_id"))
+        rates = [correct / total if total else math.nan for correct, total in pairs]
         return Sifted([self.why(rate) for rate in rates], {self.column: rates})
 
     def why(self, rate: float) -> str | None:
         if rate < self.at_least:
             return f"solved too seldom: {rate:.2f} of its responses are correct"
-        return None if rate <= self.at_most else f"solved too often: {rate:.2f} are correct"
+        return f"solved too often: {rate:.2f} are correct" if rate > self.at_most else None
 
     def evaluate(self, rows: Dataset, folder: Path) -> dict[str, tuple[int, int]]:
         """(correct, all) responses to each question, by prompt id."""

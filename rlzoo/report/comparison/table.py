@@ -132,6 +132,13 @@ def add_scores(row: Row, comparison: Comparison) -> None:
         if missing := len(row.results) - len(values):
             source = f"score for {metric.source}" if metric.suites else "validation after training"
             row.notes.append(f"No {source} in {missing} of {len(row.results)} runs.")
+        for suite in metric.suites:
+            benchmarks = [x.benchmarks[suite] for x in row.results if suite in x.benchmarks]
+            if share := max((x.means.get("unscored", 0.0) for x in benchmarks), default=0.0):
+                amount = f"up to {share:.1%}" if len(benchmarks) > 1 else f"{share:.1%}"
+                row.notes.append(
+                    f"{suite} leaves out {amount} of the responses: they have no score."
+                )
         if values and comparison.is_over_questions:
             row.scores[metric] = means.mean_over_questions(metric, row.results[0])
         elif values:
