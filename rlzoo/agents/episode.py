@@ -181,7 +181,7 @@ class AgentEpisode:
                 token_ids=prompt_ids,
                 seeds=(self._seed(completion, choice),),
                 max_tokens=completion.max_tokens,
-                stop=tuple(request.stop),
+                stop=completion.stop,
             )
             samplings.append(Sampling(engine_request, completion, choice, own and own.call))
         return samplings

@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
@@ -169,7 +169,7 @@ class Renderer:
             choice = Choice(message, "tool_calls", size)
             own = ChatMessage(**message).for_template()
         else:
-            reason = "length" if response.truncated else "stop"
+            reason: Literal["length", "stop"] = "length" if response.truncated else "stop"
             choice = Choice({"role": "assistant", "content": text}, reason, size)
             own = {"role": "assistant", "content": through_stop(whole, text, request.stop)}
         history = LAYOUT.sub("", chat.text + text.rpartition(END_OF_THOUGHTS)[0])

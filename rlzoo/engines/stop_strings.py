@@ -40,6 +40,12 @@ class StopStrings:
     def __repr__(self) -> str:
         return repr(list(self.strings))
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, StopStrings) and self.strings == other.strings
+
+    def __hash__(self) -> int:
+        return hash(self.strings)
+
     def end(self, token_ids: Sequence[int]) -> int | None:
         """The number of tokens that complete the first stop string; None if there is none."""
         return StopSearch(self).add(token_ids)
