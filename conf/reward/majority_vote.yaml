@@ -10,9 +10,9 @@ parts:
     _target_: rlzoo.rewards.math.majority_vote.MajorityVote
     weight: 1.0            # in the sum
     wrong: 0.0             # reward of any other answer
-    num_workers: auto      # of the verifier; math.yaml explains this and the following settings
-    seconds_per_answer: 2.0
-    memory_mb: 1024
-    max_answer_chars: 20000
-    recycle_after: 20000
-    processes: ${trainer.devices}
+    num_workers: auto      # worker processes of the verifier on each rank, as in math.yaml
+    seconds_per_answer: 2.0  # processor time limit of a comparison
+    memory_mb: 1024        # MiB by which a worker may grow
+    max_answer_chars: 20000  # longest answer
+    recycle_after: 20000   # answers after which a worker is replaced
+    processes: ${trainer.devices}  # ranks on each machine, which share its cores

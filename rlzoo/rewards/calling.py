@@ -80,13 +80,13 @@ class Part:
         self.takes_environments = takes_environments(self.reward)
         if self.by_group and self.takes_environments:
             raise UserError(
-                f"The reward {self.name} has by_group=True and takes `environments`. An instance"
+                f"The reward {self.name} has `by_group` and takes `environments`. An instance"
                 " stays in the process of its episode, and a group may span processes. Read the"
                 " instances in another part of the reward, or read `messages`."
             )
         if self.by_group and self.framework == "verl" and not self.takes_lists:
             raise UserError(
-                f"The reward {self.name} has by_group=True, but takes one response a call. Let it"
+                f"The reward {self.name} has `by_group`, but takes one response a call. Let it"
                 " take lists, such as `solution_strs` or `completions`, or leave out by_group."
             )
 

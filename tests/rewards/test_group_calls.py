@@ -76,5 +76,5 @@ def test_error_of_the_check_says_that_its_responses_are_made_up():
 def test_by_group_is_refused_where_a_call_cannot_have_a_group():
     with pytest.raises(UserError, match="takes one response a call"):
         only(lambda solution_str: 1.0, by_group=True)
-    with pytest.raises(UserError, match="by_group=True and takes `environments`"):
+    with pytest.raises(UserError, match="`by_group` and takes `environments`"):
         only(lambda completions, environments: [], by_group=True)
