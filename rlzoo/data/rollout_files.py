@@ -30,7 +30,7 @@ from rlzoo.types.fields import (
     PerToken,
     TuplePerResponse,
 )
-from rlzoo.types.rollouts import FIELDS
+from rlzoo.types.rollouts import FIELDS, Episode
 
 REQUIRED = (  # columns that a replay needs
     "prompt_ids",
@@ -158,12 +158,20 @@ def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> d
         columns["tool_calls"] = [0 if e is None else e.calls for e in rollouts.episodes]
         errors = [None if e is None else e.failed for e in rollouts.episodes]
         columns["environment_error"] = pyarrow.array(errors, pyarrow.string())
+        columns["aborted_by"] = pyarrow.array(map(abort_cause, rollouts.episodes), pyarrow.string())
     if trainer_logprobs := rollouts.scores.get("old_logprobs"):
         pairs = zip(trainer_logprobs, rollouts.engine_logprobs, strict=True)
         columns[GAP] = to_lists([a - b if len(a) else a for a, b in pairs], torch.float16)
     if teacher_logprobs := rollouts.scores.get(TEACHER):
         columns[TEACHER] = to_lists(teacher_logprobs, torch.float32)
     return columns
+
+
+def abort_cause(episode: Episode | None) -> str | None:
+    """The limit or the error that ended an agent; None if it returned, or its episode failed."""
+    if episode is None or not episode.is_aborted:
+        return None
+    return f"the limit {episode.limit}" if episode.limit else episode.error
 
 
 def verdict_names(rollouts: Rollouts) -> list[str | None]:

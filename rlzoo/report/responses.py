@@ -25,10 +25,11 @@ MAX_RESPONSES = 5_000  # on a page
 MAX_TOKENS = 600_000  # also those that the policy has read
 COLUMNS = (
     *("prompt_id", "response", "reward", "verdict", "answer_read", "advantage", "length"),
-    *("truncated", "environment_error", "response_ids", "sampler_logprobs", GAP),
+    *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means")
 PART = "reward/"  # before the name of a part, in its column
+ROUNDING = 1e-5  # of a reward in float32
 
 Row = dict[str, Any]
 Decode = Callable[[Sequence[int]], str]
@@ -112,10 +113,14 @@ class ResponseReader:
         for stored in stored_rows:
             groups[stored["prompt_id"]].append(stored)
         means = {prompt_id: group_means(group) for prompt_id, group in groups.items()}
-        return [
-            self.row(stored) | {"step": step, "group_means": means[stored["prompt_id"]]}
-            for stored in stored_rows
-        ]
+        baselines = {prompt_id: part_baselines(group) for prompt_id, group in groups.items()}
+        rows = []
+        for stored in stored_rows:
+            prompt_id = stored["prompt_id"]
+            parts = part_scores(stored, self.weights, baselines[prompt_id])
+            in_group = {"step": step, "group_means": means[prompt_id], "parts": parts}
+            rows.append(self.row(stored) | in_group)
+        return rows
 
     def row(self, stored: Row) -> Row:
         prompt = {"question": stored["question"], "answer": stored["answer"]}
@@ -126,7 +131,6 @@ class ResponseReader:
         row |= {name: rounded(row.get(name)) for name in ("reward", "advantage")}
         for name in ("sampler_logprobs", GAP):
             row[name] = [round(float(value), 3) for value in row.get(name) or ()]
-        row["parts"] = part_scores(stored, self.weights)
         if (turns := stored_turns(stored)) is not None:
             row["calls"] = episode_calls(turns, stored["response_ids"], self.decode)
             if self.decode and "text" not in prompt and any(x.context is None for x in turns):
@@ -146,10 +150,23 @@ def group_means(group: Sequence[Row]) -> dict[str, float | None]:
     return means
 
 
-def part_scores(stored: Row, weights: Mapping[str, float]) -> list[Row]:
+def part_baselines(group: Sequence[Row]) -> dict[str, float]:
+    """By column, what a part pays the scored responses of a group on average, before its weight.
+    Where it does not apply, it pays nothing."""
+    is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in group])
+    columns = {
+        x: np.array([row[x] for row in group], float) for x in group[0] if x.startswith(PART)
+    }
+    return {x: scored_mean(np.nan_to_num(scores), is_unverifiable) for x, scores in columns.items()}
+
+
+def part_scores(
+    stored: Row, weights: Mapping[str, float], baselines: Mapping[str, float]
+) -> list[Row]:
     """Name, score and weight of the parts that apply to a response; one that failed has no score.
 
     The weights are None unless they give the response's reward: a resume may have changed them.
+    A part `is_above` if it pays this response more than its group, which is what is learned.
     """
     scores = {
         column.removeprefix(PART): score
@@ -164,11 +181,16 @@ def part_scores(stored: Row, weights: Mapping[str, float]) -> list[Row]:
         if not math.isnan(score) or scores.get(failure_column(name)) == 1
     }
     total = np.nansum([weight * scores.get(name, 0.0) for name, weight in weights.items()])
-    is_sum = math.isclose(total, stored["reward"], rel_tol=1e-4, abs_tol=1e-5)
-    return [
-        {"name": name, "score": rounded(score), "weight": weights.get(name) if is_sum else None}
-        for name, score in scores.items()
-    ]
+    is_sum = math.isclose(total, stored["reward"], rel_tol=1e-4, abs_tol=ROUNDING)
+    parts = []
+    for name, score in scores.items():
+        weight = weights.get(name) if is_sum else None
+        gain = (1.0 if weight is None else weight) * (score - baselines[PART + name])
+        is_above = gain > ROUNDING
+        parts.append(
+            {"name": name, "score": rounded(score), "weight": weight, "is_above": is_above}
+        )
+    return parts
 
 
 def stored_turns(stored: Row) -> list[Turn] | None:

@@ -62,9 +62,7 @@ class Call(NamedTuple):
     state: str | None = None
 
 
-def write_episodes(
-    folder: Path, episodes: Sequence[Sequence[Call]], question: str = "Plan it.", **fields: Any
-) -> Path:
+def write_episodes(folder: Path, episodes: Sequence[Sequence[Call]], /, **fields: Any) -> Path:
     """A run of one rollout step with one group, with some other `fields` of its Rollouts."""
     tokenizer = load_tokenizer("tiny")
 
@@ -85,7 +83,7 @@ def write_episodes(
         all_turns.append(tuple(turns[i] for i in range(len(calls))))
     count = len(episodes)
     values = {
-        "prompts": [Prompt("p", question, "4", token_ids=tuple(encode(f"<|user|>{question}")))],
+        "prompts": [Prompt("p", "Plan it.", "4", token_ids=tuple(encode("<|user|>Plan it.")))],
         "group_ids": torch.zeros(count, dtype=torch.long),
         "responses": responses,
         "engine_logprobs": [-0.5 * mask.float() for mask in masks],

@@ -11,6 +11,7 @@ from rlzoo.report import responses
 from rlzoo.report.responses import part_scores, rollout_data
 from rlzoo.report.runs import Run, read_run
 from rlzoo.rewards.base import Verdict
+from rlzoo.types.rollouts import Episode
 from tests.report.generated import Call, write_episodes
 
 PROMPT = "<|user|>Plan it."
@@ -41,7 +42,7 @@ def test_calls_have_what_they_read_wrote_and_earned(tmp_path):
             before = PROMPT if x["reads_prompt"] else shown[x["continues"]]
             shown[number] = before + x["read"] + x["wrote"]
             assert shown[number] == history
-            assert (x["wrote"], x["reward"], x["state"]) == call[2:]
+            assert (x["read"], x["wrote"], x["reward"], x["state"]) == call[1:]
 
 
 def test_file_without_turns_has_a_call_for_each_answer(tmp_path):
@@ -52,6 +53,15 @@ def test_file_without_turns_has_a_call_for_each_answer(tmp_path):
         (None, "", "12"),
         (1, "=3", "45"),
     ]
+
+
+def test_episode_says_what_ended_its_agent(tmp_path):
+    endings = [{}, {"error": "KeyError"}, {"limit": "context"}, {"error": "E", "failed": "down"}]
+    episodes = [Episode(**fields) for fields in endings]
+    run = write_episodes(tmp_path / "run", [[Call(0, "", "1")]] * 4, episodes=episodes)
+    rows = rollout_data(read_run(run))["rows"]
+    assert [row["aborted_by"] for row in rows] == [None, "KeyError", "the limit context", None]
+    assert [row["environment_error"] for row in rows] == [None, None, None, "down"]
 
 
 def test_tokens_that_were_read_count_for_the_size_of_the_page(tmp_path, monkeypatch):
@@ -90,4 +100,19 @@ def test_parts_have_weights_only_if_they_give_the_reward(reward, columns, expect
     run = Run(Path("run"), {f"reward.parts.{key}": x for key, x in parts.items()}, {}, {}, {})
     assert run.part_weights == {"a": 1.0, "b": 3.0}
     stored = {"reward": reward} | {f"reward/{name}": x for name, x in columns.items()}
-    assert [(*part.values(),) for part in part_scores(stored, run.part_weights)] == expected
+    scores = part_scores(stored, run.part_weights, dict.fromkeys(stored, 0.0))
+    assert [(x["name"], x["score"], x["weight"]) for x in scores] == expected
+
+
+@pytest.mark.parametrize(("weight", "above"), [(2.0, [1, 0, 1]), (-2.0, [0, 1, 0])])
+def test_part_stands_out_where_it_pays_more_than_in_the_group(tmp_path, weight, above):
+    scores = torch.tensor([0.6, 0.1, nan, 0.3])  # it pays nothing where it does not apply
+    fields = {
+        "rewards": weight * scores.nan_to_num() + 1,
+        "parts": {"a": scores, "b": torch.ones(4)},
+    }
+    run = read_run(write_episodes(tmp_path / "run", [[Call(0, "", "1")]] * 4, **fields))
+    run.config.update({"reward.parts.a.weight": weight, "reward.parts.b.weight": 1.0})
+    parts = [x for row in rollout_data(run)["rows"] for x in row["parts"]]
+    assert [x["is_above"] for x in parts if x["name"] == "a"] == above
+    assert not any(x["is_above"] for x in parts if x["name"] == "b")

@@ -9,7 +9,7 @@ const isUnscored = (row) => row.verdict === "unverifiable";
 const rewardText = (row) => (isUnscored(row) && !row.advantage ? "no reward" : `reward ${row.reward}`);
 
 /** Short facts after a title. A line breaks between them. */
-const factList = (facts) => facts.filter(Boolean).flatMap((fact) => [" ", element("span", { class: "soft fact" }, `· ${fact}`)]);
+const factList = (facts) => facts.filter(Boolean).flatMap((fact) => [element("span", { class: "soft" }, "\u00a0· "), element("span", { class: "soft fact" }, fact)]);
 
 /**
  * The card of a response. `view` has the `rollouts` of its run, `hasVerdicts`, the `pattern` of the
@@ -26,15 +26,15 @@ function responseCard(row, view, { rank = "", isMatch = true } = {}) {
     element("strong", { class: row.verdict }, hasVerdicts ? row.verdict : reward), factList(facts),
     row.parts.length ? element("p", { class: "parts" }, row.parts.map((part) => partLabel(part, row))) : null,
     row.environment_error ? element("p", { class: "text unverifiable" }, visible(row.environment_error)) : null,
+    row.aborted_by ? element("p", { class: "text wrong" }, `Ended by ${visible(row.aborted_by)}`) : null,
     responseBody(row, view));
 }
 
-/** A part's score. Only differences within a group are learned, so it stands out if it raises the reward above the others'. */
-function partLabel({ name, score, weight }, row) {
+/** A part's score, which stands out if the part pays this response more than its group. */
+function partLabel({ name, score, weight, is_above }, row) {
   const groupMean = row.group_means[`reward/${name}`];
-  const isAbove = score != null && (weight ?? 1) * (score - groupMean) > 0;
   const text = score == null ? `${name} failed` : `${name} ${score}${weight == null || weight === 1 ? "" : ` × ${weight}`}`;
-  return element("span", { class: isAbove && "above", title: groupMean != null && `mean of the group: ${groupMean}` }, visible(text));
+  return element("span", { class: is_above && "above", title: groupMean != null && `mean of the group: ${groupMean}` }, visible(text));
 }
 
 function responseBody(row, view) {
