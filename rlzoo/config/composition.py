@@ -5,6 +5,7 @@ import re
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 import yaml
@@ -95,11 +96,12 @@ def escape_texts(overrides: Sequence[str]) -> list[str]:
     ]
 
 
-def setting_groups() -> set[str]:
+@cache
+def setting_groups() -> frozenset[str]:
     """The first parts of the names of a run's settings."""
     keys = yaml.safe_load((conf_dir() / "train.yaml").read_text("utf-8"))
     folders = (path.name for path in conf_dir().iterdir() if path.is_dir())
-    return {*keys, *folders, *OPTIONAL_KEYS, "sizes"}
+    return frozenset({*keys, *folders, *OPTIONAL_KEYS, "sizes"})
 
 
 IMPORT_PATH = r"\w+(?:\.\w+)+"
@@ -272,9 +274,12 @@ class UnknownKeys(UserError):
 
 def is_choice(override: Override) -> bool:
     """Whether an override chooses a file of a config group or a class, or is for Hydra itself."""
-    options = GlobalHydra.instance().config_loader().get_group_options
     key = override.key_or_group
-    return key.startswith("hydra.") or key.endswith("._target_") or bool(options(key))
+    if key.startswith("hydra.") or key.endswith("._target_"):
+        return True
+    loader = GlobalHydra.instance().config_loader()
+    is_group = any(source.is_group(key) for source in loader.get_sources())
+    return is_group and bool(loader.get_group_options(key))  # which copies all of Hydra's store
 
 
 def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
