@@ -10,6 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rlzoo.models.cpu import keep_freed_memory
 from tests.simulated_gpu import tensors
 from tests.simulated_gpu.device_guard import load_device_guard
 from tests.simulated_gpu.memory import H100_BYTES, memory
@@ -46,6 +47,7 @@ def enable(num_gpus: int = 1) -> None:
     # A forked process replaces PyTorch's thread pool at the first use. Autograd starts a thread for
     # each GPU, and when several of them do so at once, PyTorch aborts ("Invalid thread pool!").
     torch.set_num_threads(torch.get_num_threads())
+    keep_freed_memory()  # as CUDA's allocator does
     os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # transformers would load weights in threads
     for name, result in (RESULTS | dict.fromkeys(WITHOUT_EFFECT)).items():
         setattr(torch.cuda, name, lambda *_, _result=result, **__: _result)

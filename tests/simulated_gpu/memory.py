@@ -27,12 +27,13 @@ class DeviceMemory:
         self.total = H100_BYTES
         self.allocated = 0
         self.peak = 0
-        self.storages: set[int] = set()
+        self.storages: dict[int, weakref.ref] = {}  # each calls `remove` at its end
 
     def add(self, values: Tensor) -> None:
         """Counts the storage of a tensor, unless it is counted already."""
         storage = values.untyped_storage()
-        if storage._cdata in self.storages:
+        key = storage._cdata
+        if key in self.storages:
             return
         size = storage.nbytes()
         if self.allocated + size > self.total:
@@ -40,13 +41,12 @@ class DeviceMemory:
                 f"CUDA out of memory. Tried to allocate {size:,} bytes, and {self.allocated:,} of"
                 f" {self.total:,} are in use."
             )
-        self.storages.add(storage._cdata)
+        self.storages[key] = weakref.ref(storage, lambda _: self.remove(key, size))
         self.allocated += size
         self.peak = max(self.peak, self.allocated)
-        weakref.finalize(storage, self.remove, storage._cdata, size).atexit = False
 
     def remove(self, storage: int, size: int) -> None:
-        self.storages.remove(storage)
+        del self.storages[storage]
         self.allocated -= size
 
     def reset_peak(self) -> None:

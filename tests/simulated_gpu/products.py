@@ -33,7 +33,7 @@ def rounded_product(left: Tensor, right: Tensor) -> Tensor:
     if dtype == right.dtype and dtype in (torch.bfloat16, torch.float16):
         left = left.float()
         right = right.float()
-    multiply = aten.mm.out if left.ndim == 2 else aten.bmm.out
+    multiply = torch.mm if left.ndim == 2 else torch.bmm  # with `out`, which nothing replaces
     return multiply(left, right, out=left.new_empty(0)).to(dtype)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -10,6 +11,7 @@ from unittest import mock
 import torch
 from safetensors.torch import load_file
 
+from rlzoo.models.probe import LONG_ROW
 from rlzoo_bench._equal import equal_but_time
 from tests import warm
 
@@ -32,6 +34,12 @@ def train(run_dir: Path, *overrides: str) -> str:
     return warm.passed(run_dir, *STEP, *overrides)
 
 
+def short_rows() -> AbstractContextManager[object]:
+    """Context in which the fast paths are checked on rows no longer than those of a CPU. Runs of
+    test_runs.py and test_fast_paths.py have the long ones."""
+    return mock.patch.dict(LONG_ROW, cuda=min(LONG_ROW.values()))
+
+
 def by_parity(completion_ids: list[list[int]], **_: Any) -> list[float]:
     """A reward that differs within groups, so that weights change."""
     return [float(sum(ids) % 2) for ids in completion_ids]
@@ -47,7 +55,7 @@ LEARNS = (
 
 def learn(run_dir: Path, *overrides: str) -> str:
     small = [text for text in warm.SMALL if not text.startswith("reward.")]
-    with mock.patch.object(warm, "SMALL", small):
+    with mock.patch.object(warm, "SMALL", small), short_rows():
         return train(run_dir, *LEARNS, *overrides)
 
 

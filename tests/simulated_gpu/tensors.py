@@ -6,11 +6,12 @@ that make the CPU wait for the GPU.
 
 from __future__ import annotations
 
+import functools
 import traceback
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -29,7 +30,9 @@ from tests.simulated_gpu.varlen_attention import varlen_attention, varlen_attent
 
 PACKAGE = f"{Path(rlzoo.__file__).parent}/"
 aten = torch.ops.aten
-COPIES = {aten._to_copy.default, aten.copy_.default, aten.copy.default}
+CPU = torch.device("cpu")
+COPY = aten.copy_.default
+COPIES = {aten._to_copy.default, COPY, aten.copy.default}
 INDEXING = {  # takes indices on the CPU for values on a GPU, but not the reverse
     aten.index.Tensor,
     aten._unsafe_index.Tensor,
@@ -54,6 +57,13 @@ HAS_DYNAMIC_SHAPE = {  # the CPU has to know how much comes out
     aten.unique_dim.default,
     aten.unique_consecutive.default,
     aten.equal.default,
+}
+MAY_WAIT = {
+    *COPIES,
+    *INDEXING,
+    *HAS_DYNAMIC_SHAPE,
+    aten._local_scalar_dense.default,
+    aten.repeat_interleave.Tensor,
 }
 KERNELS: Mapping[Any, Callable[..., Any]] = {
     **PRODUCTS,
@@ -84,7 +94,7 @@ class SimulatedCudaTensor(Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
 
     @staticmethod
-    def __new__(cls, values: Tensor, index: int) -> SimulatedCudaTensor:
+    def __new__(cls, values: Tensor, device: torch.device) -> SimulatedCudaTensor:
         memory.add(values)
         tensor: SimulatedCudaTensor = Tensor._make_wrapper_subclass(
             cls,
@@ -92,7 +102,7 @@ class SimulatedCudaTensor(Tensor):
             strides=values.stride(),
             dtype=values.dtype,
             storage_offset=values.storage_offset(),
-            device=torch.device("cuda", index),
+            device=device,
         )
         tensor.values = values
         return tensor
@@ -154,6 +164,10 @@ class SimulatedCudaTensor(Tensor):
 class SimulatedCuda(TorchDispatchMode):
     """Dispatches here what has no CUDA tensor among its arguments: factories and collectives."""
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled, and the wrapper would slow every operation
+
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
@@ -163,39 +177,75 @@ class SimulatedCuda(TorchDispatchMode):
 
 
 def dispatch(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Computes an operation on the CPU, and returns tensors of the device that it belongs to."""
+    """Computes an operation on the CPU, and returns tensors of the device that it belongs to.
+    A short run has a hundred thousand operations, so the common case makes few calls."""
     tensors: list[Tensor] = []
-    cpu_args = map_tensors(lambda x: tensors.append(x) or cpu_tensor(x), args)
-    cpu_kwargs = map_tensors(lambda x: tensors.append(x) or cpu_tensor(x), kwargs)
+    cpu_args = unwrap(args, tensors)
+    cpu_kwargs = dict(zip(kwargs, unwrap(kwargs.values(), tensors), strict=True)) if kwargs else {}
     on_gpu = [x for x in tensors if isinstance(x, SimulatedCudaTensor)]
     target = kwargs.get("device")
-    if func.namespace == "c10d":
+    kernel, may_wait, is_collective = traits_of(func)
+    if is_collective:
         check_collective(args, tensors)
     if not on_gpu and (target is None or torch.device(target).type != "cuda"):
         return func(*args, **kwargs)
-    check_devices(func, args, tensors)
-    if waits(func, args, kwargs):
+    if len(tensors) > 1:
+        check_devices(func, args, tensors)
+    if may_wait and waits(func, args, kwargs):
         count_synchronization()
     if target is not None:
-        device = torch.device(target)
-        cpu_kwargs["device"] = torch.device("cpu")
+        device = indexed(torch.device(target))
+        cpu_kwargs["device"] = CPU
     else:
-        device = args[0].device if func is aten.copy_.default else on_gpu[0].device
+        device = args[0].device if func is COPY else on_gpu[0].device
     cpu_kwargs.pop("pin_memory", None)
-    outputs = KERNELS.get(func, func)(*cpu_args, **cpu_kwargs)
-    inputs = {id(cpu_tensor(x)): x for x in tensors}  # what an operation in place returns
-
-    def wrap(output: Tensor) -> Tensor:
-        if id(output) in inputs or device.type != "cuda":
-            return inputs.get(id(output), output)
-        index = load_device_guard().exchange_device(-1) if device.index is None else device.index
-        return SimulatedCudaTensor(output, index)
-
-    return map_tensors(wrap, outputs)
+    outputs = kernel(*cpu_args, **cpu_kwargs)
+    if isinstance(outputs, Tensor):
+        return wrap(outputs, tensors, device)
+    return map_tensors(lambda output: wrap(output, tensors, device), outputs)
 
 
-def cpu_tensor(tensor: Tensor) -> Tensor:
-    return tensor.values if isinstance(tensor, SimulatedCudaTensor) else tensor
+class Traits(NamedTuple):
+    """Of an operation, whatever its arguments."""
+
+    kernel: Callable[..., Any]
+    may_wait: bool
+    is_collective: bool
+
+
+@functools.cache
+def traits_of(func: Any) -> Traits:
+    return Traits(KERNELS.get(func, func), func in MAY_WAIT, func.namespace == "c10d")
+
+
+def unwrap(values: Iterable[Any], found: list[Tensor]) -> list[Any]:
+    """Arguments with the CPU's tensors for those of a GPU. Adds all their tensors to `found`."""
+    results = []
+    for value in values:
+        kind = type(value)
+        if kind is list or kind is tuple:
+            value = kind(unwrap(value, found))
+        elif kind is not int and isinstance(value, Tensor):  # which is slow to say no
+            found.append(value)
+            if isinstance(value, SimulatedCudaTensor):
+                value = value.values
+        results.append(value)
+    return results
+
+
+def wrap(output: Tensor, inputs: Sequence[Tensor], device: torch.device) -> Tensor:
+    """A result as a tensor of its device. An operation in place returns its input."""
+    for tensor in reversed(inputs):
+        if output is (tensor.values if isinstance(tensor, SimulatedCudaTensor) else tensor):
+            return tensor
+    return SimulatedCudaTensor(output, device) if device.type == "cuda" else output
+
+
+def indexed(device: torch.device) -> torch.device:
+    """The current GPU for `cuda`; any other device as it is."""
+    if device.type == "cuda" and device.index is None:
+        return torch.device("cuda", load_device_guard().exchange_device(-1))
+    return device
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
@@ -225,10 +275,10 @@ def check_devices(func: Any, args: Sequence[Any], tensors: Sequence[Tensor]) -> 
         mixed = True
     elif func in INDEXING:
         values = args[2] if len(args) > 2 else None
-        mixed = first in (None, torch.device("cpu")) or (
+        mixed = first in (None, CPU) or (
             isinstance(values, Tensor) and values.device != first and values.dim() > 0
         )
-    elif written is not None and written.is_write and first == torch.device("cpu"):
+    elif written is not None and written.is_write and first == CPU:
         mixed = True
     else:
         takes_scalars = torch.Tag.pointwise in func.tags or func in TAKES_CPU_SCALARS
@@ -253,12 +303,13 @@ def check_collective(args: Sequence[Any], tensors: Sequence[Tensor]) -> None:
 
 
 def waits(func: Any, args: Sequence[Any], kwargs: Any) -> bool:
-    """Whether the CPU waits for the GPU, as `torch.cuda.set_sync_debug_mode` has it."""
+    """Whether the CPU waits for the GPU in an operation of MAY_WAIT, as
+    `torch.cuda.set_sync_debug_mode` has it."""
     if func is aten._local_scalar_dense.default or func in HAS_DYNAMIC_SHAPE:
         return True
     if func in COPIES and not args[0].numel():
         return False
-    if func is aten.copy_.default:
+    if func is COPY:
         non_blocking = kwargs.get("non_blocking", len(args) > 2 and args[2])
         return args[0].device != args[1].device and not non_blocking
     if func is aten._to_copy.default:

@@ -5,10 +5,10 @@ from unittest import mock
 import pytest
 import torch
 
-from rlzoo.models.probe import LONG_ROW
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.products import gpu_rounding
 from tests.simulated_gpu.rounded_runs import FORMATS, Paths, find_problem, train_one_step
+from tests.simulated_gpu.short_runs import short_rows
 
 
 @pytest.mark.slow
@@ -47,7 +47,7 @@ def train_pretrained(number_format):
     lora = {"r": 4} if number_format == "bfloat16" else None
     model = "HuggingFaceTB/SmolLM2-135M-Instruct"
     with (  # 640 tokens would take minutes, and so would the largest microbatch
-        mock.patch.dict(LONG_ROW, cuda=LONG_ROW["cpu"]),
+        short_rows(),
         mock.patch("rlzoo.loop.lightning.rehearse"),
     ):
         assert train_one_step(model, number_format, "gpu", lora=lora) == Paths()

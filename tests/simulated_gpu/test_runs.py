@@ -14,13 +14,12 @@ import yaml
 from safetensors.torch import load_file
 
 import rlzoo.export.__main__
-from rlzoo.models.probe import LONG_ROW
 from tests import forked, warm, zoo
 from tests.evaluation.evaluations import ASKED
 from tests.evaluation.evaluations import passed as evaluate
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.products import unsplit_sums
-from tests.simulated_gpu.short_runs import QUICK, train
+from tests.simulated_gpu.short_runs import QUICK, short_rows, train
 from tests.supervised.sft_runs import SMALL as SUPERVISED
 from tests.torchrun import variables_of_rank
 
@@ -61,8 +60,7 @@ def train_beside_nccl(folder: Path) -> None:
 
 
 def train_briefly(run_dir: Path, *overrides: str) -> None:
-    """The fast paths are checked on the rows of a CPU; other runs here have the long ones."""
-    with mock.patch.dict(LONG_ROW, cuda=LONG_ROW["cpu"]), forked.forks_for_spawn():
+    with short_rows(), forked.forks_for_spawn():
         train(run_dir, *QUICK, *overrides)
 
 
