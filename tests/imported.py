@@ -3,10 +3,13 @@
 import gc
 
 import deepspeed.runtime.zero.muon.muon_optimizer  # noqa: F401  # which imports torch's compiler
+import deepspeed.utils.nvtx
 import matplotlib.pyplot  # noqa: F401
 import pandas  # noqa: F401
 import peft  # noqa: F401
+import pyarrow.dataset
 import pyarrow.parquet  # noqa: F401
+import setuptools  # noqa: F401  # which DeepSpeed imports at its start
 import torch.utils.tensorboard
 import transformers.trainer_utils  # noqa: F401
 from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa: F401
@@ -21,5 +24,6 @@ import rlzoo.samplers
 import rlzoo.strategies  # noqa: F401
 
 torch.set_num_threads(1)
+deepspeed.utils.nvtx.enable_nvtx = False  # marks for a GPU's profiler, around every call of ZeRO
 gc.set_threshold(20_000)  # new objects until a collection; configurations have thousands
 gc.freeze()  # DeepSpeed collects garbage at every start, which would look at all of this

@@ -1,5 +1,5 @@
 """Hydra composes thousands of configurations from the same files in the tests. Each process reads
-a text once, and merges the files of conf/ once for each combination of choices."""
+a text or an override once, and merges the files of conf/ once for each combination of choices."""
 
 import functools
 import pickle
@@ -11,6 +11,7 @@ import omegaconf.base
 from hydra._internal import config_loader_impl
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra._internal.defaults_list import DefaultsList, Overrides, create_defaults_list
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
 CONF = str(Path(__file__).resolve().parents[1] / "conf")
@@ -40,6 +41,11 @@ def text_of(file_: Any) -> str | None:
     text = file_.read()
     file_.seek(start)
     return text
+
+
+def rule_key(parser: OverridesParser, s: str, rule_name: str) -> Hashable:
+    """None for a call of a function, which may be random or warn."""
+    return None if "(" in s else (s, rule_name)
 
 
 def sources_key(repo: Any, *details: Any) -> str | None:
@@ -73,6 +79,7 @@ def defaults_list(repo: Any, overrides_list: list[Any], **options: Any) -> Defau
 @functools.cache
 def memoize_hydra() -> None:
     OmegaConf.load = staticmethod(memoized(OmegaConf.load, text_of))
+    OverridesParser.parse_rule = memoized(OverridesParser.parse_rule, rule_key)
     config_loader_impl.create_defaults_list = defaults_list
     merge = ConfigLoaderImpl._compose_config_from_defaults_list
     ConfigLoaderImpl._compose_config_from_defaults_list = memoized(merge, files_key)

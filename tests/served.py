@@ -1,5 +1,5 @@
 """What the server of forked.py does once, so that no process that it forks has to: the imports of
-a run, reading conf/, and the start of the math verifier."""
+a run, reading conf/ and tables, and the start of the math verifier."""
 
 import contextlib
 import gc
@@ -13,10 +13,12 @@ from subprocess import DEVNULL, Popen
 from typing import Any
 
 import psutil
+from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
 import tests.imported  # noqa: F401
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import check_settings
+from rlzoo.logs.metric_table import metric_table
 from rlzoo.rewards import pool, worker
 from rlzoo.rewards.math import verdicts
 from tests.forked import keep_only_descriptors
@@ -55,6 +57,8 @@ with contextlib.suppress(OSError):  # some sandboxes have no other policy
 guard_sockets()
 memoize_hydra()
 check_settings(compose_config(["run_dir=unused", "sampler=gvm"], "train"))
+metric_table()
+get_checkpoint_conversion_mapping("qwen2")  # the first call builds the table of all families
 verdicts.start()
 logging.disable(logging.NOTSET)  # which `start` has disabled
 forkserver._forkserver.ensure_running = lambda: None  # forked processes use this server too

@@ -21,6 +21,7 @@ from rlzoo.models.lora import engine_weights, merged_weights, model_name
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from tests import warm
+from tests.forked import forks_for_spawn
 from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 from tests.models.saved_policies import (
     FEW,
@@ -227,6 +228,7 @@ def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
 @pytest.mark.slow
 def test_engine_in_another_process_has_a_whole_copy(tmp_path):
     data = RolloutDataModule("arithmetic", **FEW, **SIZES | {"engine": "transformers_process"})
-    trainer = fit(GRPO("tiny", **QLORA), tmp_path, data)
+    with forks_for_spawn():
+        trainer = fit(GRPO("tiny", **QLORA), tmp_path, data)
     assert trainer.callback_metrics["logprob_gap/mean"] < 1e-4
     assert "copy stays whole" in forecast_line(data.resolved.forecast)

@@ -15,6 +15,7 @@ from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
 from rlzoo.types import Episode
 from rlzoo_bench._equal import equal_but_time
 from tests import warm
+from tests.forked import forks_for_spawn
 from tests.lightning_table.programs import fit, make_data, weights
 from tests.recorded import recorded_rollouts
 
@@ -26,6 +27,12 @@ PIPELINE = ("pipeline=one_step", "engine=transformers_process", "algo.tis_cap=2.
 class Stop(Callback):
     def on_train_batch_start(self, trainer, *args):
         trainer.should_stop = True
+
+
+@pytest.fixture(autouse=True)
+def forked_engines():
+    with forks_for_spawn():
+        yield
 
 
 def read(run_dir, kind):
