@@ -31,6 +31,7 @@ GROUPS = (
     "trainer",
     "logger",
 )
+WIDTH = 100  # columns of the overview
 QUESTION = re.compile(r"\+*([\w/.]+)=\?")
 EXAMPLES = """
   rlzoo run run_dir=outputs/mine ckpt_path=last limits.max_responses=4096
@@ -71,10 +72,10 @@ def overview() -> str:
         options = " ".join(choices(group))
         title = f"  {group + '=':13}"
         indent = " " * 15
-        lines += textwrap.wrap(options, 99, initial_indent=title, subsequent_indent=indent)
+        lines += textwrap.wrap(options, WIDTH, initial_indent=title, subsequent_indent=indent)
     papers = sorted(path.name for path in (conf_dir() / "experiment").iterdir() if path.is_dir())
     lines += [f"  experiment= recipes of papers: {' '.join(f'{name}/...' for name in papers)}"]
-    lines += ["", EXAMPLES.strip("\n"), ""]
+    lines += ["", EXAMPLES.strip("\n")]
     lines += [
         "KEY='?' explains a setting or group; --cfg job prints all; plan=true estimates the cost.",
         f"+callbacks.NAME._target_=MODULE.CLASS adds a callback. The settings are in {conf_dir()}.",
