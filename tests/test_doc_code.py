@@ -82,6 +82,19 @@ def test_a_reward_and_a_sampler_of_ones_own_train(mine):
 
 
 @pytest.mark.slow
+def test_relative_reward_of_the_manual_compares_within_groups(mine):
+    blocks = BLOCK.findall((ROOT / "docs/rewards.md").read_text())
+    (code,) = [code for _, code in blocks if code.startswith("# relative.py\n")]
+    (mine / "relative.py").write_text(code)
+    warm.passed(mine / "run", "+reward.parts.shortest._target_=relative.shortest")
+    responses = pq.read_table(mine / "run" / "rollouts").to_pandas()
+    responses["size"] = responses["response"].str.removesuffix("<|end|>").str.len()
+    least = responses.groupby(["rollout_step", "prompt_id"])["size"].transform("min")
+    assert least.nunique() > 2
+    assert (responses["reward/shortest"] == (responses["size"] == least)).all()
+
+
+@pytest.mark.slow
 def test_the_first_algorithm_of_the_manual_logs_its_metrics(mine):
     assert warm.run(mine / "run", "algo=mine.WithNLL", "algo.nll_coef=0.5").code == 0
     rows = [row for row in read_rows(mine / "run" / "metrics.csv") if row["num_rollouts"]]
