@@ -5,6 +5,7 @@ from typing import Any
 from rlzoo.assembly.algorithm import build_algorithm
 from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.assembly.protocols import Algorithm, AssembledData
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.settings import Settings
@@ -113,6 +114,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
         max_response_tokens=cfg.datamodule.max_response_tokens,
         generation=None if is_supervised(cfg) else describe_generation(cfg, given),
         has_suites=bool(value_at(cfg, "eval")),
+        has_agent=is_agent_node(value_at(cfg, "environment")),
     )
 
 

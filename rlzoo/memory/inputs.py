@@ -111,6 +111,7 @@ class MemoryInputs(NamedTuple):
     auto_recompute: bool = False  # gradient checkpointing is off if microbatches fit without
     offload_trainer: bool | None = False  # None: if the run fits only with it
     can_offload: bool = False  # whether strategy and engine allow it
+    has_agent: bool = False  # see `Workload`
 
     @property
     def activations(self) -> Activations:
@@ -141,7 +142,8 @@ def memory_inputs(
     counted_teachers = tuple(shape if teacher is None else teacher for teacher in teachers)
     setting = training_setting(workload, model)._replace(teachers=counted_teachers)
     prompt = workload.max_prompt_tokens
-    if size is not None and size.longest is not None and not workload.has_suites:
+    has_other_prompts = workload.has_suites or workload.has_agent
+    if size is not None and size.longest is not None and not has_other_prompts:
         prompt = min(prompt, size.longest)
     longest = prompt + workload.max_response_tokens
     inputs = MemoryInputs(
@@ -192,6 +194,7 @@ def with_generation(
         )
     obstacle = offload_obstacle(hardware, generation.prefetch)
     obstacle = obstacle or engine_obstacle(generation.engine, engine)
+    update_tokens = math.ceil(trained / workload.algo.updates / ranks) * inputs.longest
     offload = generation.offload_trainer
     if obstacle and offload is True:
         raise cannot_offload(obstacle)
@@ -201,7 +204,8 @@ def with_generation(
         engine=engine,
         has_norms=generation.has_pilots,
         reward_model=reward_model_bytes(generation.reward, hardware.on_gpu),
-        update_tokens=math.ceil(trained / workload.algo.updates / ranks) * inputs.longest,
+        update_tokens=math.inf if workload.has_agent else update_tokens,
+        has_agent=workload.has_agent,
         responses=responses,
     )
 

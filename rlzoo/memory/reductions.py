@@ -63,6 +63,7 @@ class Leeway(NamedTuple):
     longest: int | None = None  # tokens of the longest sequence; None without a forecast
     min_tokens: int = MIN_TOKENS  # that always share a microbatch: a sequence, or a pair
     update_tokens: float = math.inf  # of a rank's largest update
+    has_agent: bool = False  # whose prompts are not those of the data
 
     def allowed(self, reductions: Reductions) -> Reductions:
         """The reductions without those of settings that the user has set."""
@@ -75,8 +76,8 @@ class Leeway(NamedTuple):
         )
 
     def shortened(self, longest: int) -> "Leeway":
-        """The same for sequences of at most so many tokens, if these are shorter."""
-        if self.longest is None or longest >= self.longest:
+        """The same for data whose sequences have at most so many tokens, if these are shorter."""
+        if self.longest is None or longest >= self.longest or self.has_agent:
             return self
         return self._replace(
             longest=longest,
@@ -105,6 +106,7 @@ def leeway_of(forecast: Forecast) -> Leeway:
         longest=inputs.longest,
         min_tokens=inputs.unsplit,
         update_tokens=inputs.update_tokens,
+        has_agent=inputs.has_agent,
     )
 
 

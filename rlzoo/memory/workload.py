@@ -63,6 +63,7 @@ class Workload(NamedTuple):
     max_response_tokens: int
     generation: Generation | None  # None: supervised training
     has_suites: bool = False  # whether validation has prompts from outside the data
+    has_agent: bool = False  # which writes its own prompts, and any number of sequences
 
 
 def trainer_hardware(trainer: Trainer) -> Hardware:

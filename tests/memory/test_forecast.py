@@ -25,6 +25,7 @@ from rlzoo.memory import forecast as forecasts
 from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import shape_of
+from rlzoo.memory.reductions import leeway_of
 from rlzoo.models import logprobs
 from rlzoo.models.flops import GPUS
 from rlzoo.models.policy import load_policy
@@ -89,6 +90,17 @@ def test_microbatch_is_as_large_as_fits(large):
     assert longest.tokens == 1024 + 3072
     with pytest.raises(UserError):
         forecasts.check_memory(longest)
+
+
+def test_the_sequences_of_an_agent_fill_a_microbatch_whatever_the_data_has(large):
+    sizes = ("datamodule.responses_per_step=4", "algo.tokens_per_microbatch=9000")
+    limits = ("datamodule.max_prompt_tokens=900", "datamodule.max_response_tokens=100")
+    agent = ("environment=agent", "environment.target=tests.agents.scripted.say")
+    found = []
+    for environment in ((), agent):
+        leeway = leeway_of(foreseen(large["1.5B"], *sizes, *limits, *environment)).shortened(120)
+        found.append((leeway.longest, leeway.microbatch_sizes(9000)[0]))
+    assert found == [(120, 120), (1000, 9000)]
 
 
 def test_the_engine_gets_what_the_trainer_leaves(large):
