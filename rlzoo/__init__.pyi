@@ -9,6 +9,7 @@ from rlzoo.algos import PPO as PPO
 from rlzoo.algos import RAFT as RAFT
 from rlzoo.algos import RLOO as RLOO
 from rlzoo.algos import SAPO as SAPO
+from rlzoo.algos import GiGPO as GiGPO
 from rlzoo.algos import IterativeDPO as IterativeDPO
 from rlzoo.algos import MaxRL as MaxRL
 from rlzoo.algos import PolicyAlgorithm as PolicyAlgorithm

@@ -17,6 +17,9 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.rewards.code.reward import CodeReward
 from tests import warm
 from tests.doc_pages import ROOT
+from tests.recorded import judged, recorded_rollouts
+from tests.recorded_episodes import Call, with_calls
+from tests.zoo import build
 
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 TRIED = {
@@ -40,7 +43,7 @@ def mine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A stranger's folder with what the pages say to write into mine.py."""
     pages = [BLOCK.findall((ROOT / "docs" / f"{page}.md").read_text()) for page in WRITTEN]
     blocks = [code for page in pages for _, code in page if code.startswith("# mine.py\n")]
-    assert len(blocks) == len(WRITTEN) + 2
+    assert len(blocks) == len(WRITTEN) + 3
     (tmp_path / "mine.py").write_text("\n\n".join(blocks))
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -114,6 +117,13 @@ def test_state_of_an_algorithm_is_resumed(mine):
         state = torch.load(mine / run / "checkpoints" / "last.ckpt", weights_only=True)
         baselines.append(state["baseline"])
     assert baselines[0] == baselines[1] > 0
+
+
+def test_turn_bonus_adds_the_reward_of_a_call_to_its_tokens(mine):
+    calls = [Call(0, [7], [3], 0.5), Call(1, [8], [4, 5])]
+    rollouts = judged(with_calls(recorded_rollouts((2,)), [calls, calls]), 1.0)
+    algo = build("grpo", configure=False, _target_="mine.TurnBonus")
+    assert algo.compute_advantages(rollouts)[0].tolist() == [0, 0.5, 0, 0, 0]
 
 
 def test_a_stage_of_ones_own_curates(mine):
