@@ -287,6 +287,8 @@ class AgentEpisodes:
             self.continuable.pop(call, None)
         write_outcome(record, running.ending, self.runner.name)
         record.end(partial(self.on_response, *running.key))
+        num_sequences = len({turn.context for turn in record.merged.turns})
+        record.episode = record.episode._replace(sequences=num_sequences)
 
 
 def without_seed(new: tuple[Running, Sampling]) -> Request:

@@ -29,6 +29,7 @@ panels:
   Gain from the choice of prompts: {unit: times fewer tokens}
   Turns and calls: {unit: per response}
   Time in tools: {unit: seconds per response}
+  Aborted episodes: {unit: "%", scale: 100}
   Speed: {unit: tokens per second}
 
 # Other columns with such names get no chart of their own, whoever has written them.
@@ -191,7 +192,14 @@ sections:
         tools/turns: {panel: Turns and calls, label: turns, position: 1}
         tools/calls: {panel: Turns and calls, label: calls, position: 2}
         tools/invalid_calls: {panel: Turns and calls, label: invalid calls, position: 3}
+        tools/errors: {panel: Turns and calls, label: errors of tools, position: 4}
         tools/seconds: {panel: Time in tools, label: mean}
+    - names: [agent/...]
+      meaning: >-
+        [agents.md](agents.md#output)
+      curves:
+        agent/errors: {panel: Aborted episodes, label: errors, position: 1}
+        agent/limit_reached: {panel: Aborted episodes, label: at a limit, position: 2}
 
   Updates:
     - names: [loss]

@@ -41,6 +41,7 @@ class Episode(NamedTuple):
     seconds: float = 0.0  # in tools and the environment
     failed: str | None = None  # why the environment failed; the response then does not train
     tool_errors: int = 0  # calls in which the tool raised
+    sequences: int | None = None  # that the calls of the agent form; None without an agent
     error: str | None = None  # that the agent raised
     limit: str | None = None  # the setting at which the agent was stopped
     retries: int = 0  # requests that the agent's client sent again

@@ -1,0 +1,31 @@
+"""The metrics of responses with tools, and of the episodes of an agent."""
+
+from collections.abc import Sequence
+
+from rlzoo.types import Rollouts
+
+
+def episode_metrics(rollouts: Rollouts) -> dict[str, float]:
+    """Means over responses; empty if the policy has neither tools nor an agent."""
+    episodes = [episode for episode in rollouts.episodes if episode is not None]
+    if not episodes:
+        return {}
+    num_read = sum(len(response) for response in rollouts.responses) - int(rollouts.lengths.sum())
+    columns: dict[str, Sequence[float]] = {
+        "tools/turns": [episode.turns for episode in episodes],
+        "tools/calls": [episode.calls for episode in episodes],
+        "tools/invalid_calls": [episode.invalid_calls for episode in episodes],
+        "tools/errors": [episode.tool_errors for episode in episodes],
+        "tools/failed": [episode.failed is not None for episode in episodes],
+        "tools/seconds": [episode.seconds for episode in episodes],
+        "tools/tokens": [num_read],
+    }
+    if any(episode.sequences is not None for episode in episodes):
+        columns |= {
+            "agent/sequences": [episode.sequences or 0 for episode in episodes],
+            "agent/errors": [episode.is_aborted and not episode.limit for episode in episodes],
+            "agent/limit_reached": [episode.limit is not None for episode in episodes],
+            "agent/refused_calls": [episode.refused_calls for episode in episodes],
+            "agent/retries": [episode.retries for episode in episodes],
+        }
+    return {name: sum(values) / len(episodes) for name, values in columns.items()}
