@@ -33,7 +33,7 @@ FILLERS = {*"found told known there place places kept some each own said asked".
 EXPRESSION = re.compile(r"\{([^{}]+)\}")  # in an f-string
 NAME = re.compile(r"(?<![\w'\"])[A-Za-z_]\w*")
 OPTIONAL = (  # parts that a GRPO run on math questions does not need: loaded by name
-    *("api", "cli", "distillation", "environments", "evaluation", "report", "servers"),
+    *("agents", "api", "cli", "distillation", "environments", "evaluation", "report", "servers"),
     *("supervised", "tasks", "rewards.code", "rewards.classifier", "rewards.judge"),
     *("engines.vllm", "engines.vllm_base", "strategies.deepspeed", "logs.trackers"),
     *("logs.panels", "models.from_gguf"),

@@ -16,7 +16,7 @@ from openai import AsyncOpenAI, OpenAI
 
 import rlzoo
 from experiments.agents.calculator import taught_policy
-from experiments.agents.results import OUTPUTS, add_result
+from experiments.agents.results import OUTPUTS, add_result, short
 from rlzoo.environments.examples import calculator
 from rlzoo.models.policy import load_policy
 
@@ -72,11 +72,6 @@ def curl(client: OpenAI, question: str) -> str:
     variables = {"OPENAI_BASE_URL": str(client.base_url), "OPENAI_API_KEY": client.api_key}
     output = subprocess.check_output(["sh", "-c", SHELL, "sh", body], env=os.environ | variables)
     return json.loads(output)["choices"][0]["message"]["content"]
-
-
-def short(completions: list[str], **columns: object) -> list[float]:
-    """Differs between episodes that are all wrong, so that each agent has a gradient."""
-    return [-len(text) / 100 for text in completions]
 
 
 AGENTS = {agent.__name__: agent for agent in (agents_sdk, langgraph, smolagents, curl)}

@@ -1,8 +1,8 @@
-"""Writes the results of the studies in this folder."""
+"""What the studies in this folder share: their results, and a reward."""
 
 import csv
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,11 @@ OUTPUTS = Path("outputs/agents")
 COMMIT = subprocess.run(
     ["git", "rev-parse", "--short=8", "HEAD"], cwd=FOLDER, capture_output=True, text=True
 ).stdout.strip()
+
+
+def short(prompts: Sequence[Any], texts: Sequence[str], truncated: Sequence[bool]) -> list[float]:
+    """A reward that differs between wrong episodes, so that every step has a gradient."""
+    return [-len(text) / 100 for text in texts]
 
 
 def validations(run: Any, metric: str) -> list[float]:

@@ -179,9 +179,7 @@ class Agent:
                 continue
             reason = "the run's sampling settings and seed hold" if name in SAMPLING else None
             reason = reason or "the policy samples freely, as it is trained"
-            self.warn_once(
-                name, f"The agent's {name}={value!r:.60} is not applied: {reason} (docs/agents.md)."
-            )
+            self.warn_once(name, f"The agent's {name}={value!r:.60} is not applied: {reason}.")
 
     def warn_once(self, subject: str, message: str) -> None:
         if subject not in self.warned and world()[0] == 0:

@@ -116,7 +116,7 @@ def check_agent_alone(tools: Any, environment: Any) -> None:
         other = "tools" if tools else "environment"
         raise UserError(
             f"agent= and {other}= are both given, but an agent runs its own tools and environment."
-            f" Leave out {other}=, and call them in the agent (docs/agents.md)."
+            f" Leave out {other}=, and call them in the agent."
         )
 
 

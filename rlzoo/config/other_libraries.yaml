@@ -122,6 +122,7 @@ Data and rewards:
   - {verl: reward_model.model.path reward.reward_model.model_path, to: reward=classifier reward.model=VALUE}
   - {trl: tools, verl: rollout.multi_turn.tool_config_path rollout.multi_turn.function_tool_path, to: environment.tools, note: "`[MODULE.FUNCTION]`, with `environment=tools`", python: 'RolloutDataModule(tools=...)'}
   - {trl: environment_factory, to: environment, note: "`MODULE.CLASS`, or a file of conf/environment"}
+  - {trl: rollout_func, verl: rollout.agent.agent_loop_config_path, to: agent, note: "`MODULE.FUNCTION`, which calls the policy through OpenAI's chat completions", python: 'RolloutDataModule(agent=...)'}
   - {trl: max_tool_calling_iterations, verl: rollout.multi_turn.max_assistant_turns, to: environment.max_turns=VALUE}
 Model and hardware:
   - {trl: model_name_or_path, verl: model.path, to: model=VALUE, trl_trainer: model, python: 'policy='}

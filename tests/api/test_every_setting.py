@@ -49,6 +49,7 @@ NEEDED = {  # by a choice before it can be built
     "data=mixture": {"data.sources": ["rows.jsonl"]},
     "data=reasoning_gym": {"data.tasks": ["chain_sum"]},
     "eval=file": {"eval.file.path": "rows.jsonl"},
+    "environment=agent": {"environment.target": "examples.agent.solve"},
     "algo=sft": {"limits.max_updates": 200},
     "algo=opd": {"algo.teacher": "tiny"},
     **{

@@ -47,6 +47,7 @@ NEEDS = {  # what a user has to give besides the choice, and what this machine h
     },
     "experiment/gsm8k_lora": [*ON_CPU, "trainer.devices=1", "model.path=tiny"],
     "experiment/word_problems": ["model.path=tiny"],
+    "environment/agent": ["environment.target=examples.agent.solve"],
     "environment/tools": ["environment.tools=[rlzoo.environments.examples.calculator]"],
     "reward/custom": ["reward.parts.custom._target_=rlzoo.rewards.parts.boxed"],
     **{

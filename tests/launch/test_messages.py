@@ -11,6 +11,7 @@ from typing import Any
 
 import yaml
 
+from rlzoo.config.composition import CHOICES
 from rlzoo.config.trainer_arguments import TRAINER
 from rlzoo.models.lora import DEFAULTS
 
@@ -104,6 +105,7 @@ def settings(command: str) -> set[str]:
     if command == "train":  # Lightning's own, and those of a node that is null by default
         found |= {f"trainer.{name}" for name in TRAINER}
         found |= {"model.lora", *(f"model.lora.{name}" for name in DEFAULTS)}
+        found |= {name for name, *_ in CHOICES}  # `agent=` stands for two settings
     return found
 
 
