@@ -35,6 +35,7 @@ NAME = re.compile(r"(?<![\w'\"])[A-Za-z_]\w*")
 OPTIONAL = (  # parts that a GRPO run on math questions does not need: loaded by name
     *("agents", "api", "cli", "distillation", "environments", "evaluation", "report", "servers"),
     *("supervised", "tasks", "rewards.code", "rewards.classifier", "rewards.judge"),
+    *("rewards.ranking_judge", "rewards.rubric_judge"),
     *("engines.vllm", "engines.vllm_base", "strategies.deepspeed", "logs.trackers"),
     *("logs.panels", "models.from_gguf"),
 )

@@ -148,6 +148,11 @@ class Agent:
         """The API key of the episode that blocks the event loop, if one does."""
         return self.loop.blocking_owner() if "loop" in vars(self) else None
 
+    def wait_until_idle(self) -> None:
+        """Lets the coroutines of episodes make all calls that they can make now."""
+        if "loop" in vars(self):
+            self.loop.wait_until_idle()
+
     def launch(self, prompt: Prompt, api_key: str) -> Future[Ending]:
         """Starts the function for one episode. Its `random` depends on the prompt alone, so that
         luck is no difference between the episodes of a group."""

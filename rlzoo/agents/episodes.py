@@ -43,6 +43,7 @@ class Runner(Protocol):
     def launch(self, prompt: Prompt, api_key: str) -> Future[Ending]: ...
     def blocking_key(self) -> object: ...
     def replace_loop(self) -> None: ...
+    def wait_until_idle(self) -> None: ...
     def note_parameters(self, request: ChatRequest, temperature: float) -> None: ...
 
 
@@ -89,6 +90,7 @@ class AgentEpisodes:
         self.continuable: dict[PolicyCall, Key] = {}  # answers that no request has continued
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
+        self.last_idle = 0.0  # see `_has_parallel_calls`
         self.requests: list[Request] = []
 
     def __enter__(self) -> Self:
@@ -175,9 +177,19 @@ class AgentEpisodes:
             if time.monotonic() - self.last_event > PATIENCE_SECONDS:
                 self.awaited.clear()
             has_work = self.new or self.in_engine
-            if has_work and (wait_for == "any" or not self.awaited):
+            if has_work and wait_for == "any":
+                return
+            if has_work and not self.awaited and not self._has_parallel_calls():
                 return
             timeout = CHECK_SECONDS
+
+    def _has_parallel_calls(self) -> bool:
+        """Whether coroutines make further calls without waiting for a reply. These belong in the
+        same batch of the engine in every run, since its rounding depends on the batch."""
+        if self.last_idle < self.last_event:
+            self.runner.wait_until_idle()
+            self.last_idle = time.monotonic()
+        return not self.events.empty()
 
     def _drain(self, timeout: float = 0.0) -> Iterator[Event]:
         """The events that have come, after waiting for the first one."""

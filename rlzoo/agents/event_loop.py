@@ -5,6 +5,7 @@ block it, so the loop knows whose task it runs.
 """
 
 import asyncio
+import selectors
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
@@ -17,11 +18,25 @@ RESPONSE_SECONDS = 0.5  # a loop that runs one task for this long is blocked
 _owner: ContextVar[object] = ContextVar("rlzoo_episode", default=None)
 
 
+class IdleSelector(selectors.DefaultSelector):
+    """Sets events as soon as its loop has nothing more to run."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.when_idle: list[threading.Event] = []
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        while timeout != 0 and self.when_idle:
+            self.when_idle.pop().set()
+        return super().select(timeout)
+
+
 class AgentLoop:
     """An event loop in a thread that does not keep the process alive."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.selector = IdleSelector()
+        self.loop = asyncio.SelectorEventLoop(self.selector)
         self.loop.set_task_factory(self._create_task)
         self.owners: WeakKeyDictionary[asyncio.Task[Any], object] = WeakKeyDictionary()
         threading.Thread(target=self._run, name="rlzoo-agent-loop", daemon=True).start()
@@ -42,6 +57,12 @@ class AgentLoop:
         if task is None or has_run.wait(RESPONSE_SECONDS):
             return None
         return self.owners.get(task) if asyncio.current_task(self.loop) is task else None
+
+    def wait_until_idle(self) -> None:
+        """Returns when all tasks wait for something, or after `RESPONSE_SECONDS`."""
+        is_idle = threading.Event()
+        self.loop.call_soon_threadsafe(self.selector.when_idle.append, is_idle)
+        is_idle.wait(RESPONSE_SECONDS)
 
     def close(self) -> None:
         """Cancels all tasks and ends the thread, as soon as the loop is free."""

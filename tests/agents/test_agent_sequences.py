@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -167,3 +168,16 @@ def test_an_agent_with_a_tool_has_the_tokens_and_seeds_of_the_environment():
     assert as_agent.turns == as_tools.turns
     assert [x.tolist() for x in as_agent.responses] == [x.tolist() for x in as_tools.responses]
     assert as_agent.correct.all()
+
+
+def test_calls_that_a_coroutine_makes_together_join_one_batch():
+    async def busy_then_ask(client, text):
+        time.sleep(0.02)  # the engine could start with the calls so far
+        return await ask(client, text)
+
+    async def agent(client):
+        await asyncio.gather(*(busy_then_ask(client, text) for text in "abc"))
+
+    engine = ScriptedEngine(lambda text, seed: "1")
+    play(agent, engine, count=2)
+    assert engine.batch_sizes == [6]

@@ -1,6 +1,7 @@
 """Whole runs of an agent: resumed, replayed, on two ranks, in a Trainer, evaluated and asked."""
 
 import asyncio
+import json
 import re
 import sys
 import types
@@ -12,11 +13,12 @@ import pytest
 import torch
 
 import rlzoo
+import rlzoo.cli.evaluate
 from rlzoo.agents.episodes import AgentEpisodes
 from rlzoo.rollouts.generate import RolloutGenerator
 from tests import forked, warm
 from tests.agents.scripted import ask, say
-from tests.environments.test_runs_with_tools import assert_same_weights, rollouts
+from tests.environments.calling import assert_same_weights, rollouts
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +40,15 @@ async def second_opinion(client, question):
     return f"{reply.choices[0].message.content} Settled: {first}"
 
 
+def gives_up(client, question):
+    say(client, question, max_tokens=1)
+    raise ValueError("no idea")
+
+
+def numbers_of_calls(table):
+    return {len(json.loads(turns)) for turns in table["turns"]}
+
+
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory):
     """A run that nothing stopped."""
@@ -50,7 +61,7 @@ def test_a_run_counts_episodes_and_only_sampled_tokens(whole):
     table = rollouts(whole)
     metrics = pd.read_csv(whole / "metrics.csv")
     assert len(table) == 32
-    assert set(table["turns"].map(len)) == {3}
+    assert numbers_of_calls(table) == {3}
     assert set(metrics["agent/sequences"].dropna()) == {3}
     assert table["length"].tolist() == table["generated"].map(sum).tolist()
     assert set(table["verdict"]) == {"right", "wrong"}
@@ -96,18 +107,21 @@ def test_calls_reach_an_engine_in_another_process_while_the_policy_trains(tmp_pa
     options = ("pipeline=one_step", "algo.tis_cap=2.0", "engine=transformers_process")
     with forked.forks_for_spawn():
         warm.passed(tmp_path, *RUN, *options, "callbacks.validation=null", small=False)
-    assert set(rollouts(tmp_path)["turns"].map(len)) == {3}
+    assert numbers_of_calls(rollouts(tmp_path)) == {3}
 
 
 def test_a_trial_runs_the_agent(tmp_path):
-    output = warm.passed(tmp_path, *RUN, "trial=true", small=False)
-    assert "whole run" in output
+    options = ("agent=tests.agents.test_runs_with_agents.gives_up", "limits.max_responses=16")
+    output = warm.passed(tmp_path, *warm.SMALL, *options, "trial=true", small=False)
+    assert "The agent gives_up raised ValueError: no idea" in output
 
 
-def test_evaluation_and_questions_use_the_agent_of_the_run(whole, tmp_path):
-    suite = {"eval": "arithmetic", "eval.arithmetic.data.num_test": 4, "eval.arithmetic.k": 1}
-    rlzoo.evaluate(str(whole), run_dir=str(tmp_path), **suite)
-    assert set(pd.read_parquet(tmp_path / "responses")["turns"].map(len)) == {3}
+def test_evaluation_and_questions_use_the_agent_of_the_run(whole, tmp_path, monkeypatch):
+    suite = ("eval=arithmetic", "eval.arithmetic.data.num_test=4", "eval.arithmetic.k=1")
+    monkeypatch.setattr(sys, "argv", ["evaluate", f"model={whole}", f"run_dir={tmp_path}", *suite])
+    with warm.process_kept():
+        rlzoo.cli.evaluate.main()
+    assert numbers_of_calls(pd.read_parquet(tmp_path / "responses")) == {3}
     (answer,) = rlzoo.load(whole).generate(["What is 5 + 3?"])
     assert " Settled: " in answer
 

@@ -67,7 +67,7 @@ def test_page_has_the_table_of_steps():
 
 def test_settings_of_the_tables_exist():
     keys = {"algo", "reward", "sampler", "engine", "environment", "strategy", "logger", "model"}
-    keys |= {"engine.addresses", "data"}
+    keys |= {"engine.addresses", "data", "agent"}
     for algorithm in ("ppo", "sapo"):
         choices = [
             "engine=vllm",

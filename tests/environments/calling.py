@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
+
+import pandas as pd
+import torch
 
 from rlzoo.environments import Environment
 from rlzoo.environments.chat import Call
@@ -44,3 +48,13 @@ OPTIONS = (
     "reward=environment",
     "datamodule.max_response_tokens=96",
 )
+
+
+def rollouts(run_dir: Path, pattern: str = "step_*") -> pd.DataFrame:
+    return pd.concat(map(pd.read_parquet, sorted((run_dir / "rollouts").glob(pattern))))
+
+
+def assert_same_weights(one: Path, other: Path) -> None:
+    paths = [run_dir / "checkpoints" / "last.ckpt" for run_dir in (one, other)]
+    first, second = (torch.load(path, weights_only=True)["state_dict"] for path in paths)
+    assert all(torch.equal(weight, second[name]) for name, weight in first.items())
