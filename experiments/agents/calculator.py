@@ -2,7 +2,7 @@
 
     python -m experiments.agents.calculator
 
-To be equal, the agent also words its errors as the environment does.
+To be equal, the agent also treats invalid calls and long results as the environment does.
 """
 
 import json
@@ -18,6 +18,7 @@ from experiments.agents.results import OUTPUTS, add_result
 from rlzoo.environments import Environment
 from rlzoo.environments.chat import Call, ToolFormat
 from rlzoo.environments.examples import calculator
+from rlzoo.environments.tools import ToolResult
 from rlzoo.models.tokenizer import load_tokenizer
 
 TOOLS = Environment(tools=[calculator])
@@ -27,13 +28,15 @@ FORMAT = ToolFormat(TOKENIZER, TOOLS.schemas, {}, [TOKENIZER.eos_token_id])
 
 def solve(client: openai.OpenAI, prompt: list[Any]) -> str:
     text = ""
+    results: list[ToolResult] = []
     for _ in range(TOOLS.max_turns):
-        try:
-            reply = client.chat.completions.create(
-                model="policy", messages=prompt, tools=TOOLS.schemas
-            )
-        except openai.BadRequestError:  # the conversation is too long
+        reply = ask(client, prompt, results)
+        if reply is None:
+            results = [TOOLS.shorten(result) for result in results]
+            reply = ask(client, prompt, results)
+        if reply is None:
             break
+        prompt += [result.message() for result in results]
         message = reply.choices[0].message
         text = message.content or ""
         calls = [
@@ -44,8 +47,19 @@ def solve(client: openai.OpenAI, prompt: list[Any]) -> str:
         if not calls or reply.choices[0].finish_reason == "length":
             break
         results = [TOOLS.run_tool(TOOLS.tools, call) for call in calls]
-        prompt += [message, *(result.message() for result in results)]
+        prompt.append(message)
     return text
+
+
+def ask(client: openai.OpenAI, history: list[Any], results: list[ToolResult]) -> Any:
+    """The policy's reply to the results of tools; None if the conversation is too long."""
+    messages = [*history, *(result.message() for result in results)]
+    try:
+        return client.chat.completions.create(
+            model="policy", messages=messages, tools=TOOLS.schemas
+        )
+    except openai.BadRequestError:
+        return None
 
 
 def taught_policy() -> str:

@@ -53,8 +53,9 @@ def random_player() -> Path:
             for cell in range(16)
             for action in ACTIONS
         ]
-        settings = {"lr": 1e-3, "max_updates": 60, "num_warmup_steps": 5, "batch_size": 64}
-        rlzoo.train(algo="sft", data=rows, run_dir=str(run_dir), val_fraction=0.0, **settings)
+        settings = {"lr": 1e-3, "max_updates": 60, "num_warmup_steps": 5, "batch_size": 32}
+        settings["callbacks.validation"] = None
+        rlzoo.train(algo="sft", data=rows, run_dir=str(run_dir), **settings)
     return run_dir / "policy"
 
 
