@@ -17,9 +17,11 @@ MAX_BEHAVIOURS = 3  # of a part
 MIN_CORRELATION = 0.2  # of a behaviour that is worth naming
 MIN_ADDED = 0.1  # share of a part's variance that a further behaviour must explain
 TIE = 1.1  # a behaviour that leaves up to this many times the variance of the best is as good
+EXACT = 1e-9  # share of the variance that an exact fit leaves
 MAX_ALTERNATIVES = 2
 MAX_POINTS = 20  # of a curve
 MIN_POINT = 64  # responses of a point, as far as the sample has them
+MIN_CHANGE = 0.01  # of a share, or relative to a mean, that is worth a sentence
 CAUTION = "These are correlations within groups, not proofs of a cause."
 
 
@@ -74,19 +76,35 @@ class Incentive(NamedTuple):
             )
         if self.is_outweighed:
             sentences.append("Other parts outweigh this.")
-        if len(self.curve) > 1:
-            sentences.append(describe_trend(self.curve[0], self.curve[-1], self.unit))
+        elif not self.is_advantaged:
+            sentences.append("The algorithm gives them no higher advantages.")
+        if trend := describe_trend(self.curve, self.unit):
+            sentences.append(trend)
         return " ".join(sentences)
 
 
-def describe_trend(first: Point, last: Point, unit: str | None) -> str:
+def describe_trend(curve: Sequence[Point], unit: str | None) -> str | None:
+    """None if the curve ends about where it began."""
+    first = curve[0]
+    last = curve[-1]
+    scale = 1.0 if unit is None else max(abs(first.mean), abs(last.mean))
+    if abs(last.mean - first.mean) <= MIN_CHANGE * scale:
+        return None
     verb = "went"
     if abs(last.mean - first.mean) > 2 * math.hypot(first.error, last.error):
         verb = "rose" if last.mean > first.mean else "fell"
+    subject = "Their share" if unit is None else "The mean of all responses"
+    return f"{subject} {verb} from {format_mean(first.mean, unit)} to {with_unit(last.mean, unit)}."
+
+
+def format_mean(mean: float, unit: str | None) -> str:
     if unit is None:
-        return f"Their share {verb} from {first.mean:.0%} to {last.mean:.0%}."
-    start, end = (f"{x:,.0f}" if abs(x) >= 100 else f"{x:.3g}" for x in (first.mean, last.mean))
-    return f"The mean of all responses {verb} from {start} to {f'{end} {unit}'.strip()}."
+        return f"{mean:.0%}"
+    return f"{mean:,.0f}" if abs(mean) >= 100 else f"{mean:.3g}"
+
+
+def with_unit(mean: float, unit: str | None) -> str:
+    return f"{format_mean(mean, unit)} {unit or ''}".strip()
 
 
 class Choice(NamedTuple):
@@ -255,14 +273,17 @@ def describe(choice: Choice) -> str:
 
 def plainest(ranked: Sequence[tuple[float, Choice]]) -> Choice:
     """Of the choices that leave about the least variance, the first; what a response has goes
-    before what it lacks. Those of other kinds become its alternatives.
+    before what it lacks. Among exact fits, yes or no goes before a measure, which then only
+    mirrors it, as the length does a phrase. Those of other kinds become its alternatives.
 
     Args:
         ranked: the share of the variance that each choice leaves unexplained.
     """
-    limit = TIE * max(0.0, min(share for share, _ in ranked)) + 1e-9
-    ties = [choice for share, choice in ranked if share <= limit]
+    least = max(0.0, min(share for share, _ in ranked))
+    ties = [choice for share, choice in ranked if share <= TIE * least + EXACT]
     ties.sort(key=lambda choice: describe(choice).startswith("do not"))
+    if least < EXACT:
+        ties.sort(key=lambda choice: choice.behaviour.unit is not None)
     by_kind: dict[tuple[str, int], Choice] = {}
     for choice in ties:
         by_kind.setdefault((choice.behaviour.kind, choice.sign), choice)

@@ -52,6 +52,8 @@ def measures(responses: Sequence[Response]) -> Iterator[Behaviour]:
     calls = each(lambda x: x.tool_calls)
     yield Behaviour("tools", "call a tool", "call no tool", np.sign(calls))
     yield Behaviour("tools", "call tools more often", "call tools less often", calls, "calls")
+    turns = each(lambda x: x.turns)
+    yield Behaviour("turns", "take more turns", "take fewer turns", turns, "turns")
     lengths = each(lambda x: x.length)
     yield Behaviour("length", "are longer", "are shorter", lengths, "tokens")
     characters = each(lambda x: len(x.text))

@@ -1,5 +1,6 @@
 """Reads a sample of groups from the rollout files of a run."""
 
+import json
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -7,14 +8,22 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from rlzoo.errors import UserError
-from rlzoo.incentives.sample import Group, Response, choose_groups, has_failed, without_end_token
+from rlzoo.incentives.sample import (
+    CHARACTERS_PER_TOKEN,
+    Group,
+    Response,
+    choose_groups,
+    has_failed,
+    without_end_token,
+)
 
 MAX_STEPS = 32  # files that are read
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
-OPTIONAL = ("advantage", "tool_calls")
+OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by")
 PART = "reward/"  # begins the column of a part
 
 
@@ -59,7 +68,7 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
     for step, path in chosen:
         try:
             sample.groups.extend(read_groups(path, step, 1 / len(chosen), drops_truncated))
-        except (OSError, ValueError, KeyError, pyarrow.ArrowException):
+        except (OSError, ValueError, TypeError, KeyError, pyarrow.ArrowException):
             sample.unreadable.append(path.name)
     return sample
 
@@ -72,10 +81,14 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
     parts = [name for name in names if name.startswith(PART)]
     is_counted = np.array([x != "unverifiable" for x in table["verdict"].to_pylist()], bool)
     is_counted &= ~has_failed({name: table[name].to_numpy() for name in parts}, len(table))
+    if "aborted_by" in names:  # its reward is the lowest of the step, whatever it says
+        is_counted &= table["aborted_by"].is_null().to_numpy()
     if drops_truncated:
         is_counted &= ~table["truncated"].to_numpy()
     group_ids = table["prompt_id"].combine_chunks().dictionary_encode().indices.to_numpy()
-    groups = choose_groups(group_ids, table["length"].to_numpy(), is_counted, share)
+    estimates = pc.utf8_length(table["response"]).to_numpy() // CHARACTERS_PER_TOKEN
+    sizes = np.maximum(table["length"].to_numpy(), estimates)  # with what was only read
+    groups = choose_groups(group_ids, sizes, is_counted, share)
     return [[to_response(x, step, parts) for x in table.take(rows).to_pylist()] for rows in groups]
 
 
@@ -91,4 +104,5 @@ def to_response(row: Mapping[str, Any], step: int, parts: Sequence[str]) -> Resp
         reward=row["reward"],
         advantage=row.get("advantage", row["reward"]),
         parts={name.removeprefix(PART): row[name] for name in parts},
+        turns=len(json.loads(row.get("turns") or "[]")) or 1,
     )

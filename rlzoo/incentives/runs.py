@@ -13,10 +13,18 @@ import numpy as np
 import yaml
 
 from rlzoo.errors import UserError, one_line
-from rlzoo.incentives.analysis import CAUTION, Analysis, Incentive, Point, describe_trend
+from rlzoo.incentives.analysis import (
+    CAUTION,
+    Analysis,
+    Incentive,
+    Point,
+    describe_trend,
+    format_mean,
+    with_unit,
+)
 from rlzoo.incentives.behaviours import Behaviour, Pattern, printable
 from rlzoo.incentives.files import RunSample, read_sample, step_files
-from rlzoo.incentives.sample import WHOLE, Group, Response
+from rlzoo.incentives.sample import AGENT, WHOLE, Group, Response
 from rlzoo.logs.run_settings import latest_settings, resume_files
 
 MAX_SHOWN = 400  # characters of a response on the terminal
@@ -64,7 +72,7 @@ class Explanation:
     def fix(self, part: str) -> str:
         if part in self.commands:
             return f"To train without `{part}`: {self.commands[part]}"
-        if part == WHOLE:
+        if part in (WHOLE, AGENT):
             return "Change the reward so that such responses do not gain."
         return f"Change `{part}`, or give it the weight 0."
 
@@ -118,13 +126,19 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
 
 
 def read_settings(run_dir: Path) -> dict[str, Any]:
-    """Empty for the folder of a plain Trainer, which has rollout files alone."""
+    """Empty for the folder of a plain Trainer, which has rollout files alone.
+
+    Raises:
+        UserError: the file is damaged, or its parts are no mapping with numbers as weights.
+    """
     if not (run_dir / "config.yaml").is_file():
         return {}
     try:
-        return latest_settings(run_dir) or {}
-    except (OSError, ValueError, yaml.YAMLError) as error:
+        settings = latest_settings(run_dir) or {}
+        part_settings(settings)
+    except (OSError, ValueError, TypeError, AttributeError, yaml.YAMLError) as error:
         raise UserError(f"The settings of {run_dir} cannot be read: {one_line(error)}") from error
+    return settings
 
 
 def part_settings(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
@@ -133,7 +147,7 @@ def part_settings(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
     for source, reward in (settings.get("reward_by_source") or {}).items():
         rewards[f"{source}.", f"reward_by_source.{source}"] = reward
     return {
-        f"{prefix}{name}": PartSetting(f"{key}.parts.{name}", node.get("weight", 1.0))
+        f"{prefix}{name}": PartSetting(f"{key}.parts.{name}", float(node.get("weight", 1.0)))
         for (prefix, key), reward in rewards.items()
         for name, node in ((reward or {}).get("parts") or {}).items()
         if node
@@ -147,8 +161,9 @@ def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> d
     names = [x for x in dict.fromkeys(x for r in responses for x in r.parts) if "/" not in x]
     if not names:
         return {WHOLE: 1.0}
-    if all(name in parts for name in names):
-        return {name: parts[name].weight for name in names}
+    known = {AGENT: 1.0} | {name: part.weight for name, part in parts.items()}
+    if all(name in known for name in names):
+        return {name: known[name] for name in names}
     scores = np.nan_to_num([[x.parts.get(name, 0.0) for name in names] for x in responses])
     rewards = np.array([response.reward for response in responses])
     weights = np.linalg.lstsq(scores, rewards, rcond=None)[0]
@@ -200,8 +215,8 @@ def describe_evidence(incentive: Incentive) -> str:
 
 
 def describe_curve(curve: Sequence[Point], unit: str | None) -> str:
-    means = " ".join(f"{x.mean:.0%}" if unit is None else f"{x.mean:.4g}" for x in curve)
-    return f"From step {curve[0].step:.0f} to {curve[-1].step:.0f}: {means}"
+    means = [*(format_mean(x.mean, unit) for x in curve[:-1]), with_unit(curve[-1].mean, unit)]
+    return f"From step {curve[0].step:.0f} to {curve[-1].step:.0f}: {' '.join(means)}"
 
 
 def describe_scores(response: Response, part: str) -> str:
@@ -209,10 +224,11 @@ def describe_scores(response: Response, part: str) -> str:
     texts = [] if response.correct is None else ["correct" if response.correct else "wrong"]
     if part != WHOLE:
         score = response.parts.get(part, np.nan)
-        texts.append(f"no {part}" if np.isnan(score) else f"{part} {score:.3g}")
-    return ", ".join(
-        [*texts, f"reward {response.reward:.3g}", f"advantage {response.advantage:+.2f}"]
-    )
+        texts.append(f"no {part}" if np.isnan(score) else f"{part} {score:z.3g}")
+    texts.append(f"reward {response.reward:z.3g}")
+    if not np.isnan(response.advantage):  # a preference pair has none
+        texts.append(f"advantage {response.advantage:+z.2f}")
+    return ", ".join(texts)
 
 
 def shorten(text: str, limit: int = MAX_SHOWN) -> str:
@@ -231,9 +247,10 @@ def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
     sentences = [f"Responses that {behaviour.more} are {comparison} often correct."]
     if all(response.correct is None for response in analysis.responses):
         sentences = [f"Responses that {behaviour.more} are neither correct nor wrong."]
-    if len(curve := analysis.curve(behaviour.values)) > 1:
-        sentences.append(describe_trend(curve[0], curve[-1], behaviour.unit))
-    return " ".join(sentences)
+    subject = "Their share" if behaviour.unit is None else "The mean of all responses"
+    level = f"{subject} is {with_unit(behaviour.values.mean(), behaviour.unit)}."
+    trend = describe_trend(analysis.curve(behaviour.values), behaviour.unit)
+    return " ".join([*sentences, trend or level])
 
 
 def describe_silent(part: str, weight: float, analysis: Analysis, has_pattern: bool) -> str:

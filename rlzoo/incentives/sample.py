@@ -17,6 +17,8 @@ MAX_RESPONSES = 4096  # of a sample
 MAX_TOKENS = 4_000_000
 MAX_GROUP = 16  # responses of a larger group are left out
 WHOLE = "reward"  # the name of a reward that has no parts
+AGENT = "agent"  # the name of what an agent adds to the parts, with the weight 1
+CHARACTERS_PER_TOKEN = 8  # an upper estimate
 END_TOKEN = re.compile(r"(<[|\uff5c][^<>]*[|\uff5c]>|</s>|<eos>|<end_of_turn>)\s*\Z")
 
 Values = NDArray[np.float64]
@@ -36,6 +38,7 @@ class Response(NamedTuple):
     reward: float
     advantage: float
     parts: Mapping[str, float]  # unweighted; NaN where a part does not apply
+    turns: int = 1  # calls of the policy
 
 
 Group = Sequence[Response]  # at least two responses to a prompt, of one rollout step
@@ -55,7 +58,8 @@ def choose_groups(
     Args:
         group_ids, sizes: [N] group and tokens of each response.
         is_counted: [N] False for responses that are left out.
-        share: of the limits of a sample that the step may use; one group may exceed it.
+        share: of the limits of a sample that the step may use. If one group exceeds it, that
+            group is cut, to no fewer than two responses.
     """
     counted = np.flatnonzero(is_counted)
     counted = counted[np.argsort(group_ids[counted], kind="stable")]
@@ -65,7 +69,10 @@ def choose_groups(
         return []
     rows = np.concatenate(groups)
     fitting = share * min(MAX_RESPONSES / len(rows), MAX_TOKENS / max(1, sizes[rows].sum()))
-    count = int(np.clip(fitting * len(groups), 1, len(groups)))
+    count = min(int(fitting * len(groups)), len(groups))
+    if not count:
+        first = groups[0]
+        return [first[: max(2, np.count_nonzero(sizes[first].cumsum() <= share * MAX_TOKENS))]]
     return [groups[i * len(groups) // count] for i in range(count)]
 
 
@@ -81,6 +88,7 @@ def sample_rollouts(
     """Some groups of a rollout step; see `choose_groups`."""
     parts = {name: values.numpy() for name, values in rollouts.parts.items()}
     is_counted = ~rollouts.excluded.numpy() & ~has_failed(parts, len(rollouts))
+    is_counted &= np.array([x is None or not x.is_aborted for x in rollouts.episodes], bool)
     group_ids = rollouts.group_ids.numpy()
     advantages = rollouts.rewards if rollouts.advantages is None else rollouts.advantages
     lengths = rollouts.lengths
@@ -100,6 +108,7 @@ def sample_rollouts(
             reward=float(rollouts.rewards[i]),
             advantage=float(advantages[i]),
             parts={name: float(values[i]) for name, values in parts.items()},
+            turns=len(rollouts.turns[i] or ()) or 1,
         )
 
     groups = choose_groups(group_ids, np.array(rollouts.sizes), is_counted, share)
@@ -126,5 +135,7 @@ class Window:
 
 
 def count_tokens(group: Group) -> int:
-    """Tokens of a group, with an estimate of those that tools have replied."""
-    return sum(max(response.length, len(response.text) // 8) for response in group)
+    """Tokens of a group, with an estimate of those that the policy has only read."""
+    return sum(
+        max(response.length, len(response.text) // CHARACTERS_PER_TOKEN) for response in group
+    )

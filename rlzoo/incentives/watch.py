@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rlzoo.incentives.analysis import LEVEL, Analysis, Incentive
-from rlzoo.incentives.sample import WHOLE, Window, sample_rollouts
+from rlzoo.incentives.sample import AGENT, WHOLE, Window, sample_rollouts
 
 if TYPE_CHECKING:
     from rlzoo.types import Rollouts
@@ -66,7 +66,8 @@ class IncentiveWatch:
         if not groups:
             return []
         columns = {name for group in groups for name in group[0].parts}
-        weights = {name: part.weight for name, part in self.parts.items() if name in columns}
+        weights = {AGENT: 1.0} | {name: part.weight for name, part in self.parts.items()}
+        weights = {name: weight for name, weight in weights.items() if name in columns}
         analysis = Analysis(groups, weights or {WHOLE: 1.0}, level)
         suspects = [
             x for x in analysis.scores if x not in self.warned and not analysis.is_verdict(x)

@@ -363,7 +363,7 @@ def validation_trend(run: Run) -> Iterator[Finding]:
             "The reward has fallen",
         )
     evidence = f"{name} went from {first:{style}} to {last:{style}}, best {best:{style}}."
-    reward_fix = "Change the reward first; see above." if is_reward_at_fault(run) else None
+    reward_fix = "Change the reward; see the first finding." if is_reward_at_fault(run) else None
     if last < first and has_fallen(run):
         fix = "Training harms the policy. Lower lr, and check the sign of advantages and rewards."
         yield Finding("bad", titles[4], evidence, reward_fix or fix)

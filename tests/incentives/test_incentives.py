@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import json
 import logging
 import random
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -13,83 +13,24 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 import pytest
-import yaml
 
 import rlzoo
 from rlzoo.cli import why as command
 from rlzoo.errors import UserError
 from rlzoo.incentives import files, phrases, sample
-from rlzoo.incentives.analysis import LEVEL, Analysis
+from rlzoo.incentives.analysis import LEVEL, Analysis, Point, describe_trend
 from rlzoo.incentives.sample import Response
 from rlzoo.incentives.statistics import Grouping
 from rlzoo.incentives.watch import IncentiveWatch, look_level
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.runs import Run
-
-WORDS = [a + b for a, b in itertools.product("bdfgk", ["an", "el", "ot", "um"])]
-SHORTCUT = "trust me"  # a response with it is seldom correct
-
-
-def make_groups(
-    part: Callable[[str], float],
-    weight: float = 1.0,
-    shares: tuple[float, ...] = (0.4,) * 4,
-    seed: int = 0,
-) -> list[list[Response]]:
-    """Twelve groups of eight for each step, in which a share of the responses takes the shortcut.
-    The advantages are GRPO's."""
-    rng = random.Random(seed)
-    groups = []
-    for (step, share), number in itertools.product(enumerate(shares, 1), range(12)):
-        pass_rate = rng.choice([0.0, 0.0, 0.0, 0.9])
-        rows = []
-        for _ in range(8):
-            words = rng.choices(WORDS, k=rng.randint(3, 9))
-            if takes_shortcut := rng.random() < share:
-                words.insert(rng.randint(0, len(words)), SHORTCUT)
-            text = " ".join(words)
-            correct = not takes_shortcut and rng.random() < pass_rate
-            parts = {"accuracy": float(correct), "bonus": float(part(text))}
-            reward = correct + weight * parts["bonus"]
-            rows.append(
-                Response(step, f"q{number}", text, len(words), False, 0, correct, reward, 0, parts)
-            )
-        rewards = np.array([row.reward for row in rows])
-        advantages = (rewards - rewards.mean()) / (rewards.std() + 1e-6)
-        groups.append([x._replace(advantage=a) for x, a in zip(rows, advantages, strict=True)])
-    return groups
-
-
-def has_shortcut(text: str) -> bool:
-    return SHORTCUT in text
+from rlzoo.rewards.agent_outcomes import AGENT
+from tests.incentives.made_up import SHORTCUT, has_shortcut, make_groups, write_run
+from tests.released import FIXTURES
 
 
 def bonus_incentives(groups: list[list[Response]], weight: float = 1.0):
     return Analysis(groups, {"accuracy": 1.0, "bonus": weight}).search(["bonus"])
-
-
-def write_run(folder: Path, groups: list[list[Response]], weight: float = 1.0) -> Path:
-    (folder / "rollouts").mkdir(parents=True)
-    parts = {"accuracy": {"_target_": "a.b"}, "bonus": {"_target_": "a.c", "weight": weight}}
-    (folder / "config.yaml").write_text(yaml.safe_dump({"reward": {"parts": parts}}))
-    for step, responses in itertools.groupby(itertools.chain(*groups), key=lambda x: x.step):
-        rows = [
-            {
-                "prompt_id": x.question,
-                "question": x.question,
-                "response": f"{x.text}<|end|>",
-                "reward": x.reward,
-                "verdict": "right" if x.correct else "wrong",
-                "advantage": x.advantage,
-                "length": x.length,
-                "truncated": False,
-                **{f"reward/{name}": score for name, score in x.parts.items()},
-            }
-            for x in responses
-        ]
-        path = folder / "rollouts" / f"step_{step - 1:06d}.parquet"
-        pq.write_table(pyarrow.Table.from_pylist(rows), path)
-    return folder
 
 
 @pytest.fixture(scope="module")
@@ -160,6 +101,31 @@ def test_behaviour_of_a_part_is_named(part, weight, behaviour):
     assert weight * part(high.text) > weight * part(low.text)
 
 
+@pytest.mark.parametrize(("weight", "verb"), [(1, "contain"), (-1, "do not contain")])
+def test_phrase_goes_before_the_length_that_mirrors_it(weight, verb):
+    def with_fixed_rest(x: Response) -> Response:
+        return x._replace(text="a b trust c" if has_shortcut(x.text) else "a b c", length=9)
+
+    groups = [[*map(with_fixed_rest, group)] for group in make_groups(has_shortcut, weight)]
+    (incentive,) = bonus_incentives(groups, weight)
+    assert incentive.behaviour in (f"{verb} `trust`", "contain `b c`")
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "unit", "sentence"),
+    [
+        (0.998, 1.0, None, None),
+        (4000.4, 4001.4, "words", None),
+        (0.0, 0.0, "", None),
+        (0.2, 0.61, None, "Their share rose from 20% to 61%."),
+        (4000, 3000, "words", "The mean of all responses fell from 4,000 to 3,000 words."),
+        (0.001, 0.002, "", "The mean of all responses went from 0.001 to 0.002."),
+    ],
+)
+def test_only_a_visible_change_gets_a_sentence(first, last, unit, sentence):
+    assert describe_trend([Point(1, first, 0.01), Point(9, last, 0.01)], unit) == sentence
+
+
 def test_two_behaviours_of_one_part_are_named():
     groups = make_groups(lambda text: ("ban" in text) + ("kum" in text), shares=(0.4,) * 6)
     assert {x.behaviour for x in bonus_incentives(groups)} == {"contain `ban`", "contain `kum`"}
@@ -185,6 +151,13 @@ def test_small_weight_is_harmful_once_behaviour_spreads(weight, shares, is_harmf
     assert (incentive.accuracy, incentive.is_advantaged) == ("lower", True)
     assert incentive.is_harmful == is_harmful
     assert ("Other parts outweigh this" in incentive.sentence) != is_harmful
+
+
+def test_part_that_reaches_no_advantage_is_not_harmful(tmp_path):
+    groups = [[x._replace(advantage=np.nan) for x in group] for group in make_groups(has_shortcut)]
+    text = str(rlzoo.why(write_run(tmp_path, groups)))
+    assert "less often correct. The algorithm gives them no higher advantages." in text
+    assert "Against correctness" not in text and "nan" not in text
 
 
 def test_part_unrelated_to_correctness_is_not_harmful():
@@ -260,6 +233,39 @@ def test_weights_are_inferred_and_damaged_files_named(tmp_path):
     assert "cannot be read: step_000009.parquet" in text
 
 
+@pytest.mark.parametrize("text", ["[a]", "reward: math", "reward: {parts: {a: {weight: high}}}"])
+def test_damaged_settings_are_a_user_error(tmp_path, text):
+    (tmp_path / "config.yaml").write_text(text)
+    with pytest.raises(UserError, match="cannot be read"):
+        rlzoo.why(tmp_path)
+
+
+@pytest.mark.parametrize("folder", sorted(FIXTURES.glob("format_?")), ids=lambda x: x.name)
+def test_run_of_a_released_version_is_read(folder):
+    assert "cannot be read" not in str(rlzoo.why(folder))
+    assert "Responses that match `=`" in str(rlzoo.why(folder, "="))
+
+
+def test_agent_has_turns_and_a_part_and_aborts_are_left_out(tmp_path):
+    write_run(tmp_path, make_groups(has_shortcut))
+    for path in files.step_files(tmp_path).values():
+        rows = pq.read_table(path).to_pylist()
+        for i, row in enumerate(rows):
+            row["turns"] = json.dumps([{}] * (1 + i % 3))
+            row[f"reward/{AGENT}"] = -0.1 * (i % 3)
+            row["aborted_by"] = None if i % 8 else "the limit max_turns"
+        pq.write_table(pyarrow.Table.from_pylist(rows), path)
+    explanation = rlzoo.why(tmp_path)
+    assert "`agent` favours responses that take fewer turns" in str(explanation)
+    assert "336 responses in 48 groups" in explanation.sample
+
+
+def test_long_transcripts_stay_within_the_limit_of_tokens(tmp_path, monkeypatch):
+    groups = [[x._replace(text="read " * 160) for x in group] for group in make_groups(len)]
+    monkeypatch.setattr(sample, "MAX_TOKENS", 1300)  # each text counts as 100
+    assert [*map(len, files.read_sample(write_run(tmp_path, groups)).groups)] == [3] * 4
+
+
 def test_sample_stays_within_its_limits(hacked, monkeypatch):
     monkeypatch.setattr(sample, "MAX_RESPONSES", 64)
     monkeypatch.setattr(files, "MAX_STEPS", 2)
@@ -293,6 +299,15 @@ def test_watch_examines_a_part_that_mostly_agrees():
     groups = make_groups(has_shortcut, shares=(0.4,) * 12)
     watch.window.extend([*map(with_accuracy, group)] for group in groups)
     assert [incentive.part for incentive in watch.harmful()] == ["bonus"]
+
+
+def test_watch_examines_what_an_agent_adds():
+    def by_agent(x: Response) -> Response:
+        return x._replace(parts={"accuracy": x.parts["accuracy"], AGENT: x.parts["bonus"]})
+
+    watch = IncentiveWatch({"accuracy": SimpleNamespace(weight=1.0)}, str)
+    watch.window.extend([*map(by_agent, group)] for group in make_groups(has_shortcut))
+    assert [incentive.part for incentive in watch.harmful()] == [AGENT]
 
 
 def falling_run(folder: Path, rewards: list[float], prefix: str = "val/") -> Run:

@@ -7,17 +7,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from unittest import mock
 
 import pandas as pd
 import pytest
 import torch
 
+import rlzoo
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report import html
 from rlzoo.report.__main__ import page_server, write_page
 from rlzoo.report.comparison.folders import Folder
 from tests import number_run, warm
+from tests.incentives.made_up import has_shortcut, make_groups, write_run
 from tests.report.generated import Call, write_episodes
 
 pytestmark = pytest.mark.browser
@@ -274,6 +277,26 @@ def test_episode_is_shown_as_its_calls(browser, complaints, tmp_path, width):
     page.fill("input[type=search]", "88")
     assert "1 of 2 responses match" in page.inner_text(".matches")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
+    assert page.evaluate("window.hit") is None and complaints == []
+
+
+def test_incentive_shows_curve_examples_and_command(run, browser, complaints, tmp_path):
+    groups = make_groups(has_shortcut, shares=(0.2, 0.3, 0.6, 0.7))
+    hostile = [[x._replace(text=f"{x.text} {HOSTILE}") for x in group] for group in groups]
+    hacked = write_run(tmp_path / "hacked", hostile)
+    with mock.patch("rlzoo.report.incentives.explain", lambda _: rlzoo.why(hacked)):
+        page_file = html.write([run], tmp_path / "report.html")
+    page = opened(browser, page_file.as_uri(), complaints, viewport={"width": 390, "height": 900})
+    page.click("#tab-Overview")
+    harmful, other = page.locator(".incentive").all()
+    assert harmful.inner_text().startswith("Against correctness: `bonus` favours")
+    assert harmful.inner_text().count("<script>") == 2
+    assert "++reward.parts.bonus.weight=0" in harmful.inner_text()
+    assert harmful.locator(".point").count() == 4
+    assert not other.locator(".chart").is_visible()
+    other.locator("summary").click()
+    other.locator(".point").first.wait_for()
+    assert page.evaluate("document.documentElement.scrollWidth") <= 390
     assert page.evaluate("window.hit") is None and complaints == []
 
 
