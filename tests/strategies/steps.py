@@ -97,7 +97,10 @@ DISTILLED = [  # by another model, or by the policy with another prompt
     Case("sdpo", parts=2),
     Case("hdpo", parts=2, rights=1),
 ]
-EPISODES = Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),))  # some in pieces
+EPISODES = [  # some are in pieces, unless the loss reads whole responses
+    Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),)),
+    *(Case(algo, parts=8, episodes=True) for algo in ("ppo", "opd", "gspo", "iterative_dpo")),
+]
 # Where the optimizer lies is all that is other: parts, groups, adapters, a step that is skipped.
 OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora or case.poison]
 
@@ -105,14 +108,14 @@ OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora
 def cases_of(strategy: str) -> list[Case]:
     if strategy == "zero3_offload":
         return OFFLOADED
-    episodes = [EPISODES] * (strategy in ("fsdp", "zero2", "zero3"))
+    episodes = EPISODES if strategy == "zero2" else EPISODES[:1] * (strategy in ("fsdp", "zero3"))
     return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3")) + episodes
 
 
 # 31 / 600 of the gradient are in microbatches that bfloat16 loses one by one.
 HALF = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed", lopsided=True)
 FACTOR = 1 / 600
-ALL_CASES = [*CASES, *DISTILLED, HALF, EPISODES]
+ALL_CASES = [*CASES, *DISTILLED, HALF, *EPISODES]
 
 
 class OneStep(lightning.LightningDataModule):
@@ -148,6 +151,9 @@ class OneStep(lightning.LightningDataModule):
             assert rollouts.needs_forward.sum() == (10 if self.case.every_response else 3)
         if self.case.parts > 1 and self.case.rights > 1:
             assert all(len(update.microbatches) > 1 for update in updates)
+        if self.case.episodes:  # the passes of the ranks have different numbers of sequences
+            counts = tuple(len(x.read_sequences().lengths) for x in updates[0].microbatches)
+            assert len({*distributed.all_gather(counts)}) == self.trainer.world_size
         for batch in updates[0].microbatches if self.case.poison else []:
             batch.advantages = batch.advantages * float("nan")
         if self.case.lopsided:
