@@ -151,7 +151,7 @@ def test_a_model_on_the_hub_is_identified_by_its_commit(tmp_path):
     assert re.fullmatch(f"{name}@[0-9a-f]{{40}}", weights)
     (tmp_path / CONDITIONS).write_text(json.dumps({"weights": f"{name}@None"}))  # as in 0.3.0
     open_folder(tmp_path, {"weights": weights})
-    with pytest.raises(UserError, match="generated with weights="):
+    with pytest.raises(UserError, match="other settings or code: weights="):
         open_folder(tmp_path, {"weights": f"other{weights}"})
 
 

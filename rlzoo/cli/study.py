@@ -18,7 +18,8 @@
     label      column of the variants in the tables; default: variant
     drift      whether to measure entropy and KL to the initial policy; default: true
 
-Finished runs are not repeated, interrupted ones are resumed, and failed ones are retried. The table
+Finished runs are not repeated, interrupted ones are resumed, and failed ones are retried. Runs that
+were made with other settings, data or code are named and refused (`--changed`). The table
 (Markdown, LaTeX, CSV) and the figure of all finished runs are written after each run, and an HTML
 page (`rlzoo report`) at the end. On a cluster, each run can be a job:
 
@@ -46,6 +47,7 @@ from types import FrameType
 import psutil
 import torch
 
+from rlzoo.cli.study_changes import changed_jobs, describe_jobs, handle_changes, record_start
 from rlzoo.cli.study_evaluation import Evaluation, plan_evaluation
 from rlzoo.cli.study_output import StudyOutput, has_ended
 from rlzoo.cli.study_variants import Job, Variant, read_study
@@ -95,12 +97,9 @@ def run_all(
         The failed jobs.
 
     Raises:
-        UserError: a finished run has other settings.
         KeyboardInterrupt: after Ctrl-C, when the current runs have saved.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    for job in jobs:
-        check_settings(job, folder / job.name)
     slots: SimpleQueue[int] = SimpleQueue()
     for slot in range(max_parallel):
         slots.put(slot)
@@ -169,21 +168,6 @@ def run_in_threads(
         raise KeyboardInterrupt
 
 
-def check_settings(job: Job, run_dir: Path) -> None:
-    """Raises a UserError if a finished run had other settings than its variant has now."""
-    file = Path(f"{run_dir}.overrides")
-    if not has_ended(run_dir) or not file.exists():
-        return
-    old, new = (text.splitlines() for text in (file.read_text(), job.settings))
-    if sorted(old) != sorted(new):
-        removed = " ".join(text for text in old if text not in new) or "fewer overrides"
-        added = " ".join(text for text in new if text not in old) or "fewer overrides"
-        raise UserError(
-            f"{run_dir} was run with {removed}, but {job.variant.name} now has {added}. Rename the"
-            " variant, or remove that directory."
-        )
-
-
 def run(
     job: Job,
     run_dir: Path,
@@ -199,7 +183,7 @@ def run(
     start = partial(run_module, job, run_dir, slot, prefix)
     overrides = job.variant.overrides
     if not has_ended(run_dir):
-        Path(f"{run_dir}.overrides").write_text(job.settings)
+        record_start(job, run_dir)
         position = f"seed={job.seed}", f"run_dir={texts.text(str(run_dir))}"
         if code := start("rlzoo.run", *overrides, *position, "num_threads=1", "ckpt_path=auto"):
             return code
@@ -250,6 +234,12 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--runs", type=Path, help="folder for run directories; default: outputs/NAME")
     add("--retries", type=int, default=1, help="how often a failed run is resumed")
     add("--keep", action="store_true", help="do not repeat runs that are in results.csv")
+    add(
+        "--changed",
+        choices=("refuse", "rerun", "keep"),
+        default="refuse",
+        help="what to do with runs that were made with other settings, data or code",
+    )
     add("--against", choices=COST_NAMES, help="the cost in table and figure")
     add_figure_arguments(parser)
     args = parser.parse_args(argv)
@@ -260,18 +250,13 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
-    """The jobs of any seed whose runs have ended.
-
-    Raises:
-        UserError: see `check_settings`.
-    """
+    """The jobs of any seed whose runs have ended."""
     by_folder = {variant.folder: variant for variant in variants}
     jobs = []
     for run_dir in filter(has_ended, sorted(runs.glob("*/"))):
         folder, _, seed = run_dir.name.rpartition("_")
         if folder in by_folder and seed.isdecimal():
             jobs.append(Job(by_folder[folder], int(seed)))
-            check_settings(jobs[-1], run_dir)
     return jobs
 
 
@@ -285,10 +270,11 @@ def main(argv: Sequence[str]) -> None:
     runs = args.runs or Path("outputs") / args.folder.resolve().name
     requested = [Job(variant, seed) for seed in parse_seeds(args.seeds) for variant in selected]
     jobs = list(dict.fromkeys([*requested, *finished_jobs(study.variants, runs)]))
+    changed = handle_changes(jobs, runs, args.changed)
     figure = FigureOptions(args.columns, args.xlabel, args.ylabel)
     output = StudyOutput(study, jobs, args.folder, runs, evaluation, figure)
     if args.keep or args.only:
-        output.read_stored(without=[] if args.keep else requested)
+        output.read_stored(without=[*changed, *([] if args.keep else requested)])
     output.read_runs()
     missing = [job for job in jobs if job.variant in selected and output.lacks(job)]
     max_parallel = args.jobs or default_parallel(selected)
@@ -299,6 +285,11 @@ def main(argv: Sequence[str]) -> None:
     prefix = shlex.split(args.through)
     failed = run_all(missing, runs, max_parallel, args.retries, output.add, prefix, evaluation)
     output.finish()
+    if args.changed != "keep" and (changed := changed_jobs(jobs, runs)):
+        raise UserError(
+            "Settings, data or code were changed while the study ran, so the table may mix two"
+            f" versions:\n{describe_jobs(changed)}\nAdd --changed rerun to repeat these runs."
+        )
     if failed:
         sys.exit(f"{len(failed)} runs failed: fix them, and run the same command again.")
 

@@ -1,12 +1,14 @@
 """`eval:` of a study: the evaluation of each run's final policy on held-out questions."""
 
-import hashlib
+import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from rlzoo.cli.evaluate import command_overrides, configuration
+from rlzoo.config.fingerprint import file_digests, make_fingerprint, short_digest
+from rlzoo.config.names import to_container
 from rlzoo.config.suite_files import suite_name
 from rlzoo.config.texts import text
 from rlzoo.data.files import find_files, has_splits
@@ -20,15 +22,16 @@ REQUEST = "request.txt"  # in the folder of an evaluation
 
 class Evaluation(NamedTuple):
     overrides: tuple[str, ...]  # of `rlzoo evaluate`
-    files: tuple[str, ...]  # a digest of each local file of questions
+    files: tuple[str, ...]  # a digest of each local file of questions, and of the user's code
     suites: dict[str, str]  # see `StudyIndex`
 
     @property
     def folder(self) -> str:
         """In a run directory. Other suites or another k add to its responses. Other sampling has
-        another folder, and so have other files, whose reference answers may have changed."""
+        another folder, and so have other files or other code, which may change the scores."""
         sampling = [x for x in self.overrides if not KEEPS_RESPONSES.match(x)]
-        return f"evaluation/study-{digest(' '.join(sorted([*sampling, *self.files])).encode())}"
+        content = " ".join(sorted([*sampling, *self.files]))
+        return f"evaluation/study-{short_digest(content.encode())}"
 
     def arguments(self, run_dir: Path) -> list[str]:
         is_exported = (run_dir / "policy").exists()  # else the run stands for its best weights
@@ -36,7 +39,11 @@ class Evaluation(NamedTuple):
         return [*self.overrides, f"model={model}", f"run_dir={text(str(run_dir / self.folder))}"]
 
     def is_done(self, run_dir: Path) -> bool:
-        return (run_dir / self.folder / FIGURES).exists()
+        """Whether it has figures, and no response that is yet to be graded."""
+        file = run_dir / self.folder / FIGURES
+        if not file.exists():
+            return False
+        return not any(suite.get("ungraded") for suite in json.loads(file.read_bytes()).values())
 
     def forget_other_request(self, run_dir: Path) -> None:
         """Removes the figures of other suites or another k. Their responses stay."""
@@ -46,10 +53,6 @@ class Evaluation(NamedTuple):
             file.with_name(FIGURES).unlink(missing_ok=True)
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(request, "utf-8")
-
-
-def digest(content: bytes) -> str:
-    return hashlib.blake2b(content, digest_size=4).hexdigest()
 
 
 def plan_evaluation(items: Sequence[str]) -> Evaluation:
@@ -68,13 +71,17 @@ def plan_evaluation(items: Sequence[str]) -> Evaluation:
             f"eval: {list(items)} must name its suites or files once, such as [heldout.jsonl,"
             f" math500, k=8], and set none of {', '.join(SET_BY_STUDY)}."
         )
-    suites = configuration(command_overrides(overrides)).eval
+    cfg = configuration(command_overrides(overrides))
+    suites = cfg.eval
     paths = {name: suite.path for name, suite in suites.items() if suite.path}
     try:
-        files = [x for path in paths.values() if not has_splits(path) for x in find_files(path)]
+        for path in paths.values():
+            if not has_splits(path):
+                find_files(path)
     except UserError as error:
         raise UserError(f"eval: {str(error).removeprefix('data.path=')}") from error
-    digests = [digest(file.read_bytes()) for file in files]
+    fingerprint = make_fingerprint(to_container(cfg, resolve=True), cfg.run_dir)
+    digests = file_digests(fingerprint).values()
     name = suite_name(paths.get("file", "file"))
     titles = {"file": name} if "file" in suites and name not in suites else {}
     return Evaluation(tuple(overrides), tuple(digests), titles)

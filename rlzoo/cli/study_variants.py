@@ -80,11 +80,6 @@ class Job(NamedTuple):
         """Identifies the run in the tables."""
         return self.variant.values, self.seed
 
-    @property
-    def settings(self) -> str:
-        """An override per line, as in the file beside the run directory."""
-        return "\n".join((*self.variant.overrides, f"seed={self.seed}", ""))
-
 
 def read_study(folder: Path) -> Study:
     """Reads and checks `variants.yaml`."""

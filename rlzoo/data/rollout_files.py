@@ -85,15 +85,19 @@ class RolloutWriter:
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
     """Writes one row per rollout, in order. The file is complete or absent."""
+    table = rollouts_table(rollouts, tokenizer)
+    with atomic_write(path) as partial:
+        pyarrow.parquet.write_table(table, partial)
+
+
+def rollouts_table(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> pyarrow.Table:
     # Every column has a declared type: readers of a folder take the types of its first file, which
     # may have no rows, or only missing values.
     columns = prompt_columns(rollouts) | derived_columns(rollouts, tokenizer)
     for name, value in rollouts.present_fields().items():
         if column := FIELDS[name].column:
             columns |= to_columns(FIELDS[name], column, value, len(rollouts))
-    table = pyarrow.table({name: columns[name] for name in sorted(columns, key=column_position)})
-    with atomic_write(path) as partial:
-        pyarrow.parquet.write_table(table, partial)
+    return pyarrow.table({name: columns[name] for name in sorted(columns, key=column_position)})
 
 
 def column_position(column: str) -> int:

@@ -11,6 +11,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.config.fingerprint import WEIGHT_FILES, weights_digest
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
@@ -32,8 +33,6 @@ RUN_WEIGHTS = {  # what a run directory has of its policy, in order of preferenc
     "checkpoints/best.ckpt": "the best checkpoint, since the run has not ended",
     "checkpoints/last.ckpt": "the last checkpoint, since the run has not ended",
 }
-WEIGHT_FILES = (".safetensors", ".bin", ".pt", ".distcp")
-NUM_BLOCKS = 1024  # of a file that its digest depends on
 
 
 class ModelSource(NamedTuple):
@@ -45,9 +44,7 @@ class ModelSource(NamedTuple):
     run: DictConfig | ListConfig = DictConfig({})  # settings of the run that trained it, if known
 
     def weights_id(self, trust_remote_code: bool = False) -> str:
-        """Identifies the weights: the commit on the hub, or a digest of the size of each file and
-        of blocks from all over it. To read whole files takes seconds per GB, and an update changes
-        weights everywhere."""
+        """Identifies the weights: the commit on the hub, or a digest of their files."""
         source = Path(self.init_from or model_directory(self.path)).resolve()
         if not source.exists():
             load_config(self.path, trust_remote_code)  # which explains why a model is missing
@@ -58,13 +55,7 @@ class ModelSource(NamedTuple):
             files = [file for file in source.rglob("*") if file.suffix in WEIGHT_FILES]
         digest = hashlib.blake2b(digest_size=8)
         for file in sorted(files):
-            size = file.stat().st_size
-            blocks = hashlib.blake2b(str(size).encode(), digest_size=16)
-            with file.open("rb") as stream:
-                for i in range(NUM_BLOCKS):
-                    stream.seek(size * i // NUM_BLOCKS)
-                    blocks.update(stream.read(4096))
-            digest.update(blocks.digest())
+            digest.update(weights_digest(file))
         return digest.hexdigest()
 
 

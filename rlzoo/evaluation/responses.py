@@ -7,11 +7,14 @@ same files.
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
+import pyarrow
 import pyarrow.parquet as pq
 import torch
 from torch import Tensor
@@ -20,15 +23,26 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.callbacks.source_metrics import failed_episodes, prompt_rewards
 from rlzoo.data.rollout_files import (
     MEDIA,
+    ROW,
     RolloutWriter,
     answer_spans,
     column_names,
     read_rollouts,
+    rollouts_table,
     write_rollouts,
 )
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError, atomic_write
-from rlzoo.evaluation.scores import CURRENT, read_columns, read_graded, response_files
+from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
+from rlzoo.evaluation.conditions import REWARD, describe_changes
+from rlzoo.evaluation.scores import (
+    CURRENT,
+    Ungraded,
+    find_ungraded,
+    read_columns,
+    read_graded,
+    response_files,
+)
 from rlzoo.models.tokenizer import response_text
 from rlzoo.ranks import all_gather, world
 from rlzoo.rewards.base import Verdict
@@ -36,10 +50,11 @@ from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.tasks.grading import ENTRY, TaskPool
-from rlzoo.types import Episode, InputKey, Prompt
+from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
 from rlzoo.types.prompts import to_bytes
 
-CONDITIONS = "_about.json"  # what the responses of a folder depend on
+log = logging.getLogger(__name__)
+
 PER_FILE = 1024  # responses of each rank in a file, which is what a kill can lose
 STREAM = "val"  # whose seeds training and pilots do not use
 
@@ -82,6 +97,7 @@ class StoredResponses(NamedTuple):
 
     counts: dict[str, int]  # responses by question id
     digests: dict[str, str]  # of the prompt's input key and the reference answer, by question id
+    rows: dict[str, str]  # the columns of the source as JSON, by question id
     lengths: list[int]  # tokens of each response
     next_file: int  # its number
 
@@ -146,7 +162,7 @@ def generate_missing(
     about: Mapping[str, Any] | None = None,
     per_file: int = PER_FILE,
 ) -> None:
-    """Generates and scores the responses that a folder lacks; collective.
+    """Generates and scores the responses that a folder lacks or has ungraded; collective.
 
     Response i to a question does not depend on whether it is generated at once, after a kill, or
     with a larger `num_responses` later, except for rounding errors of the engine.
@@ -166,7 +182,16 @@ def generate_missing(
     rank, num_ranks = world()
     writer = RolloutWriter()
     number = stored.next_file
-    missing = find_missing(prompts, num_responses, stored, folder)
+    ungraded = on_first_rank(lambda: find_ungraded(folder, stored.counts, num_responses))
+    ungraded_ids = {x.response.prompt_id for responses in ungraded.values() for x in responses}
+    repeated: dict[str, Prompt] = {}
+
+    def remember(prompt: Prompt) -> Prompt:
+        if prompt.id in ungraded_ids:
+            repeated[prompt.id] = prompt
+        return prompt
+
+    missing = find_missing(map(remember, prompts), num_responses, stored, folder)
     try:
         for batch in batch_questions(missing, per_file * num_ranks):
             batch_prompts, counts, first = zip(*batch, strict=True)
@@ -181,16 +206,60 @@ def generate_missing(
             number += 1
     finally:
         writer.wait()
+    for path, responses in ungraded.items():
+        if responses := [x for x in responses if x.response.prompt_id in repeated]:
+            if rank == 0:
+                log.info(f"{path}: {len(responses):,} ungraded responses are tried again.")
+            replace_ungraded(generator, repeated, params, path, responses)
+
+
+def replace_ungraded(
+    generator: RolloutGenerator,
+    prompts: Mapping[str, Prompt],
+    params: SamplingParams,
+    path: Path,
+    ungraded: Sequence[Ungraded],
+) -> None:
+    """Generates the ungraded responses of a file again, with their seeds; collective.
+
+    The stored text would not do: the episode of an environment is gone, or has failed.
+
+    Args:
+        prompts: by id.
+    """
+    requests = [x.group if generator.reward.grouped else x.response for x in ungraded]
+    requests = list(dict.fromkeys(requests))
+    rollouts = generator.generate(
+        [prompts[x.prompt_id] for x in requests],
+        [x.size for x in requests],
+        STREAM,
+        0,
+        params=params,
+        earlier=[x.first for x in requests],
+    )
+    if world()[0] != 0:
+        return
+    old = pq.read_table(path)
+    order = np.arange(len(old))
+    replaced = [row for x in requests for row in range(x.row, x.row + x.size)]
+    order[replaced] = len(old) + np.arange(len(replaced))
+    tables = [old, rollouts_table(rollouts, generator.tokenizer)]
+    with atomic_write(path) as partial:
+        pq.write_table(
+            pyarrow.concat_tables(tables, promote_options="default").take(order), partial
+        )
 
 
 def is_complete(
-    prompts: Iterable[Prompt], num_responses: int, folder: Path, conditions: Mapping[str, Any]
+    prompts: Sequence[Prompt], num_responses: int, folder: Path, conditions: Mapping[str, Any]
 ) -> bool:
-    """Whether a folder has all responses; collective. Raises the errors of `generate_missing`."""
+    """Whether a folder has all responses, and none of them is ungraded; collective. Raises the
+    errors of `generate_missing`."""
 
     def check() -> bool:
         stored = open_folder(folder, conditions)
-        return not any(find_missing(prompts, num_responses, stored, folder))
+        missing = [*find_missing(prompts, num_responses, stored, folder)]
+        return not missing and not find_ungraded(folder, {x.id for x in prompts}, num_responses)
 
     return on_first_rank(check)
 
@@ -267,31 +336,31 @@ def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
         with atomic_write(path) as temporary:
             temporary.write_text(json.dumps(new, indent=2) + "\n")
     old = json.loads(path.read_text())
-    if old.get("weights") == f"{str(new.get('weights')).partition('@')[0]}@None":
-        old["weights"] = new["weights"]  # rlzoo 0.3.0 stored no commit of a model on the hub
-    changed = [name for name in {**old, **new} if old.get(name) != new.get(name)]
-    if changed:
-        changes = "; ".join(f"{name}={old.get(name)}, now {new.get(name)}" for name in changed)
+    if changes := describe_changes(old, new):
         raise UserError(
-            f"{folder} has responses that were generated with {changes}. Set another run_dir, or"
-            " restore these settings. If only the reward has changed, rescore=DIR scores the"
-            " existing responses again."
+            f"{folder} has responses that were made with other settings or code:"
+            f" {'; '.join(changes)}. Set another run_dir, or undo the changes. If only the reward"
+            " has changed, rescore=DIR scores the existing responses again."
         )
     files = response_files(folder)
     next_file = 1 + int(files[-1].stem.removeprefix("part_")) if files else 0
     columns = ("prompt_id", "answer", "prompt_ids", "length")
-    responses = read_columns(folder, *columns, optional=[MEDIA]).to_pandas()
+    is_released = REWARD in new and REWARD not in old  # rlzoo 0.3.0 rewrote curated rows
+    optional = [MEDIA] if is_released else [MEDIA, ROW]
+    responses = read_columns(folder, *columns, optional=optional).to_pandas()
     questions = responses.drop_duplicates("prompt_id").reindex(
-        columns=[*columns, MEDIA], fill_value=""
+        columns=[*columns, MEDIA, ROW], fill_value=""
     )
+    questions = questions.fillna({MEDIA: "", ROW: ""})
     return StoredResponses(
         responses["prompt_id"].value_counts().to_dict(),
         {
             row.prompt_id: question_digest(
                 row.answer, InputKey(tuple(row.prompt_ids), row.media_hash)
             )
-            for row in questions.fillna({MEDIA: ""}).itertuples()
+            for row in questions.itertuples()
         },
+        dict(zip(questions["prompt_id"], questions[ROW], strict=True)),
         responses["length"].tolist(),
         next_file,
     )
@@ -308,8 +377,25 @@ def find_missing(
                 " reference answer: the prompt template, the tokenizer or the data has changed. Set"
                 " another run_dir."
             )
+        if count and (column := changed_column(stored.rows[prompt.id], prompt)):
+            raise UserError(
+                f"{folder} has responses to {prompt.id!r} with another value of {column!r}, which"
+                " a reward or a table may read: the data has changed. Set another run_dir."
+            )
         if count < num_responses:
             yield prompt, num_responses - count, count
+
+
+def changed_column(stored_row: str, prompt: Prompt) -> str | None:
+    """A column that has another value than when the responses to a prompt were stored."""
+    if not stored_row or prompt.grader is not None:  # a task derives its row from the question
+        return None
+    old = json.loads(stored_row)
+    new = json.loads(json.dumps(dict(prompt.row), default=str))
+    for name in sorted((old.keys() & new.keys()) | {ACCEPTED, TOLERANCE}):
+        if json.dumps(old.get(name), sort_keys=True) != json.dumps(new.get(name), sort_keys=True):
+            return str(name)
+    return None
 
 
 def batch_questions(missing: Iterable[Missing], size: int) -> Iterator[list[Missing]]:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch.distributed as dist
 from lightning.fabric import Fabric
@@ -18,13 +19,17 @@ from rlzoo.assembly.rewards import as_reward
 from rlzoo.assembly.templates import resolve_template
 from rlzoo.cluster.processes import check_processes, cluster_plugins, is_first, why_no_cuda
 from rlzoo.config.answers import accept_missing_answers, reads_answers
+from rlzoo.config.changes import change_rule
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.fingerprint import make_fingerprint
+from rlzoo.config.names import to_container
 from rlzoo.config.settings import freeze
 from rlzoo.data.environment import Environment, context_tokens, make_environment
 from rlzoo.data.lazy import check_same_on_ranks
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
+from rlzoo.evaluation.conditions import GENERATION, REWARD
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
 from rlzoo.evaluation.responses import (
@@ -50,11 +55,13 @@ from rlzoo.memory.fitting import resolve_engine_auto
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import template_in, trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
+from rlzoo.values import leaves
 
 log = logging.getLogger(__name__)
 
 EVALUATION_TIMEOUT = timedelta(days=1)  # ranks wait for the slowest; a dead one is noticed at once
-NOT_IN_VERDICTS = (  # settings of a reward that cannot change a verdict from wrong to correct
+# Settings of a reward and of an environment that are not in their `SUMMARIES`
+NOT_IN_VERDICTS = (
     "_target_",
     "weight",
     "wrong",
@@ -66,7 +73,6 @@ NOT_IN_VERDICTS = (  # settings of a reward that cannot change a verdict from wr
     "memory_mb",
     "max_answer_chars",
 )
-# Settings of an environment that change no response
 NOT_IN_RESPONSES = ("_target_", "seconds", "threads", "max_episodes", "max_failures")
 TOKENIZER = "tokenizer"  # folder with the tokenizer that decodes the responses
 
@@ -142,9 +148,7 @@ def generate_responses(
     """Generates and stores the missing responses of all suites; collective."""
     run_dir = Path(cfg.run_dir)
     about = {"weights": weights_id, "dtype": cfg.model.dtype, "engine": cfg.engine._target_}
-    about |= reward_conditions(cfg)
-    if environment is not None:
-        about["environment"] = describe_node(cfg.environment, NOT_IN_RESPONSES)
+    about |= reward_conditions(cfg) | generation_conditions(cfg)
     missing = []
     for name, suite in suites.items():
         conditions = response_conditions(suite.params, cfg.seed, about)
@@ -223,8 +227,19 @@ def suite_has_answers(name: str, node: DictConfig) -> bool:
         return has_answers(make_suite(name, node).questions(name))
 
 
-def reward_conditions(cfg: DictConfig) -> dict[str, str | None]:
-    """The settings and the package version that verdicts depend on."""
+def generation_conditions(cfg: DictConfig) -> dict[str, Any]:
+    """What responses depend on of the environment and the engine."""
+    engine = leaves(to_container(cfg.engine, resolve=True), "engine")
+    settings = {key: value for key, value in engine if change_rule(key, None) == "weights"}
+    summary = {}
+    if cfg.environment is not None:
+        settings["environment"] = to_container(cfg.environment, resolve=True)
+        summary["environment"] = describe_node(cfg.environment, NOT_IN_RESPONSES)
+    return summary | {GENERATION: make_fingerprint(settings, cfg.run_dir)}
+
+
+def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
+    """The settings, the code and the package version that scores depend on."""
     verdict = cfg.reward.get("verdict")
     names = [verdict] if isinstance(verdict, str) else verdict or ()
     judge = []
@@ -234,6 +249,7 @@ def reward_conditions(cfg: DictConfig) -> dict[str, str | None]:
         "judge": " ".join(judge),
         "truncated": cfg.reward.get("truncated"),
         "math-verify": installed("math-verify"),
+        REWARD: make_fingerprint({"reward": to_container(cfg.reward, resolve=True)}, cfg.run_dir),
     }
 
 

@@ -2,7 +2,9 @@
 
 import json
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Container, Sequence
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,6 +25,20 @@ class Scores(NamedTuple):
     # `reward`; with verdicts also `avg` and `pass`; `unscored`, if these leave out any response
     by_question: dict[str, dict[str, float]]
     k: int  # responses to each question
+
+
+class ResponseRange(NamedTuple):
+    """Consecutive responses to a question in a file."""
+
+    prompt_id: str
+    row: int  # of the first one in the file
+    first: int  # its index among all responses to the question
+    size: int
+
+
+class Ungraded(NamedTuple):
+    response: ResponseRange  # alone
+    group: ResponseRange  # with those that were scored together with it
 
 
 def suite_folder(run_dir: Path, suite: str) -> Path:
@@ -69,6 +85,25 @@ def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
     for name in {*FAILURES} & {*table.column_names}:
         ungraded |= np.array([x not in (None, False) for x in table[name].to_pylist()], bool)
     return table.select(columns).append_column("ungraded", pyarrow.array(ungraded))
+
+
+def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[Ungraded]]:
+    """The ungraded ones among the first k responses to some questions, by file."""
+    rows = iter(read_graded(folder, "prompt_id").to_pylist())
+    earlier = Counter[str]()  # responses in the files before
+    ungraded: dict[Path, list[Ungraded]] = {}
+    for path in response_files(folder):
+        in_file = enumerate(islice(rows, pq.read_metadata(path).num_rows))
+        for id_, members in groupby(in_file, lambda item: item[1]["prompt_id"]):
+            flags = {row: cells["ungraded"] for row, cells in members}
+            group = ResponseRange(id_, min(flags), earlier[id_], len(flags))
+            earlier[id_] += len(flags)
+            for index, row in enumerate(flags, group.first):
+                if flags[row] and index < k and id_ in ids:
+                    ungraded.setdefault(path, []).append(
+                        Ungraded(ResponseRange(id_, row, index, 1), group)
+                    )
+    return ungraded
 
 
 def read_scores(folder: Path, k: int | None = None) -> Scores:

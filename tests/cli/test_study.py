@@ -163,25 +163,6 @@ def jobs_of(folder: Path, **variants: list[str]) -> list[Job]:
     return [Job(variant, 0) for variant in read_study(folder).variants]
 
 
-def test_a_run_of_other_settings_is_no_result_of_these(tmp_path, monkeypatch):
-    def run(line, env, stdout, stderr):
-        (run_dir,) = (o.partition("=")[2].strip("'") for o in line if o.startswith("run_dir="))
-        Path(run_dir).mkdir()
-        (Path(run_dir) / "summary.json").touch()
-        return SimpleNamespace(returncode=0)
-
-    monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
-    ended: list[Path] = []
-    for lr in ("1e-4", "1e-4", "1e-1"):
-        jobs = jobs_of(tmp_path / "study", high=["algo=grpo", f"lr={lr}"])
-        if lr == "1e-1":
-            with pytest.raises(UserError, match=r"was run with lr=1e-4, but high now has lr=1e-1"):
-                study.run_all(jobs, tmp_path / "runs", 1, 0, lambda job, at: ended.append(at))
-        else:
-            study.run_all(jobs, tmp_path / "runs", 1, 0, lambda job, at: ended.append(at))
-    assert len(ended) == 2
-
-
 def test_ctrl_c_in_a_run_ends_the_study(tmp_path, monkeypatch):
     calls = []
 

@@ -1,6 +1,7 @@
 """`python -m rlzoo evaluate` as a user calls it: goes on after a kill, judges anew, compares."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -92,10 +93,15 @@ def test_what_was_drawn_is_judged_anew_beside_the_old_verdicts(whole, tmp_path):
 
 
 def test_two_evaluations_are_compared_question_by_question(whole, tmp_path):
-    passed(*ASKED, "temperature=0.01", f"run_dir={tmp_path / 'cold'}")
+    others = "temperature=0.01", "reward.parts.accuracy.wrong=-1", "template=qwen_boxed"
+    passed(*ASKED, *others, f"run_dir={tmp_path / 'cold'}")
     folders = tmp_path / "cold", whole
     output = passed(f"compare=[{folders[0]},{folders[1]}]", f"run_dir={tmp_path}")
-    assert "arithmetic pass@4" in output and "{" not in output
+    assert "arithmetic pass@4" in output and "{" not in output.replace("boxed{}", "")
+    assert re.search(r"differ in temperature: 0.01 in \S*cold; 1 in \S*whole", output)
+    named = {*re.findall(r"differ in (\S+):", output)} - {"temperature"}
+    assert {x for x in named if not x.startswith("template.")} == {"reward.parts.accuracy.wrong"}
+    assert "template.system" in named
     written = json.loads((tmp_path / "comparison.json").read_text())
     (test,) = written["differences"]
     rates = [pass_rates(f / "responses" / "suite=arithmetic") for f in folders]
@@ -183,6 +189,15 @@ def test_failed_or_changed_judge_gives_no_figures(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "out", ignore_errors=True)
     passed(*OWN, *places, judge(9))
     assert "rescore=DIR scores the existing" in refused(*OWN, *places, judge(0))
+    assert "correct_above=null, now 2" in refused(*OWN, *places, judge(9), "reward.correct_above=2")
+    code = tmp_path / "judge_of_mine.py"
+    code.write_text(code.read_text().replace("<", ">"))
+    assert "judge_of_mine.py has changed" in refused(*OWN, *places, judge(9))
+    about = tmp_path / "out" / "responses" / "suite=file" / "_about.json"
+    released = {x: y for x, y in json.loads(about.read_text()).items() if "fingerprint" not in x}
+    about.write_text(json.dumps(released))  # as rlzoo 0.3.0 wrote it
+    assert "All responses exist already" in passed(*OWN, *places, judge(9))
+    assert "within=9, now" in refused(*OWN, *places, judge(0))
 
 
 @pytest.mark.quick("arguments0", "arguments2")

@@ -1,10 +1,13 @@
 """Responses are generated once, however often the process is killed and started again."""
 
+import random
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pyarrow
+import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -105,6 +108,38 @@ def test_prompt_with_equal_tokens_and_other_media_is_refused(tmp_path):
     ):
         with pytest.raises(UserError, match=f"'{other.id}' with other prompt tokens"):
             ask(tmp_path, prompts=[other])
+
+
+def test_other_value_of_a_column_is_refused(tmp_path):
+    ask(tmp_path, prompts=[replace(PROMPTS[0], row={"tests": ["a"], "gone": 1})])
+    assert ask(tmp_path, prompts=[replace(PROMPTS[0], row={"tests": ["a"], "new": 1})]) == 0
+    for column in ("tests", "any_of_answers"):
+        with pytest.raises(UserError, match=f"another value of '{column}'"):
+            ask(tmp_path, prompts=[replace(PROMPTS[0], row={"tests": ["a"], column: ["b"]})])
+
+
+@pytest.mark.parametrize("by_response", [True, False])
+def test_ungraded_responses_are_generated_again(by_response, tmp_path, monkeypatch):
+    """Alone, or with their groups if the reward gets whole groups."""
+    monkeypatch.setattr(short, "by_response", by_response, raising=False)
+    ask(tmp_path, k=2)
+    ask(tmp_path, k=3)
+    before = {path: pq.read_table(path).to_pylist() for path in response_files(tmp_path)}
+    rng = random.Random(0)
+    expected = 0
+    for path, rows in before.items():
+        failed = [row for row in rows if rng.random() < 0.3]
+        ids = {row["prompt_id"] for row in failed}
+        expected += len(failed) if by_response else sum(row["prompt_id"] in ids for row in rows)
+        down = {"environment_error": "down", "verdict": "unverifiable", "response_ids": [9]}
+        cells = [row | (down if row in failed else {"environment_error": None}) for row in rows]
+        schema = pq.read_schema(path).append(pyarrow.field("environment_error", pyarrow.string()))
+        pq.write_table(pyarrow.Table.from_pylist(cells, schema), path)
+    assert ask(tmp_path) == expected > 0
+    for path, rows in before.items():
+        for name in ("prompt_id", "response_ids", "verdict"):
+            assert pq.read_table(path)[name].to_pylist() == [row[name] for row in rows]
+    assert ask(tmp_path) == 0
 
 
 def test_damaged_file_is_named_and_generated_again(tmp_path):

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
+from rlzoo.evaluation.conditions import read_conditions
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 from rlzoo.report.comparison.metrics import make_benchmark
-from rlzoo.report.comparison.results import Benchmark, Design, Labels, Result
+from rlzoo.report.comparison.results import Design, Labels, Result
 from rlzoo.report.comparison.study_files import INDEX, StudyIndex, read_index, read_results
 from rlzoo.report.comparison.table import Comparison, compare_results
 
@@ -164,7 +165,9 @@ def read_result(path: Path, labels: Labels) -> Result:
     """Reads an evaluation, or a run with its drift and its evaluation, if it has them."""
     index = study_of(path)
     if is_evaluation(path):
-        return Result(labels, training_seed(path), benchmarks=read_benchmarks(path, index))
+        result = Result(labels, training_seed(path))
+        add_benchmarks(result, path, index)
+        return result
     from rlzoo.report.runs import read_run  # imports PyTorch, which takes seconds
 
     result = read_run(path).result(labels)
@@ -172,7 +175,7 @@ def read_result(path: Path, labels: Labels) -> Result:
         add_drift(result, json.loads((path / DRIFT).read_bytes()))
     evaluation = index.evaluation if index else DEFAULT_EVALUATION
     if evaluation and (path / evaluation / FIGURES).exists():
-        result.benchmarks = read_benchmarks(path / evaluation, index)
+        add_benchmarks(result, path / evaluation, index)
     return result
 
 
@@ -186,18 +189,17 @@ def add_drift(result: Result, drift: Mapping[str, Any]) -> None:
             result.curve[column] = [*along, drift["final"][total]]
 
 
-def read_benchmarks(evaluation: Path, index: StudyIndex | None) -> dict[str, Benchmark]:
-    """All responses of an evaluation; of a study's, the suites and the k that it asks for."""
+def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -> None:
+    """Adds all responses of an evaluation; of a study's, the suites and the k that it asks for."""
     ks: dict[str, int | None] = dict.fromkeys(evaluated_suites(evaluation))
     if index and (evaluation / FIGURES).exists():
         figures = json.loads((evaluation / FIGURES).read_bytes())
         ks = {suite: metrics["k"] for suite, metrics in figures.items()}
-    benchmarks = {}
     for suite, k in ks.items():
         scores, num_responses = read_scores(suite_folder(evaluation, suite), k)
         name = index.suites.get(suite, suite) if index else suite
-        benchmarks[name] = make_benchmark(num_responses, scores, scores["reward"])
-    return benchmarks
+        result.benchmarks[name] = make_benchmark(num_responses, scores, scores["reward"])
+        result.conditions[name] = read_conditions(evaluation, suite)
 
 
 def training_seed(evaluation: Path) -> int | None:
@@ -235,5 +237,9 @@ def merge(results: Sequence[Result]) -> list[Result]:
                 " independent samples. Leave one out, or give it another name."
             )
         run = result if result.curve else other
-        merged[key] = replace(run, benchmarks=other.benchmarks | result.benchmarks)
+        merged[key] = replace(
+            run,
+            benchmarks=other.benchmarks | result.benchmarks,
+            conditions=other.conditions | result.conditions,
+        )
     return [*merged.values()]

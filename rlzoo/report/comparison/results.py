@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from rlzoo.introspection import checked
 from rlzoo.logs.scores import ScoreHistory, score_history
@@ -70,6 +70,8 @@ class Result:
     totals: dict[str, float] = field(default_factory=dict)  # costs and drift of the whole run
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True
+    # What the responses of each benchmark depend on besides the model, as far as that is stored
+    conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     @property
     def k(self) -> int | None:

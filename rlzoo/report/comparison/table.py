@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import NamedTuple
 
+from rlzoo.evaluation.conditions import difference_notes
 from rlzoo.evaluation.statistics import CONFIDENCE, holm
 from rlzoo.report.comparison import means
 from rlzoo.report.comparison.curves import Curve, cost_ratio, mean_curve, ratio_interval
@@ -14,6 +15,7 @@ from rlzoo.report.comparison.metrics import (
     Metric,
     benchmark_metrics,
     on_common_questions,
+    suite_names,
     validation_metric,
 )
 from rlzoo.report.comparison.results import COST_NAMES, Design, Labels, Result
@@ -83,6 +85,11 @@ def compare_results(results: Sequence[Result], design: Design) -> Comparison:
     results = [result for row in rows.values() for result in row.results]
     validation = validation_metric(results, design.final_validations)
     metrics = [*([validation] if validation else []), *benchmark_metrics(results, notes)]
+    for suite in suite_names(results):
+        evaluated = [result for result in results if suite in result.conditions]
+        notes += difference_notes(
+            suite, [(", ".join(x.labels), x.conditions[suite]) for x in evaluated]
+        )
     has_responses = any(x > 0 for result in results for x in result.values("responses"))
     comparison = Comparison(
         design,

@@ -1,0 +1,172 @@
+"""A study presents no run that was made with other settings, data or code."""
+
+import json
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from rlzoo.cli import study
+from rlzoo.cli.study_evaluation import plan_evaluation
+from rlzoo.config.fingerprint import describe_differences, make_fingerprint
+from rlzoo.errors import UserError
+
+FILES = {
+    "run.yaml": "lr: 0.0001\ndata: questions.jsonl\nreward: studied.reward\n",
+    "variants.yaml": "common: [--config, run.yaml]\nvariants: {A: [algo=grpo]}\ndrift: false\n",
+    "questions.jsonl": '{"question": "1 + 1?", "answer": "2"}\n',
+    "studied.py": '''"""Rewards."""
+import json, studied_package.whole
+from studied_package.parts import length
+LIMIT = 5
+OTHER = 6
+def helper(text):
+    from studied_package import late
+    return length(text) < LIMIT and studied_package.whole.f() and late.ON
+def reward(completions, **_):
+    return [helper(text) for text in completions]  # a comment
+class Unused:
+    x = OTHER
+if __name__ == "__main__":
+    print(1)
+''',
+    "studied_package/__init__.py": "",
+    "studied_package/parts.py": "from .units import UNIT\nlength = lambda x: UNIT\nfree = 1\n",
+    "studied_package/units.py": "UNIT = 1\nTABLE = {}\nTABLE['a'] = 2\n",
+    "studied_package/whole.py": "def f():\n    return 3\n",
+    "studied_package/late.py": "ON = True\n",
+    "shards/a.jsonl": "1\n",
+    "rubric.txt": "Be brief.",
+    "model/model.safetensors": "weights",
+}
+SETTINGS = {
+    "reward": {"parts": {"x": {"_target_": "studied.reward", "rubric": "rubric.txt"}}},
+    "data": {"path": ["questions.jsonl", "shards/*.jsonl"]},
+    "model": {"path": "model"},
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    for name, text in FILES.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(text)
+
+
+def edit(name, old, new):
+    text = FILES.get(name, "")
+    assert old in text
+    Path(name).write_text(text.replace(old, new))
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "counts"),
+    [
+        ("studied.py", "LIMIT = 5", "LIMIT = 4", True),
+        ("studied.py", "< LIMIT", "> LIMIT", True),
+        ("studied.py", "import length", "import free as length", True),
+        ("studied.py", "LIMIT = 5", "LIMIT = (", True),
+        ("studied.py", "class Unused", "@print\nclass Unused", True),
+        ("studied.py", "OTHER = 6", "OTHER = 7\nimport os", False),
+        ("studied.py", "x = OTHER", "x = 1", False),
+        ("studied.py", "  # a comment", "\n\n", False),
+        ("studied.py", "Rewards.", "My rewards.", False),
+        ("studied.py", "print(1)", "print(2)", False),
+        ("studied_package/parts.py", "x: UNIT", "x: 2 * UNIT", True),
+        ("studied_package/parts.py", "free = 1", "free = 2", False),
+        ("studied_package/units.py", "UNIT = 1", "UNIT = 2", True),
+        ("studied_package/units.py", "= 2", "= 3", True),
+        ("studied_package/whole.py", "3", "4", True),
+        ("studied_package/late.py", "True", "False", True),
+        ("questions.jsonl", '"2"', '"3"', True),
+        ("shards/a.jsonl", "1", "2", True),
+        ("shards/b.jsonl", "", "2", True),
+        ("rubric.txt", "brief", "clear", True),
+        ("model/model.safetensors", "weights", "Weights", True),
+        ("model/LICENSE", "", "A model.", False),
+    ],
+)
+def test_fingerprint_follows_the_files_and_code_in_use(name, old, new, counts):
+    before = make_fingerprint(SETTINGS, "out")
+    edit(name, old, new)
+    changes = describe_differences(before, make_fingerprint(SETTINGS, "out"))
+    assert changes[:1] == ([f"{name} has changed"] if counts else [])
+
+
+def test_setting_that_a_later_version_adds_is_no_change():
+    before = make_fingerprint({"algo": {"a": 1}}, "out")
+    after = make_fingerprint({"algo": {"a": 1.0, "b": 2, "log": "out/log"}, "debug": True}, "out")
+    assert describe_differences(before, after) == ["algo.b=null, now 2"]
+    assert describe_differences(before | {"rlzoo version": "0.0.1"}, after) == []
+
+
+@pytest.fixture
+def start(monkeypatch):
+    """Starts a study whose runs end at once and have no results; returns the number of runs."""
+
+    def start(*flags, meanwhile=lambda: None):
+        commands = []
+
+        def run(command, **_):
+            commands.append(command)
+            Path("runs/A_0").mkdir()
+            Path("runs/A_0/summary.json").touch()
+            meanwhile()
+            return SimpleNamespace(returncode=0)
+
+        monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
+        study.main([".", "--runs", "runs", "--seeds", "1", *flags])
+        return len(commands)
+
+    for name in ("read_runs", "add"):
+        monkeypatch.setattr(study.StudyOutput, name, lambda *_: None)
+    return start
+
+
+@pytest.mark.slow
+def test_changed_runs_are_refused_kept_or_repeated(start, capsys):
+    assert (start(), start()) == (1, 0)
+    for name, old, new, message in (
+        ("variants.yaml", "grpo", "grpo, +algo.right_reward=2", "algo.right_reward=null, now 2"),
+        ("questions.jsonl", '"2"', '"3"', "A_0: questions.jsonl has changed"),
+        ("studied.py", "5", "4", "studied.py has changed"),
+        ("run.yaml", "0.0001", "0.001", "lr=0.0001, now 0.001"),
+    ):
+        edit(name, old, new)
+        with pytest.raises(UserError, match=message):
+            start()
+    assert start("--changed", "keep") == 0 and "now 0.001" in capsys.readouterr().out
+    assert (start("--changed", "rerun"), start()) == (1, 0)
+    assert Path("runs/replaced/1/A_0/summary.json").exists()
+    edit("studied.py", "5", "3")
+    with pytest.raises(UserError, match="(?s)while the study ran.*studied.py has changed"):
+        start("--changed", "rerun", meanwhile=lambda: edit("studied.py", "5", "2"))
+    Path("runs/A_0/summary.json").unlink()  # interrupted
+    Path("runs/A_0/checkpoints/last.ckpt").mkdir(parents=True)
+    with pytest.raises(UserError, match="A_0: studied.py has changed\n"):
+        start()
+
+
+def test_run_of_a_released_version_is_compared_by_its_overrides(start, capsys):
+    Path("runs/A_0").mkdir(parents=True)
+    Path("runs/A_0/summary.json").touch()
+    Path("runs/A_0.overrides").write_text("--config\nrun.yaml\nalgo=grpo\nseed=0\n")
+    assert start() == 0 and "have no fingerprint" in capsys.readouterr().out
+    edit("variants.yaml", "grpo", "rloo")
+    with pytest.raises(UserError, match="algo=grpo, now algo=rloo"):
+        start()
+
+
+@pytest.mark.slow
+def test_evaluation_is_repeated_for_other_code_and_ungraded_responses():
+    assert plan_evaluation(["questions.jsonl"]).folder == "evaluation/study-d14aafc2"  # of 0.3.0
+    evaluation = plan_evaluation(["questions.jsonl", "reward=studied.reward"])
+    Path(evaluation.folder).mkdir(parents=True)
+    for figures, is_done in (({}, True), ({"ungraded": 0.0}, True), ({"ungraded": 0.1}, False)):
+        Path(evaluation.folder, "figures.json").write_text(json.dumps({"file": figures}))
+        assert evaluation.is_done(Path()) == is_done
+    edit("studied_package/units.py", "UNIT = 1", "UNIT = 2")
+    assert plan_evaluation(["questions.jsonl", "reward=studied.reward"]).folder != evaluation.folder
