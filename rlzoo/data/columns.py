@@ -1,6 +1,7 @@
 """The columns that hold question, answer and solution: named by settings, or detected."""
 
 import difflib
+import json
 import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -78,6 +79,7 @@ LATER = (  # patterns of columns that a mixture of data sets may have in some ro
     WRONG_OPTION.pattern,
     *(rf"(?:(?:option|choice|answer)[ _]?|op)?{x}" for x in "abcdefghij0123456789"),
 )
+RECORDED = "rlzoo_columns"  # in the result of rlzoo curate: the `Columns` of each row, as JSON
 NUM_SAMPLED = 200  # rows by which columns are detected
 
 
@@ -96,17 +98,26 @@ class Columns(NamedTuple):
     system: str | None = None  # of the system prompt
     tools: str | None = None  # of their schemas
     template_arguments: str | None = None
+    record: str | None = None  # they read only rows that have this text in the column RECORDED
+
+    def to_record(self) -> str:
+        """For the column RECORDED. `is_raw` is of a run's template, not of the data."""
+        fields = self._asdict()
+        del fields["is_raw"], fields["record"]
+        return json.dumps({name: value for name, value in fields.items() if value})
 
     def names(self) -> Iterator[tuple[str, str]]:
         """(field, column) of each column."""
         for field in self._fields:
-            if field in ("answer_format", "is_prompt", "is_raw"):
+            if field in ("answer_format", "is_prompt", "is_raw", "record"):
                 continue
             value = getattr(self, field) or ()
             yield from ((field, name) for name in ((value,) if isinstance(value, str) else value))
 
     def fit(self, row: Row) -> bool:
         """Whether a row has a question, options and an answer in these columns."""
+        if self.record is not None:
+            return bool(row.get(RECORDED) == self.record)
         names = [name for name in self.question if not self.is_part(name)]
         options = [get_cell(row, name) for name in self.options if name != self.answer]
         has_text = all(get_cell(row, name) is not None for name in (*names, self.answer) if name)
@@ -141,12 +152,12 @@ def table_columns(table: Table, settings: Columns, is_first: bool) -> list[Colum
             detected.
         is_first: whether the table has that file.
     """
-    result: list[Columns] = []
+    result = recorded_columns(table, settings)
     ends = [*(file.start for file in table.files[1:]), len(table)]
     for file, end in zip(table.files, ends, strict=False):
         sampled = range(len(table))[file.start : file.start + NUM_SAMPLED]
         rows = dict_rows(table, sampled)
-        if not rows:
+        if not rows or any(columns.record and columns.fit(rows[0]) for columns in result):
             continue
         file_rows = dict_rows(table, sampled[: end - file.start]) if len(ends) > 1 else []
         if earlier := next((columns for columns in result if columns.fit(rows[0])), None):
@@ -167,6 +178,48 @@ def table_columns(table: Table, settings: Columns, is_first: bool) -> list[Colum
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
         result += [columns, *columns_of_other_rows(columns, chosen, rows, name)]
     return result or [NO_COLUMNS]
+
+
+def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
+    """The columns by which `rlzoo curate` has read the rows of a table, in place of detected ones.
+
+    Detection may decide otherwise for the rows that remain, and knows no settings of the curation.
+    A record is not used if the settings name another question or answer.
+    """
+    batches = (batch for batch in table.batches if RECORDED in batch.schema.names)
+    records = dict.fromkeys(x for batch in batches for x in batch[RECORDED].unique().to_pylist())
+    result = []
+    for record in filter(None, records):
+        recorded = read_record(record, table.name)
+        is_question = settings.question in ((AUTO,), recorded.question)
+        if not is_question or settings.answer not in (AUTO, OPTIONAL, None, recorded.answer):
+            continue
+        fields = {
+            name: getattr(recorded, name)
+            for name, value in settings._asdict().items()
+            if value in (AUTO, (AUTO,), OPTIONAL) or (name in ("id", "tolerance") and not value)
+        }
+        if settings.answer_format == ANY and recorded.answer_format != ANY_OF:
+            fields["answer_format"] = recorded.answer_format
+        is_prompt = recorded.is_prompt and not settings.is_raw
+        columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
+        if columns.solution == REQUIRED:
+            rows = dict_rows(table, range(len(table))[:NUM_SAMPLED])
+            solution = recorded.solution or detect_solution(columns, rows, table.name)
+            columns = columns._replace(solution=solution)
+        result.append(columns)
+    return result
+
+
+def read_record(record: str, table: str) -> Columns:
+    try:
+        fields = {k: tuple(x) if type(x) is list else x for k, x in json.loads(record).items()}
+        return Columns(**{"answer": None, "solution": None, "id": None} | fields)
+    except (ValueError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"{table}: column {RECORDED!r} has {record!r:.80}, which rlzoo curate has not written."
+            " Remove the column, so that question and answer are detected."
+        ) from error
 
 
 def later_questions(
@@ -210,7 +263,7 @@ def columns_for(row: Row, candidates: Sequence[Columns]) -> Columns:
     """Of the results of `table_columns`, the one that reads a row."""
     fitting = [columns for columns in candidates if columns.fit(row)] or candidates[:1]
     first = fitting[0]
-    if len(fitting) == 1 or first.answer is None or first.options:
+    if len(fitting) == 1 or first.answer is None or first.options or first.record:
         return first
     wanted = first.question, first.answer, cell_format(get_cell(row, first.answer))
     return next((x for x in fitting if (x.question, x.answer, x.answer_format) == wanted), first)

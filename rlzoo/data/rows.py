@@ -36,7 +36,7 @@ from rlzoo.data.answers import (
     to_number,
     to_text,
 )
-from rlzoo.data.columns import Columns, columns_for
+from rlzoo.data.columns import RECORDED, Columns, columns_for
 from rlzoo.data.files import LARGE, cached_arrays
 from rlzoo.data.formats import JSON
 from rlzoo.data.lazy import (
@@ -99,6 +99,7 @@ class RowReader:
         system = read_system(row, columns)
         turns, question = read_prompt_question(row, columns, system)
         source = to_number(row)
+        source.pop(RECORDED, None)
         is_text = turns is None and (columns.is_prompt or system is not None)
         arguments = read_template_arguments(row, columns)
         row_hash = self.row_hash(source, system if is_text else None, arguments)

@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from datasets import Dataset
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 
 from rlzoo.cli.curate.pipeline import report, run_stages, summary_table
-from rlzoo.cli.curate.stage import TEXTS, load_rows, readable, write_rows
+from rlzoo.cli.curate.rules import PassRate
+from rlzoo.cli.curate.source_rows import SourceRows
+from rlzoo.cli.curate.stage import load_rows, readable
 from rlzoo.config.composition import compose_config, quoted_homes
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
@@ -90,12 +91,17 @@ def curate(cfg: DictConfig) -> None:
         raise UserError("curate= names no stage. Set 'curate=[exact_duplicates,overlap]'.")
     run_dir = Path(cfg.run_dir)
     with claim(run_dir, resuming=True):
-        rows = load_rows(instantiate(cfg.data), run_dir / "source.arrow")
-        excluded = excluded_columns(rows, cfg.columns)
+        source = instantiate(cfg.data)
+        rows = load_rows(source, run_dir / "source.arrow")
+        source_rows = SourceRows(source)
+        excluded = source_rows.excluded_columns(cfg.columns)
         stages = {"readable": readable, **{n: instantiate(node) for n, node in cfg.curate.items()}}
+        for stage in stages.values():
+            if isinstance(stage, PassRate):
+                stage.source_rows = source_rows
         settings = to_container(cfg.curate, resolve=True)
         remaining, results = run_stages(rows, stages, run_dir / "stages", settings)
-        write_rows(remaining, run_dir / ROWS, excluded)
+        source_rows.write(remaining, run_dir / ROWS, excluded)
         data = cfg.data.get("path", cfg.data._target_)
         head = {"data": data, "remaining rows": f"{len(remaining):,}"}
         (run_dir / REPORT).write_text(report(rows, results, head))
@@ -104,20 +110,6 @@ def curate(cfg: DictConfig) -> None:
         f"\n{len(remaining):,} of {len(rows):,} rows remain in {run_dir / ROWS}. To train on them,"
         f" set data=file data.path={run_dir / ROWS}. Reasons for the others: {run_dir / REPORT}."
     )
-
-
-def excluded_columns(rows: Dataset, columns: Sequence[str] | None) -> set[str]:
-    """The source's other columns that the setting `columns` does not name.
-
-    Raises:
-        UserError: it names a column that does not exist.
-    """
-    others = {name for name in rows.column_names if name not in TEXTS}
-    if missing := set(columns or ()) - others:
-        raise UserError(
-            f"columns: column {min(missing)!r} is missing. Columns: {', '.join(sorted(others))}."
-        )
-    return set() if columns is None else others - set(columns)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,8 @@ from typing import Any
 
 from datasets import Dataset
 
-from rlzoo.cli.curate.stage import Sifted, cells, short, write_rows
+from rlzoo.cli.curate.source_rows import SourceRows
+from rlzoo.cli.curate.stage import Sifted, cells, short
 from rlzoo.errors import UserError
 from rlzoo.evaluation.responses import pass_rates
 from rlzoo.introspection import checked
@@ -46,6 +47,7 @@ _TASK = re.compile(
 _SHARED_TASK = re.compile(rf"\b(?:{_VERBS})\s*:?\s*\(?\w{{1,4}}[).]:?\s*$", re.IGNORECASE)
 _SEQUENCES = (tuple("abcdefgh"), tuple("123456789"), tuple("i ii iii iv v vi vii viii".split()))
 QUESTIONS_AT_ONCE = 50_000  # that one evaluation process holds in memory
+ID_COLUMN = "rlzoo_prompt_id"  # in the file that is evaluated
 
 
 def boxed(rows: Dataset) -> list[str | None]:
@@ -206,6 +208,8 @@ class PassRate:
         UserError: no model, or no share is within the bounds.
     """
 
+    source_rows: SourceRows  # the whole rows, which the command sets
+
     def __init__(
         self,
         model: PathText | None,
@@ -257,12 +261,12 @@ class PassRate:
         """(correct, all) responses to each question, by prompt id."""
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / "questions.parquet"
-        write_rows(rows, path)
+        self.source_rows.write(rows, path, ids=ID_COLUMN)
         settings = {
             **self.settings,
             "eval": "file",
             "eval.file.path": path,
-            "eval.file.data.id_column": "prompt_id",
+            "eval.file.data.id_column": ID_COLUMN,
             "eval.file.data.on_bad_row": "skip",
             "run_dir": folder,
         }

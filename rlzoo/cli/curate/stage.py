@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import pyarrow
-import pyarrow.compute
-import pyarrow.parquet
 from datasets import Dataset
 
 from rlzoo.data.lazy import hash_prompts
@@ -23,8 +21,9 @@ from rlzoo.types import Prompt
 
 BATCH = 4096  # rows in memory at a time
 TEXTS = ("prompt_id", "question", "turns", "answer", "solution", "fault")  # columns of every source
+STAGE_ONLY = ("turns", "fault")  # of these, what the result does not get
 SOURCE_ROW = "source_row"
-MAX_CELL_CHARS = 200  # of the source's other columns; those with longer texts are left out
+MAX_CELL_CHARS = 200  # of the source's other columns; stages get none with longer texts
 
 
 class Sifted(NamedTuple):
@@ -167,18 +166,3 @@ def typed(values: list[Any]) -> pyarrow.Array:
 def readable(rows: Dataset) -> list[str | None]:
     """Removes rows without a readable question or reference answer; always the first stage."""
     return list(cells(rows, "fault"))
-
-
-def write_rows(rows: Dataset, path: Path, excluded: Collection[str] = ()) -> None:
-    """Writes rows as parquet for `data=file`, atomically; chats become the question again.
-
-    Args:
-        excluded: columns to leave out.
-    """
-    names = [name for name in rows.column_names if name not in ("turns", "fault", *excluded)]
-    schema = rows.with_format("arrow")[:0].select(names).schema.remove_metadata()
-    with atomic_write(path) as partial, pyarrow.parquet.ParquetWriter(partial, schema) as writer:
-        for batch in rows.with_format("arrow").iter(BATCH):
-            question = pyarrow.compute.coalesce(batch["turns"], batch["question"])
-            batch = batch.set_column(batch.column_names.index("question"), "question", question)
-            writer.write_table(batch.select(names).replace_schema_metadata())

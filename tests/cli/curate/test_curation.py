@@ -4,8 +4,7 @@ import pytest
 from datasets import Dataset
 
 from rlzoo.cli.curate.pipeline import report, run_stages
-from rlzoo.cli.curate.stage import Sifted, load_rows, write_rows
-from rlzoo.data.prompts import FilePrompts
+from rlzoo.cli.curate.stage import Sifted
 from rlzoo.errors import UserError
 
 ROWS = Dataset.from_dict(
@@ -89,13 +88,3 @@ def test_the_report_counts_reasons_and_gives_examples(tmp_path):
     assert "| even | 40 | 20 | 20 |" in page
     assert "- 20 odd\n" in page and "| odd: q" in page
     assert "## measured\n\nRemoved nothing." in page
-
-
-def test_options_are_added_to_the_question_once(tmp_path):
-    (tmp_path / "rows.csv").write_text("question,A,B,answer,level\nWhich is odd?,4,7,B,1\n")
-    source = FilePrompts(str(tmp_path / "rows.csv"), val_fraction=0)
-    rows = load_rows(source, tmp_path / "source.arrow")
-    write_rows(rows, tmp_path / "rows.parquet")
-    (again,) = FilePrompts(str(tmp_path / "rows.parquet"), val_fraction=0).load("train")
-    assert (again.question, again.answer) == ("Which is odd?\n\nA. 4\nB. 7", "B")
-    assert again.row["level"] == "1"
