@@ -5,6 +5,7 @@ reworded question keeps its answer, its numbers and some of its rare words, whic
 (experiments/benchmarks.md has the figures).
 """
 
+import json
 import math
 import re
 import unicodedata
@@ -12,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,7 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_matrix, csr_matrix
 from scipy.sparse.csgraph import connected_components
 
+from rlzoo.cli.curate.shared_text import FIGURE, Question, shared_sentences, split_question
 from rlzoo.cli.curate.stage import cells, short
 from rlzoo.data.lazy import first_occurrences
 from rlzoo.data.templates import PromptSource
@@ -50,7 +52,6 @@ QUESTIONS_AT_ONCE = 512
 
 # The words of a question
 
-_FIGURE = re.compile(r"\[asy\].*?\[/asy\]|!\[[^\]]*\]\([^)]*\)", re.DOTALL)
 _LAYOUT = re.compile(  # LaTeX commands for looks and grouping
     r"\\(?:left|right|[bB]igg?[lrm]?|displaystyle|text(?:bf|it|rm)?|math(?:rm|bf|it)|mbox|q?quad"
     r"|begin\{\w+\*?\}|end\{\w+\*?\})(?![a-z])|\\[,;:! \\]|[${}~]"
@@ -76,7 +77,7 @@ def words(question: str) -> list[str]:
     12,000 becomes 12000, ninety-three 93 and \dfrac frac. Figures, dollar signs, braces and spacing
     are removed.
     """
-    text = unicodedata.normalize("NFKC", _FIGURE.sub(" ", question)).lower().replace("\u2212", "-")
+    text = unicodedata.normalize("NFKC", FIGURE.sub(" ", question)).lower().replace("\u2212", "-")
     text = _LAYOUT.sub(" ", _THOUSANDS.sub("", text))
     text = _SHORT_FRACTION.sub(r"\1 \2 \3", _ZEROS.sub("", text))
     tokens = [_SPELLINGS.get(token, token) for token in _TOKEN.findall(text)]
@@ -119,6 +120,23 @@ def answer_key(answer: str) -> str:
     return text if value is None else str(value)
 
 
+def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
+    """The cells of a column, or None for each row."""
+    return cells(rows, name) if name in rows.column_names else repeat(None, len(rows))
+
+
+def split_rows(rows: Dataset, task: str) -> Iterator[Question]:
+    pairs = zip(cells(rows, "question", task), optional_cells(rows, "turns"), strict=True)
+    return (split_question(question, turns and json.loads(turns)) for question, turns in pairs)
+
+
+def row_hashes(rows: Dataset) -> Array:
+    """[R] `Prompt.row_hash`: of tools, a column of system prompts, or what an environment reads."""
+    return np.fromiter(
+        (int(x or 0) for x in optional_cells(rows, "row_hash")), np.uint64, len(rows)
+    )
+
+
 # Questions that repeat earlier ones
 
 
@@ -129,7 +147,7 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
         (text_hash(re.sub(r"\s+", "", q).lower()) for q in questions), np.uint64, len(rows)
     )
     answers = np.fromiter((text_hash(a or "") for a in cells(rows, "answer")), np.uint64, len(rows))
-    first = first_occurrences(keys)  # [R]
+    first = first_occurrences(keys ^ row_hashes(rows))  # [R]
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["prompt_id"] if len(repeated) else ()
@@ -144,9 +162,9 @@ def near_duplicates(
 ) -> list[str | None]:
     """Removes questions with nearly the words of an earlier one, its numbers and its answer.
 
-    Similarity is transitive: the first question of each connected group stays. Sketches and the
-    number of bands come from datasketch. Its index takes several KB a row, so bands are sorted here
-    instead.
+    Sentences that the questions share do not count. Similarity is transitive: the first question of
+    each connected group stays. Sketches and the number of bands come from datasketch. Its index
+    takes several KB a row, so bands are sorted here instead.
 
     Args:
         likeness: smallest Jaccard index of two similar questions.
@@ -160,16 +178,17 @@ def near_duplicates(
     sketches = np.empty((len(rows), NUM_PERMUTATIONS), np.uint32)
     exact = np.empty(len(rows), np.uint64)  # hashes of numbers and answer, which must be equal
     empty = datasketch.MinHash(NUM_PERMUTATIONS, hashfunc=xxhash.xxh32_intdigest)
-    questions = cells(rows, "question", "near duplicates")
-    for i, (question, answer) in enumerate(zip(questions, cells(rows, "answer"), strict=True)):
-        tokens = words(question)
+    answers = [answer_key(answer or "") for answer in cells(rows, "answer")]
+    shared = shared_sentences(split_rows(rows, "shared sentences"), answers)
+    for i, question in enumerate(split_rows(rows, "near duplicates")):
+        tokens = words(question.without(shared))
         sketch = empty.copy()
         sketch.update_batch([ngram.encode() for ngram in ngrams(tokens, together)])
         sketches[i] = sketch.hashvalues
-        numbers = sorted(filter(is_number, tokens))
-        exact[i] = text_hash(" ".join([*numbers, answer_key(answer or "")]))
+        numbers = sorted(filter(is_number, words("".join(question.rest))))
+        exact[i] = text_hash(" ".join([*numbers, answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
-    first = first_of_group(sketches, exact, bands, likeness)
+    first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
@@ -338,14 +357,21 @@ class Overlap:
         self.reworded = reworded
 
     def __call__(self, rows: Dataset) -> list[str | None]:
+        prompts = list[Prompt]()
+        shared = set[int]()  # by the questions of a suite, and so no sign of a copy
+        for name, source in self.suites.items():
+            suite = load_suite(name, source)
+            questions = [split_question(prompt.question, prompt.turns) for prompt in suite]
+            shared |= shared_sentences(questions, (answer_key(prompt.answer) for prompt in suite))
+            prompts += [replace(prompt, id=f"{name}/{prompt.id}") for prompt in suite]
         prompts = [
-            replace(prompt, id=f"{name}/{prompt.id}")
-            for name, source in self.suites.items()
-            for prompt in load_suite(name, source)
+            replace(prompt, question=split_question(prompt.question, prompt.turns).without(shared))
+            for prompt in prompts
         ]
         step = max(1, len(rows) // NUM_BACKGROUND)
         index = EvaluationIndex(prompts, rows.select(range(0, len(rows), step))["question"])
-        pairs = zip(cells(rows, "question", "overlap"), cells(rows, "answer"), strict=True)
+        texts = (question.without(shared) for question in split_rows(rows, "overlap"))
+        pairs = zip(texts, cells(rows, "answer"), strict=True)
         why: list[str | None] = []
         while batch := list(islice(pairs, QUESTIONS_AT_ONCE)):
             for match in index.matches(*zip(*batch, strict=True)):

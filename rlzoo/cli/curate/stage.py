@@ -20,8 +20,8 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 
 BATCH = 4096  # rows in memory at a time
-TEXTS = ("prompt_id", "question", "turns", "answer", "solution", "fault")  # columns of every source
-STAGE_ONLY = ("turns", "fault")  # of these, what the result does not get
+STAGE_ONLY = ("turns", "row_hash", "fault")  # columns that the result does not get
+TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)  # columns of every source
 SOURCE_ROW = "source_row"
 MAX_CELL_CHARS = 200  # of the source's other columns; stages get none with longer texts
 
@@ -81,9 +81,10 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
     """The training rows of a source, memory-mapped from a file that is written once.
 
     Returns:
-        Columns: TEXTS, where `turns` is a chat as JSON and `fault` says why a row is no valid
-        prompt; `source_row`, the row's index in the source; and the source's other columns if they
-        hold only short texts, numbers and booleans. A column of mixed types becomes text.
+        Columns: TEXTS, where `turns` is a chat as JSON, `row_hash` is that of the prompt, and
+        `fault` says why a row is no valid prompt; `source_row`, the row's index in the source; and
+        the source's other columns if they hold only short texts, numbers and booleans. A column of
+        mixed types becomes text.
 
     Raises:
         UserError: the source cannot be read, or the file holds the rows of another one.
@@ -146,7 +147,9 @@ def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
     others = {name: cell for name, cell in prompt.row.items() if name not in used}
     texts = {name: getattr(prompt, name) for name in ("question", "answer", "solution")}
     turns = prompt.turns and json.dumps(prompt.turns)
-    return others | texts | {"prompt_id": prompt.id, "turns": turns}
+    return (
+        others | texts | {"prompt_id": prompt.id, "turns": turns, "row_hash": str(prompt.row_hash)}
+    )
 
 
 def short_cell(cell: Any) -> Any:

@@ -1,15 +1,20 @@
 """Which questions count as repeated."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from datasets import Dataset
 
 from rlzoo.cli.curate.duplicates import (
+    Overlap,
     exact_duplicates,
     first_of_group,
     near_duplicates,
     words,
 )
+from rlzoo.cli.curate.stage import to_row
+from rlzoo.types import Prompt
 
 SNAILS = (
     "Three snails raced across a wet sidewalk. The first crawled 2 feet a minute, the second twice"
@@ -54,6 +59,56 @@ def test_a_question_that_differs_in_a_few_words_is_removed():
 )
 def test_questions_with_different_numbers_or_answers_differ(question, answer):
     assert near_duplicates(rows((SNAILS, "2"), (question, answer))) == [None, None]
+
+
+INSTRUCTION = (
+    "You are a careful assistant. Read the statement and decide whether it is true or false. Think"
+    " step by step, explain your reasoning briefly, and then give your final verdict as a single"
+    " word inside a box at the very end of your reply:"
+)
+FACTS = [
+    "Whales breathe air through a hole on the top of their big heads.",
+    "Copper conducts heat.",
+    "Owls hunt at night.",
+    "Ice floats.",
+]
+
+
+def instructed(place: str, fact: str, answer: str = "true") -> Prompt:
+    """A statement with the instruction before it, after it, or as the system prompt."""
+    if place == "system":
+        turns = ({"role": "system", "content": INSTRUCTION}, {"role": "user", "content": fact})
+        return Prompt(fact, f"system: {INSTRUCTION}\n\nuser: {fact}", answer, turns=turns)
+    parts = [INSTRUCTION, fact] if place == "before" else [fact, INSTRUCTION]
+    return Prompt(fact, " ".join(parts), answer)
+
+
+def as_rows(prompts: list[Prompt]) -> Dataset:
+    return Dataset.from_list([*map(to_row, prompts)])
+
+
+@pytest.mark.parametrize("num_others", [0, 9])
+@pytest.mark.parametrize("place", ["before", "after", "system"])
+def test_shared_instruction_makes_no_near_duplicate(place, num_others):
+    prompts = [instructed(place, fact) for fact in [*FACTS, FACTS[0].replace("heads", "skulls")]]
+    prompts += [instructed(place, "Pigs fly.", "false")] if num_others else []
+    prompts += [Prompt(str(i), f"What is {i}?", str(i)) for i in range(num_others)]
+    why = near_duplicates(as_rows(prompts))
+    assert [i for i, reason in enumerate(why) if reason] == [4]
+
+
+@pytest.mark.parametrize("place", ["before", "after", "system"])
+def test_shared_instruction_makes_no_overlap(place):
+    suite = SimpleNamespace(load=lambda _: [instructed(place, fact) for fact in FACTS])
+    prompts = [instructed(place, "Gold is heavy."), instructed(place, FACTS[3])]
+    why = Overlap({"facts": suite})(as_rows([*prompts, Prompt("bare", FACTS[0], "true")]))
+    assert [*map(bool, why)] == [False, True, True]
+
+
+@pytest.mark.parametrize("stage", [exact_duplicates, near_duplicates])
+def test_questions_with_other_tools_or_system_prompts_differ(stage):
+    prompts = [Prompt(str(i), SNAILS, "2", row_hash=x) for i, x in enumerate((0, 2**63 + 1, 0))]
+    assert [*map(bool, stage(as_rows(prompts)))] == [False, False, True]
 
 
 def test_the_first_of_a_chain_of_similar_questions_stays():
