@@ -125,7 +125,7 @@ def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
     return cells(rows, name) if name in rows.column_names else repeat(None, len(rows))
 
 
-def split_rows(rows: Dataset, task: str) -> Iterator[Question]:
+def split_questions(rows: Dataset, task: str) -> Iterator[Question]:
     pairs = zip(cells(rows, "question", task), optional_cells(rows, "turns"), strict=True)
     return (split_question(question, turns and json.loads(turns)) for question, turns in pairs)
 
@@ -179,8 +179,8 @@ def near_duplicates(
     exact = np.empty(len(rows), np.uint64)  # hashes of numbers and answer, which must be equal
     empty = datasketch.MinHash(NUM_PERMUTATIONS, hashfunc=xxhash.xxh32_intdigest)
     answers = [answer_key(answer or "") for answer in cells(rows, "answer")]
-    shared = shared_sentences(split_rows(rows, "shared sentences"), answers)
-    for i, question in enumerate(split_rows(rows, "near duplicates")):
+    shared = shared_sentences(split_questions(rows, "shared sentences"), answers)
+    for i, question in enumerate(split_questions(rows, "near duplicates")):
         tokens = words(question.without(shared))
         sketch = empty.copy()
         sketch.update_batch([ngram.encode() for ngram in ngrams(tokens, together)])
@@ -370,7 +370,7 @@ class Overlap:
         ]
         step = max(1, len(rows) // NUM_BACKGROUND)
         index = EvaluationIndex(prompts, rows.select(range(0, len(rows), step))["question"])
-        texts = (question.without(shared) for question in split_rows(rows, "overlap"))
+        texts = (question.without(shared) for question in split_questions(rows, "overlap"))
         pairs = zip(texts, cells(rows, "answer"), strict=True)
         why: list[str | None] = []
         while batch := list(islice(pairs, QUESTIONS_AT_ONCE)):

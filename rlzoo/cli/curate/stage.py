@@ -2,6 +2,7 @@
 
 import difflib
 import json
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from numbers import Real
@@ -117,12 +118,17 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
                 sink.write_table(columns, BATCH)
     with pyarrow.memory_map(str(path)) as file:
         metadata = pyarrow.ipc.open_stream(file).schema.metadata
-    if metadata[b"source"] != description:
+    if without_last_nulls(metadata[b"source"]) != without_last_nulls(description):
         raise UserError(
             f"run_dir={path.parent} contains other data, or the data file has changed. Set another"
             " run_dir."
         )
     return Dataset.from_file(str(path))
+
+
+def without_last_nulls(description: bytes) -> bytes:
+    """So that fields which a later version adds to `Columns` count only if they are set."""
+    return re.sub(rb"(, null)+]", b"]", description)
 
 
 def read_table(table: Table, reader: RowReader) -> Iterator[Row]:

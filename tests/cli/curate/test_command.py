@@ -126,6 +126,21 @@ def test_a_run_directory_with_other_data_is_an_error(data, tmp_path):
         curate(configuration([*data, STAGES, f"data.path={other}"]))
 
 
+@pytest.mark.slow
+def test_curation_of_a_released_version_continues(data, tmp_path):
+    """Its `Columns` had 12 fields, and its rows no `row_hash`."""
+    curate(configuration([*data, "curate=exact_duplicates"]))
+    path = tmp_path / "out" / "source.arrow"
+    table = pyarrow.ipc.open_stream(path.read_bytes()).read_all().drop_columns("row_hash")
+    stamp, (columns,) = json.loads(table.schema.metadata[b"source"])
+    table = table.replace_schema_metadata({"source": json.dumps([stamp, [columns[:12]]])})
+    path.unlink()
+    with pyarrow.ipc.new_stream(str(path), table.schema) as sink:
+        sink.write_table(table)
+    curate(configuration([*data, "curate=[exact_duplicates,near_duplicates]"]))
+    assert pyarrow.parquet.read_metadata(tmp_path / "out" / "rows.parquet").num_rows == 31
+
+
 def test_every_stage_can_be_built_and_is_documented():
     page = (Path(__file__).parents[3] / "docs" / "curation.md").read_text()
     required = {
