@@ -4,7 +4,7 @@ Classes are recognized by their names, so that no client library has to be impor
 """
 
 import errno
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 # Credentials, payment, a proxy's credentials, timeout, rate limit. The policy's text can cause the
 # other statuses below 500, such as 400, 403 and 404.
@@ -40,17 +40,20 @@ CLASSES_BY_PACKAGE = {
 }
 
 
-def is_outage(error: BaseException) -> bool:
+def is_outage(error: BaseException, unless: Callable[[BaseException], bool] | None = None) -> bool:
     """Whether an exception is a failure of something other than the policy.
 
     An exception that says nothing itself is an outage if its cause is one, or the exception during
     whose handling it was raised, or any member of its group. `raise ... from None` hides the cause.
+
+    Args:
+        unless: true for exceptions that are no outage, whatever has caused them.
     """
     pending = [error]
     visited = set()
     while pending:
         error = pending.pop()
-        if id(error) in visited:
+        if id(error) in visited or (unless is not None and unless(error)):
             continue
         visited.add(id(error))
         if (status := http_status(error)) is not None:

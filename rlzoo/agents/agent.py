@@ -1,6 +1,5 @@
 """An agent as the environment of a run: a function that gets a client and a row of the data."""
 
-import asyncio
 import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -17,8 +16,9 @@ from rlzoo.agents.endpoint import Endpoint
 from rlzoo.agents.episode import AgentEpisode, Limits
 from rlzoo.agents.episodes import AgentEpisodes
 from rlzoo.agents.event_loop import AgentLoop
-from rlzoo.agents.outcomes import Ending
+from rlzoo.agents.outcomes import Ending, InvalidResult, is_policys_number
 from rlzoo.agents.rendering import Renderer
+from rlzoo.agents.threads import in_thread
 from rlzoo.config.environment_class import check_agent, import_path
 from rlzoo.data.environment import OnResponse
 from rlzoo.data.templates import PromptTemplate
@@ -29,7 +29,7 @@ from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.ranks import world
 from rlzoo.rewards.inputs import copy_containers, copy_prompt
-from rlzoo.rewards.threads import in_background
+from rlzoo.rewards.threads import replaced_functions
 from rlzoo.rng import derive_seed
 from rlzoo.types import Episode, Prompt
 from rlzoo.values import AtLeast1, Positive, Share
@@ -71,6 +71,7 @@ class Agent:
         self.max_failures = max_failures
         self.renderers: list[Renderer] = []  # of the training data, and of suites
         self.warned: set[str] = set()
+        self.has_had_result = False  # whether an episode has ended without an error or a limit
 
     # What a run calls; see `rlzoo.data.environment.Environment`
 
@@ -107,6 +108,7 @@ class Agent:
         """Raises a UserError if too many episodes failed, and names each other trouble once."""
         check_failures(episodes, self.max_failures)
         ended = [episode for episode in episodes if episode is not None]
+        self._check_results(ended)
         for episode in ended:
             if episode.failed is not None:
                 self.warn_once("failed", f"{episode.failed}. Such episodes do not train.")
@@ -123,6 +125,15 @@ class Agent:
                     f"An episode has ended at a limit: {reason.rstrip('.')}. Such episodes get the"
                     " lowest reward of their step (agent/limit_reached).",
                 )
+
+    def _check_results(self, episodes: Sequence[Episode]) -> None:
+        """Refuses an agent that returns only values that are no results. If others are, the
+        policy's text may have made the difference."""
+        self.has_had_result |= any(not (each.failed or each.is_aborted) for each in episodes)
+        for episode in episodes:
+            kind, _, message = (episode.error or "").partition(": ")
+            if kind == InvalidResult.__name__ and not self.has_had_result:
+                raise UserError(f"agent={self.name}: {message}")
 
     def close(self) -> None:
         self.replace_loop()
@@ -169,22 +180,35 @@ class Agent:
         async def run_async() -> Ending:
             try:
                 client = await make_async_client(endpoint, api_key)
-                return Ending(await self.target(client, **arguments))
-            except (Exception, SystemExit, asyncio.CancelledError) as error:
+                with replaced_functions(generator):
+                    return Ending(await self.target(client, **arguments))
+            except BaseException as error:  # also when it is cancelled
                 return Ending(error=error)
 
         if is_async(self.target):
             return self.loop.submit(run_async(), api_key)
-        return in_background(run, "rlzoo-agent", generator)
+        return in_thread(run, generator)
 
-    def note_parameters(self, request: ChatRequest, temperature: float) -> None:
+    def note_parameters(self, request: ChatRequest, episode: AgentEpisode) -> None:
         """Names each parameter of a request that has no effect, once."""
-        for name, value in request.not_applied().items():
-            if name == "temperature" and value == temperature:
+        for name, value in request.not_applied(episode.renderer.template_arguments).items():
+            if name == "temperature" and value == episode.params.temperature:
                 continue
-            reason = "the run's sampling settings and seed hold" if name in SAMPLING else None
-            reason = reason or "the policy samples freely, as it is trained"
+            reason = "the policy samples freely, as it is trained"
+            if name in SAMPLING:
+                reason = "the run's sampling settings and seed hold"
+            elif name.startswith("chat_template_kwargs."):
+                reason = "the chat template has no such argument"
             self.warn_once(name, f"The agent's {name}={value!r:.60} is not applied: {reason}.")
+
+    def note_result(self, value: object, record: EpisodeRecord) -> None:
+        """Warns if the policy seems to choose its own reward."""
+        if record.messages and is_policys_number(value, record.messages[-1]):
+            self.warn_once(
+                "number",
+                f"The agent {self.name} returned {value}, which stands in the policy's last answer."
+                " A number is the reward of the episode. Return str(...) for a final answer.",
+            )
 
     def warn_once(self, subject: str, message: str) -> None:
         if subject not in self.warned and world()[0] == 0:

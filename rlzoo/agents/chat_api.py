@@ -1,14 +1,16 @@
 """OpenAI's chat completions as JSON: requests, replies, streams and errors."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic_core import from_json
 
 from rlzoo.data.messages import THOUGHT_KEYS, Message, parse_arguments
 
 MODEL = "policy"  # any name in a request means the policy
+CONTEXT_EXCEEDED = "context_length_exceeded"  # the code of OpenAI's error
 ROLES = {"developer": "system"}  # what chat templates call a role
 # Parameters of a request that change no reply, and values with which others change none
 WITHOUT_EFFECT = (
@@ -16,6 +18,8 @@ WITHOUT_EFFECT = (
     *("prompt_cache_key", "prompt_cache_retention"),
 )
 NEUTRAL_VALUES = {
+    "add_generation_prompt": True,
+    "echo": False,
     "frequency_penalty": 0,
     "presence_penalty": 0,
     "logit_bias": {},
@@ -24,6 +28,8 @@ NEUTRAL_VALUES = {
     "parallel_tool_calls": True,
     "response_format": {"type": "text"},
 }
+
+UNREADABLE_ARGUMENTS = "the arguments are nested too deeply, or have half of a character"
 
 Count = Annotated[int, Field(ge=1)]
 
@@ -83,6 +89,28 @@ class CalledFunction(BaseModel):
     name: str
     arguments: str | dict[str, Any] = "{}"
 
+    @field_validator("arguments")
+    @classmethod
+    def only_readable(cls, arguments: str | dict[str, Any]) -> str | dict[str, Any]:
+        if isinstance(arguments, str) and not are_readable(arguments):
+            raise ValueError(UNREADABLE_ARGUMENTS)
+        return arguments
+
+
+def are_readable(arguments: str) -> bool:
+    """False for JSON that Python parses, but a chat template or a tokenizer would fail on."""
+    try:
+        json.loads(arguments)
+    except ValueError:
+        return True  # a tool may take plain text
+    except RecursionError:
+        return False
+    try:
+        from_json(arguments)  # it has a limit of depth, and wants whole characters
+    except ValueError:
+        return False
+    return True
+
 
 class ToolCall(BaseModel):
     id: str = ""
@@ -98,6 +126,7 @@ class ChatMessage(BaseModel):
     name: str | None = None
     tool_calls: list[ToolCall] | None = None
     tool_call_id: str | None = None
+    prefix: bool | None = None  # LiteLLM's and Mistral's form of `continue_final_message`
 
     @field_validator("content", mode="before")
     @classmethod
@@ -130,6 +159,9 @@ class ChatRequest(ApiRequest):
     n: Count | None = None
     stream: bool | None = None
     stream_options: dict[str, Any] | None = None
+    # vLLM's own
+    chat_template_kwargs: dict[str, Any] | None = None
+    continue_final_message: bool | None = None
 
     @field_validator("stop", mode="before")
     @classmethod
@@ -146,22 +178,42 @@ class ChatRequest(ApiRequest):
                     'each tool needs "type": "function" and a "function" with a "name"'
                 )
             parameters = function["parameters"] = function.get("parameters") or {"type": "object"}
-            if not isinstance(parameters, dict):
+            is_object = isinstance(parameters, dict)
+            if not (is_object and isinstance(parameters.setdefault("properties", {}), dict)):
                 raise ValueError(f"the parameters of {function['name']} must be a JSON schema")
-            parameters.setdefault("properties", {})
         return tools
 
     @property
     def token_limit(self) -> int | None:
         return self.max_completion_tokens or self.max_tokens
 
-    def not_applied(self) -> dict[str, Any]:
-        """The parameters that would change the reply of another server, and do not here."""
+    @property
+    def has_prefill(self) -> bool:
+        """Whether the answer continues the last message."""
+        return bool(self.continue_final_message or self.messages[-1].prefix)
+
+    def options_text(self) -> str:
+        """All that decides the reply, besides the messages and the tools."""
+        names = type(self).model_fields.keys() - {"messages", "tools"}
+        options = self.model_dump(include=names) | {"continue_final_message": self.has_prefill}
+        return json.dumps(options, sort_keys=True)
+
+    def not_applied(self, template_arguments: Collection[str]) -> dict[str, Any]:
+        """The parameters that would change the reply of another server, and do not here.
+
+        Args:
+            template_arguments: that the chat template reads.
+        """
         parameters = {
             name: value
             for name, value in (self.model_extra or {}).items()
             if name not in WITHOUT_EFFECT and value not in (None, NEUTRAL_VALUES.get(name))
         }
+        if self.has_prefill:
+            parameters.pop("add_generation_prompt", None)
+        for name, value in (self.chat_template_kwargs or {}).items():
+            if name not in template_arguments:
+                parameters[f"chat_template_kwargs.{name}"] = value
         if self.tool_choice not in (None, "auto", "none"):
             parameters["tool_choice"] = self.tool_choice
         if any(tool["function"].get("strict") for tool in self.tools or ()):

@@ -1,10 +1,13 @@
 """The HTTP endpoint of agents. It checks requests, and hands each to the episode of its key."""
 
 import asyncio
+import re
+import resource
 import secrets
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import NamedTuple
 
 from aiohttp import web
@@ -14,6 +17,8 @@ from rlzoo.agents.chat_api import ApiError, ChatRequest, HttpReply, RewardReques
 HOST = "127.0.0.1"  # loopback: no other machine can call the policy
 MAX_BODY_BYTES = 16 * 2**20  # about four million tokens
 BACKLOG = 4096  # connections that may wait to be accepted
+MIN_OPEN_FILES = 2**16  # a framework's connection takes two, and Linux allows 1,024 by default
+PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"
 REQUESTS: dict[str, type[ChatRequest | RewardRequest]] = {
     "/v1/chat/completions": ChatRequest,
     "/v1/rewards": RewardRequest,
@@ -23,7 +28,7 @@ REQUESTS: dict[str, type[ChatRequest | RewardRequest]] = {
 class Received(NamedTuple):
     """A request that waits for its reply."""
 
-    request: ChatRequest | RewardRequest
+    request: ChatRequest | RewardRequest | ApiError  # the episode counts what is refused
     reply: Future[HttpReply]  # is cancelled if the client stops waiting
     is_retry: bool  # whether the client says that it has sent the request before
 
@@ -32,6 +37,7 @@ class Endpoint:
     """Serves the episodes of one process, on a free port and in a thread of its own."""
 
     def __init__(self) -> None:
+        allow_open_files(MIN_OPEN_FILES)
         self.receivers: dict[str, Callable[[Received], None]] = {}  # by key
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(
@@ -58,37 +64,27 @@ class Endpoint:
         self.loop.close()
 
     def handle(
-        self, method: str, path: str, headers: Mapping[str, str], body: bytes
+        self, method: str, path: str, headers: Mapping[str, str], body: bytes | None
     ) -> Future[HttpReply]:
-        """The reply to a request, from the server or from a client in this process."""
+        """The reply to a request, from the server or from a client in this process.
+
+        Args:
+            body: None if it was not read.
+        """
         reply: Future[HttpReply] = Future()
-        path = path.rstrip("/")
-        try:
-            receive = self._receiver(headers)
-            if len(body) > MAX_BODY_BYTES:
-                raise too_large()
-            if (method, path) == ("GET", "/v1/models"):
-                reply.set_result(models_reply())
-            elif method == "POST" and path in REQUESTS:
-                is_retry = headers.get("x-stainless-retry-count", "0") != "0"  # of OpenAI's clients
-                receive(Received(REQUESTS[path].parse(body), reply, is_retry))
-            else:
-                raise ApiError(
-                    f"rlzoo does not serve {method} {path}. Call POST /v1/chat/completions; in a"
-                    " framework, choose its model class for chat completions.",
-                    code="unknown_url",
-                    status=404,
-                )
-        except ApiError as error:
-            reply.set_result(error.reply())
+        path = re.sub("/+", "/", path).rstrip("/")
+        receive = self._receiver(headers)
+        if receive is None:
+            reply.set_result(invalid_key().reply())
+        elif (method, path) == ("GET", "/v1/models"):
+            reply.set_result(models_reply())
+        else:
+            is_retry = headers.get("x-stainless-retry-count", "0") != "0"  # of OpenAI's clients
+            receive(Received(read_request(method, path, body), reply, is_retry))
         return reply
 
-    def _receiver(self, headers: Mapping[str, str]) -> Callable[[Received], None]:
-        key = headers.get("authorization", "").rpartition(" ")[2]
-        receive = self.receivers.get(key)
-        if receive is None:
-            raise invalid_key()
-        return receive
+    def _receiver(self, headers: Mapping[str, str]) -> Callable[[Received], None] | None:
+        return self.receivers.get(headers.get("authorization", "").rpartition(" ")[2])
 
     async def _listen(self) -> web.AppRunner:
         application = web.Application(client_max_size=MAX_BODY_BYTES + 1)
@@ -101,16 +97,64 @@ class Endpoint:
         return runner
 
     async def _serve(self, request: web.Request) -> web.Response:
-        try:
-            self._receiver(request.headers)  # before a stranger's body is read
-            body = await request.read()
-            future = self.handle(request.method, request.path, request.headers, body)
-            reply = await asyncio.wrap_future(future)
-        except web.HTTPRequestEntityTooLarge:
-            reply = too_large().reply()
-        except ApiError as error:
-            reply = error.reply()
+        body = None
+        if self._receiver(request.headers) is not None:  # a stranger's body is not read
+            with suppress(web.HTTPRequestEntityTooLarge):
+                body = await request.read()
+        future = self.handle(request.method, request.path, request.headers, body)
+        reply = await wait_for_reply(request, asyncio.wrap_future(future))
         return web.Response(status=reply.status, body=reply.body, content_type=reply.content_type)
+
+
+def read_request(
+    method: str, path: str, body: bytes | None
+) -> ChatRequest | RewardRequest | ApiError:
+    """A request, or why it is refused."""
+    if body is None or len(body) > MAX_BODY_BYTES:
+        return ApiError(
+            f"The request has more than {MAX_BODY_BYTES // 2**20} MiB. Send shorter messages.",
+            code="request_too_large",
+            status=413,
+        )
+    if method != "POST" or path not in REQUESTS:
+        return ApiError(
+            f"rlzoo does not serve {method} {path}. Call POST /v1/chat/completions; in a"
+            " framework, choose its model class for chat completions.",
+            code="unknown_url",
+            status=404,
+        )
+    try:
+        return REQUESTS[path].parse(body)
+    except ApiError as error:
+        return error
+
+
+async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply]) -> HttpReply:
+    """Keeps a client from timing out while the policy answers, which would drop the episodes with
+    the longest answers. Only OpenAI's Python client names its timeout; others may not understand
+    an interim response."""
+    try:
+        interval = max(float(request.headers["x-stainless-read-timeout"]) / 3, 0.01)
+    except (KeyError, ValueError):
+        return await reply
+    try:
+        while True:
+            await asyncio.wait([reply], timeout=interval)
+            if reply.done():
+                return reply.result()
+            if request.transport is not None:
+                request.transport.write(PROCESSING)
+    finally:
+        reply.cancel()  # if the client has gone
+
+
+def allow_open_files(count: int) -> None:
+    """Raises the limit of this process, as far as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(ValueError, OSError):  # macOS has a further limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def invalid_key() -> ApiError:
@@ -119,12 +163,4 @@ def invalid_key() -> ApiError:
         " each time the agent is called, and keep no client from an earlier episode.",
         code="invalid_api_key",
         status=401,
-    )
-
-
-def too_large() -> ApiError:
-    return ApiError(
-        f"The request has more than {MAX_BODY_BYTES // 2**20} MiB. Send shorter messages.",
-        code="request_too_large",
-        status=413,
     )

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from rlzoo.agents.chat_api import (
+    CONTEXT_EXCEEDED,
     ApiError,
     ChatRequest,
     HttpReply,
@@ -73,6 +74,12 @@ class OwnAnswer(NamedTuple):
     answer: Answer
     call: PolicyCall
     completion: Completion
+    choice: int
+
+    @property
+    def priority(self) -> tuple[int, str, int]:
+        """Of equal answers, a request continues the latest, whichever the engine finished last."""
+        return self.completion.position, self.completion.id, -self.choice
 
 
 class Sampling(NamedTuple):
@@ -103,7 +110,13 @@ class AgentEpisode:
         self.num_positions = 0
         self.num_turns = 0  # see `_turn`
         self.sampled_tokens = 0
+        self.refusals: list[str] = []  # the codes of the errors since the latest call
         self.running_since = time.monotonic()  # when the agent last had no unanswered call
+
+    @property
+    def is_over_context(self) -> bool:
+        """Whether the latest request was refused for its length."""
+        return self.refusals[-1:] == [CONTEXT_EXCEEDED]
 
     def seconds(self, now: float) -> float:
         """The agent's own time, without that in which it waited for the policy."""
@@ -112,7 +125,7 @@ class AgentEpisode:
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        self.running_since = now
+        self.running_since = time.monotonic()  # the agent has waited for the engine's thread
 
     def restart(self) -> None:
         """Prepares for the agent to run again: requests that it repeats get the same replies."""
@@ -133,11 +146,25 @@ class AgentEpisode:
         Raises:
             ApiError: the request is refused.
         """
+        try:
+            return self._accept(received)
+        except ApiError as error:
+            self.record.count(refused_calls=1)
+            self.refusals.append(error.code)
+            if len(self.refusals) > self.limits.max_turns:  # it would try until its time is up
+                raise LimitReached("max_turns", self.limits.max_turns) from error
+            raise
+
+    def _accept(self, received: Received) -> list[Sampling]:
         request = received.request
+        if isinstance(request, ApiError):
+            raise request
         if isinstance(request, RewardRequest):
             deliver(received.reply, self._set_reward(request))
             return []
-        key = digest(request.model_dump_json())
+        chat = self.renderer.render(request, self.record.prompt)
+        # Not of the whole request: the ids that frameworks make up would change the seed
+        key = digest(chat.digests[-1].hex() + request.options_text() + chat.text)
         equal = self.completions.get(key, [])
         retried = [each for each in equal if each.is_abandoned] or equal[-1:] * received.is_retry
         if retried:
@@ -146,15 +173,17 @@ class AgentEpisode:
             if retried[0].reply is not None:
                 deliver(received.reply, retried[0].reply)
             return []
-        samplings = self._begin(request, received.reply, derive_seed(key.hex(), len(equal)))
+        samplings = self._begin(request, chat, received.reply, derive_seed(key.hex(), len(equal)))
+        self.refusals.clear()
         self.completions[key] = [*equal, samplings[0].completion]
         return samplings
 
-    def _begin(self, request: ChatRequest, reply: Future[HttpReply], number: int) -> list[Sampling]:
+    def _begin(
+        self, request: ChatRequest, chat: Chat, reply: Future[HttpReply], number: int
+    ) -> list[Sampling]:
         """Starts a new completion. `number` tells it from all others of the episode."""
         num_choices = request.n or 1
         self._check_limits(num_choices)
-        chat = self.renderer.render(request, self.record.prompt)
         prompt_ids, own, num_known = self._encode(chat)
         first_prompt_tokens = len(prompt_ids) if own is None else own.completion.first_prompt_tokens
         room = self._room(len(prompt_ids), first_prompt_tokens)
@@ -196,12 +225,11 @@ class AgentEpisode:
         """The tokens of a chat, the policy's latest answer whose tokens they keep, and the number
         of messages up to that answer."""
         for index in reversed(range(len(chat.messages))):
-            own = self.own_answers.get(chat.digests[index])
+            own = self.own_answers.get(chat.digests[index + 1])
             if own is None:
                 continue
             known = own.call.token_ids.tolist()
-            prompt = self.record.prompt
-            added = self.renderer.continuation(chat, index, own.answer, known[-1], prompt)
+            added = self.renderer.continuation(chat, index, own.answer, known[-1])
             if added is not None:
                 return (*known, *added), own, index + 1
             return tuple(self.renderer.encode(chat)), None, index + 1
@@ -225,7 +253,7 @@ class AgentEpisode:
         raise ApiError(
             f"This model's maximum context length is {longest} tokens. However, your messages"
             f" resulted in {prompt_tokens} tokens. {fix}",
-            code="context_length_exceeded",
+            code=CONTEXT_EXCEEDED,
             param="messages",
         )
 
@@ -258,7 +286,8 @@ class AgentEpisode:
         return derive_seed(completion.id, choice)
 
     def _set_reward(self, request: RewardRequest) -> HttpReply:
-        answered = [each for each in self.in_order() if each.reply is not None]
+        delivered = (each for each in self.in_order() if not each.is_abandoned)
+        answered = [each for each in delivered if each.reply is not None]
         chosen = [each for each in answered if request.id in (None, each.id)]
         if not chosen:
             raise ApiError(
@@ -284,7 +313,9 @@ class AgentEpisode:
         answer = self.renderer.answer(request, completion.chat, response, self._run_stop, name)
         completion.calls[sampling.choice] = call
         completion.answers[sampling.choice] = answer
-        self.own_answers[answer.digest] = OwnAnswer(answer, call, completion)
+        own = OwnAnswer(answer, call, completion, sampling.choice)
+        equal = self.own_answers.get(answer.digest, own)
+        self.own_answers[answer.digest] = max(own, equal, key=lambda each: each.priority)
         num_tool_calls = len(answer.choice.message.get("tool_calls", ())) + answer.invalid_calls
         self.record.count(calls=num_tool_calls, invalid_calls=answer.invalid_calls)
         self.sampled_tokens += len(response.token_ids)

@@ -44,7 +44,8 @@ class Runner(Protocol):
     def blocking_key(self) -> object: ...
     def replace_loop(self) -> None: ...
     def wait_until_idle(self) -> None: ...
-    def note_parameters(self, request: ChatRequest, temperature: float) -> None: ...
+    def note_parameters(self, request: ChatRequest, episode: AgentEpisode) -> None: ...
+    def note_result(self, value: object, record: EpisodeRecord) -> None: ...
 
 
 class Event(NamedTuple):
@@ -209,14 +210,15 @@ class AgentEpisodes:
             return
         running.episode.stop_clock(event.time)
         if isinstance(content, Ending):
+            if content.error is not None and running.episode.is_over_context:
+                content = content._replace(limit="context")  # frameworks have their own errors
             self._stop(running, content)
             return
         if isinstance(content.request, ChatRequest):
-            self.runner.note_parameters(content.request, running.episode.params.temperature)
+            self.runner.note_parameters(content.request, running.episode)
         try:
             samplings = running.episode.receive(content)
         except ApiError as error:
-            running.episode.record.count(refused_calls=1)
             deliver(content.reply, error.reply())
             if isinstance(error, LimitReached):
                 self._stop(running, Ending(limit=error.setting))
@@ -279,7 +281,7 @@ class AgentEpisodes:
         self._update(running)
 
     def _disconnect(self, running: Running) -> None:
-        """Revokes the key and cancels a coroutine. A thread cannot be ended, and is left behind."""
+        """Revokes the key and cancels the agent's coroutine or thread."""
         self.runner.endpoint.revoke(running.api_key)
         if running.result is not None:
             running.result.cancel()
@@ -295,6 +297,7 @@ class AgentEpisodes:
         del self.running[running.api_key]
         record = running.episode.record
         running.episode.write_calls()
+        self.runner.note_result(running.ending.value, record)
         for call in record.calls:
             self.continuable.pop(call, None)
         write_outcome(record, running.ending, self.runner.name)

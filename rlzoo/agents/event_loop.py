@@ -9,9 +9,12 @@ import selectors
 import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
+
+from rlzoo.agents.threads import end_later
 
 RESPONSE_SECONDS = 0.5  # a loop that runs one task for this long is blocked
 
@@ -39,7 +42,9 @@ class AgentLoop:
         self.loop = asyncio.SelectorEventLoop(self.selector)
         self.loop.set_task_factory(self._create_task)
         self.owners: WeakKeyDictionary[asyncio.Task[Any], object] = WeakKeyDictionary()
-        threading.Thread(target=self._run, name="rlzoo-agent-loop", daemon=True).start()
+        self.is_closed = False
+        self.thread = threading.Thread(target=self._run, name="rlzoo-agent-loop", daemon=True)
+        self.thread.start()
 
     def submit(self, coroutine: Coroutine[Any, Any, Any], owner: object) -> Future[Any]:
         """Runs a coroutine. It and all tasks that it starts belong to `owner`."""
@@ -66,12 +71,20 @@ class AgentLoop:
 
     def close(self) -> None:
         """Cancels all tasks and ends the thread, as soon as the loop is free."""
-        self.loop.call_soon_threadsafe(self.loop.stop)
+        self.loop.call_soon_threadsafe(self._stop)
+        end_later(self.thread)
+
+    def _stop(self) -> None:
+        self.is_closed = True
+        self.loop.stop()
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop):
             asyncio.set_event_loop(self.loop)
-            self.loop.run_forever()
+            while not self.is_closed:
+                # A task that raises these leaves the loop; whoever awaits it gets them too
+                with suppress(SystemExit, KeyboardInterrupt):
+                    self.loop.run_forever()
 
     def _create_task(
         self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any

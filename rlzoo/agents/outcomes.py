@@ -1,16 +1,25 @@
 """What the end of an agent means for the reward of its episode."""
 
 import math
+import re
+import reprlib
 import traceback
-from numbers import Real
+from collections.abc import Mapping
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from rlzoo.environments.record import EpisodeRecord
-from rlzoo.errors import UserError, one_line
+from rlzoo.errors import one_line
 from rlzoo.outages import is_outage
 from rlzoo.rewards.agent_outcomes import AgentOutcome
 
 LIBRARY_FOLDERS = ("/site-packages/", "/dist-packages/", "/lib/python3", "/rlzoo/agents/")
+MAX_REWARD = 3.4e38  # in float32
+DEADLINE_MODULES = ("asyncio.", "concurrent.futures.")  # whose TimeoutError ends a wait for code
+
+
+class InvalidResult(TypeError):
+    """An agent has returned neither text nor a finite number."""
 
 
 class Ending(NamedTuple):
@@ -27,17 +36,15 @@ def write_outcome(record: EpisodeRecord, ending: Ending, name: str) -> None:
     An outage, and an episode without a call, say nothing about the policy and do not train. After
     any other error and at a limit, the episode gets the lowest reward, because the policy may have
     caused it.
-
-    Raises:
-        UserError: the agent has returned neither text nor a finite number.
     """
+    ending = with_checked_value(ending)
     error = None if ending.error is None else describe_error(ending.error)
     limit = ending.limit
-    if getattr(ending.error, "code", None) == "context_length_exceeded":
-        limit = "context"
-        record.truncated = True
+    record.truncated |= limit == "context"
     failed = None
-    if ending.error is not None and (is_outage(ending.error) or not record.calls):
+    if ending.error is not None and (
+        not record.calls or is_outage(ending.error, unless=is_deadline)
+    ):
         failed = f"The agent {name} raised {error}"
     elif not record.calls:
         failed = f"The agent {name} made no call of the policy"
@@ -54,9 +61,7 @@ def write_outcome(record: EpisodeRecord, ending: Ending, name: str) -> None:
     elif isinstance(ending.value, str) or (ending.value is None and not turn_rewards):
         record.instance = AgentOutcome(earned, scores_text=True)
     else:
-        record.instance = AgentOutcome(
-            earned if ending.value is None else number(ending.value, name)
-        )
+        record.instance = AgentOutcome(earned if ending.value is None else ending.value)
 
 
 def add_final_answer(record: EpisodeRecord, text: str) -> None:
@@ -65,20 +70,50 @@ def add_final_answer(record: EpisodeRecord, text: str) -> None:
         record.messages.append({"role": "assistant", "content": text})
 
 
-def number(value: Any, name: str) -> float:
-    """The reward that an agent has returned, which may be a scalar of NumPy or PyTorch."""
+def with_checked_value(ending: Ending) -> Ending:
+    """An ending whose value is None, text or a float. A scalar of NumPy or PyTorch is a number."""
+    value = ending.value
+    if value is None or isinstance(value, str):
+        return ending
     scalar = value.item() if getattr(value, "ndim", None) == 0 else value
-    if isinstance(scalar, Real) and math.isfinite(scalar):
-        return float(scalar)
-    raise UserError(
-        f"agent={name} returned {value!r:.80}. Return the final answer as text, which the reward"
+    if isinstance(scalar, int | float | Fraction) and -MAX_REWARD <= scalar <= MAX_REWARD:
+        return Ending(float(scalar))
+    message = (
+        f"It returned {reprlib.repr(value):.80}. Return the final answer as text, which the reward"
         " scores, or the reward as a finite number."
     )
+    return Ending(error=InvalidResult(message))
+
+
+def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
+    """Whether a value is a whole number above the usual rewards, and stands in a message."""
+    if not (isinstance(value, int | float) and 1 < value <= MAX_REWARD and value == int(value)):
+        return False
+    calls = (call["function"]["arguments"] for call in message.get("tool_calls", ()))
+    return str(int(value)) in re.findall(r"\d+", " ".join([message["content"] or "", *calls]))
+
+
+def is_deadline(error: BaseException) -> bool:
+    """Whether the agent's own code has stopped waiting, as with `asyncio.wait_for`. Like
+    environment.seconds, that may have ended a program of the policy."""
+    if type(error) is not TimeoutError:
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    callers = [
+        f for f in frames if not f.f_globals.get("__name__", "").startswith(DEADLINE_MODULES)
+    ]
+    if not callers or callers[-1] is frames[-1]:
+        return False
+    return is_users_file(callers[-1].f_code.co_filename)
+
+
+def is_users_file(path: str) -> bool:
+    return not any(folder in path for folder in LIBRARY_FOLDERS)
 
 
 def describe_error(error: BaseException) -> str:
     """An exception, with the last line of the user's own code on its way."""
     frames = traceback.extract_tb(error.__traceback__)
-    own = [f for f in frames if not any(folder in f.filename for folder in LIBRARY_FOLDERS)]
+    own = [frame for frame in frames if is_users_file(frame.filename)]
     place = f" ({own[-1].filename.rpartition('/')[2]}, line {own[-1].lineno})" if own else ""
     return f"{type(error).__name__}: {one_line(error):.300}{place}"

@@ -10,15 +10,22 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.agents.chat_api import ApiError, ChatMessage, ChatRequest, Choice
-from rlzoo.data.chat_templates import PLAIN_TEXT, tokenize, tokenize_plain
-from rlzoo.data.messages import Message, called_functions, with_functions
-from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
+from rlzoo.agents.chat_api import (
+    UNREADABLE_ARGUMENTS,
+    ApiError,
+    ChatMessage,
+    ChatRequest,
+    Choice,
+    are_readable,
+)
+from rlzoo.data.chat_templates import PLAIN_TEXT, template_variables, tokenize, tokenize_plain
+from rlzoo.data.messages import THOUGHT_KEYS, Message, called_functions, with_functions
+from rlzoo.data.templates import ANY_LENGTH, RESERVED, PromptTemplate
 from rlzoo.engines.base import Response
 from rlzoo.environments.chat import PROBE, Call, ToolFormat
 from rlzoo.errors import UserError
@@ -35,24 +42,40 @@ class AgentToolFormat(ToolFormat):
     def check(self) -> None:
         """Refuses no template: one that changes earlier messages begins a new sequence."""
 
+    def _checked(self, name: str, arguments: Any) -> Call:
+        if not are_readable(json.dumps(arguments)):  # the agent could not send the call back
+            return Call(error=UNREADABLE_ARGUMENTS)
+        return super()._checked(name, arguments)
+
 
 class Chat(NamedTuple):
     """The messages of a request, rendered."""
 
     messages: list[Message]  # as the agent has sent them
-    digests: list[bytes]  # of the tools and the messages up to each one
+    digests: list[bytes]  # [i]: of the tools and the first i messages
     tool_format: ToolFormat | None
-    text: str  # up to the begin of the answer
+    prompt: Prompt  # of the episode, with the request's arguments of the chat template
+    has_prefill: bool  # whether the answer continues the last message
+    text: str = ""  # up to the begin of the answer
+
+    @property
+    def prefill(self) -> str:
+        """The begin of the answer, which the agent has written."""
+        return str(self.messages[-1]["content"]) if self.has_prefill else ""
 
     @property
     def opens_think(self) -> bool:
-        return self.text.rstrip().endswith("<think>")
+        """Whether the policy's text begins within thoughts."""
+        before = self.text.rstrip().removesuffix(self.prefill.strip()).rstrip()
+        is_opened = before.endswith("<think>") or "<think>" in self.prefill
+        return is_opened and END_OF_THOUGHTS not in self.prefill
 
 
 class Answer(NamedTuple):
     """A response as the agent gets it."""
 
     choice: Choice
+    text: str  # of its message, with a prefill and the stop string
     digest: bytes  # of a conversation that ends with it; see `Chat.digests`
     history: bytes  # digest of the text that the policy has read, and of its thoughts
     history_length: int
@@ -60,12 +83,20 @@ class Answer(NamedTuple):
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Identifies a conversation, whatever a framework does to ids, JSON and the spaces around an
-    answer."""
-    content = message["content"].strip() if message["role"] == "assistant" else message["content"]
-    others = {k: x for k, x in message.items() if k not in ("tool_calls", "tool_call_id", "name")}
-    identity = [others | {"content": content}, called_functions(message)]
+    """Identifies a conversation, whatever a framework does to ids, JSON, the spaces around an
+    answer and the form of its thoughts."""
+    content = split_thoughts(message) if message["role"] == "assistant" else message["content"]
+    identity = [message["role"], content, called_functions(message)]
     return digest(before.hex() + json.dumps(identity, sort_keys=True))
+
+
+def split_thoughts(message: Mapping[str, Any]) -> tuple[str, str]:
+    """The thoughts of an answer, from a key of their own or from its text, and the other text."""
+    apart = next((str(message[key]) for key in THOUGHT_KEYS if key in message), "")
+    thoughts, tag, text = message["content"].partition(END_OF_THOUGHTS)
+    if not tag:
+        return apart.strip(), message["content"].strip()
+    return apart.strip() + thoughts.strip().removeprefix("<think>").strip(), text.strip()
 
 
 def digest(text: str) -> bytes:
@@ -85,6 +116,9 @@ class Renderer:
     def __post_init__(self) -> None:
         self.options = self.template.options(self.tokenizer)
         self.end_texts = [str(self.tokenizer.decode([index])) for index in self.stop_ids]
+        choice = self.options.get("chat_template")
+        variables = template_variables(self.tokenizer.get_chat_template(choice))
+        self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
 
     def has_made(self, prompt: Prompt) -> bool:
         """Whether the tokens of a prompt come from this template."""
@@ -107,15 +141,18 @@ class Renderer:
             digests.append(message_digest(digests[-1], message))
         has_tools = request.tools or any(message["role"] == "tool" for message in messages)
         tool_format = self._tool_format(tools) if has_tools else None
-        text = self._text(self._for_template(messages, tool_format), tool_format, prompt)
-        return Chat(messages, digests[1:], tool_format, text)
+        requested = request.chat_template_kwargs or {}
+        if arguments := {k: x for k, x in requested.items() if k in self.template_arguments}:
+            prompt = replace(prompt, template_arguments={**prompt.template_arguments, **arguments})
+        chat = Chat(messages, digests, tool_format, prompt, request.has_prefill)
+        return chat._replace(text=self._text(self._for_template(messages, tool_format), chat))
 
     def encode(self, chat: Chat) -> list[int]:
         is_plain = self.options.get("chat_template") == PLAIN_TEXT
         return (tokenize_plain if is_plain else tokenize)([chat.text], self.tokenizer)[0]
 
     def continuation(
-        self, chat: Chat, index: int, answer: Answer, last_token: int, prompt: Prompt
+        self, chat: Chat, index: int, answer: Answer, last_token: int
     ) -> list[int] | None:
         """The tokens of a chat that follow the policy's own answer, which is message `index`.
 
@@ -126,6 +163,8 @@ class Renderer:
         history = LAYOUT.sub("", chat.text)[: answer.history_length]
         if digest(history) != answer.history:
             return None
+        if chat.has_prefill and index == len(chat.messages) - 1:
+            return [] if chat.prefill == answer.text and last_token not in self.stop_ids else None
         before = self._for_template(chat.messages[: index + 1], chat.tool_format)
         messages = self._for_template(chat.messages, chat.tool_format)
         functions = called_functions(before[-1])
@@ -135,7 +174,7 @@ class Renderer:
         else:
             marked = before[-1] | {"content": before[-1]["content"] + PROBE}
         messages[len(before) - 1] = marked
-        rest = self._text(messages, chat.tool_format, prompt).partition(PROBE)[2]
+        rest = self._text(messages, chat).partition(PROBE)[2]
         ends = [(rest.find(end), end) for end in self.end_texts if end in rest]
         if not ends:
             return None
@@ -172,9 +211,10 @@ class Renderer:
             reason: Literal["length", "stop"] = "length" if response.truncated else "stop"
             choice = Choice({"role": "assistant", "content": text}, reason, size)
             own = {"role": "assistant", "content": through_stop(whole, text, request.stop)}
+        own["content"] = chat.prefill + own["content"]
         history = LAYOUT.sub("", chat.text + text.rpartition(END_OF_THOUGHTS)[0])
-        conversation = message_digest(chat.digests[-1], own)
-        return Answer(choice, conversation, digest(history), len(history), invalid)
+        conversation = message_digest(chat.digests[-2 if chat.has_prefill else -1], own)
+        return Answer(choice, own["content"], conversation, digest(history), len(history), invalid)
 
     def _tool_format(self, tools: str) -> ToolFormat:
         if tools not in self.formats:
@@ -213,12 +253,15 @@ class Renderer:
             written += tool_format.messages(results)
         return with_instructions(written, tool_format.instructions)
 
-    def _text(self, messages: list[Message], tool_format: ToolFormat | None, prompt: Prompt) -> str:
-        options = self.options
-        if tool_format is not None and tool_format.described:
-            options = options | {"tools": tool_format.described}
+    def _text(self, messages: list[Message], chat: Chat) -> str:
+        options = self.options | {"continue_final_message": chat.has_prefill}
+        if chat.tool_format is not None and chat.tool_format.described:
+            options["tools"] = chat.tool_format.described
+        opens_answer = not chat.has_prefill
         try:
-            return self.template.render_chat(messages, prompt, self.tokenizer, options, True)
+            return self.template.render_chat(
+                messages, chat.prompt, self.tokenizer, options, opens_answer
+            )
         except UserError as error:
             raise ApiError(str(error), param="messages") from error
 

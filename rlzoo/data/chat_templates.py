@@ -95,7 +95,8 @@ def tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str:
 
 
 def tokenize(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[int]]:
-    batch = tokenizer(texts, add_special_tokens=False, return_attention_mask=False)
+    # Not verbose: callers have their own limits of length, and their own messages
+    batch = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)
     return batch["input_ids"]  # type: ignore[no-any-return]
 
 

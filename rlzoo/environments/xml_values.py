@@ -20,14 +20,14 @@ TYPES: dict[str, tuple[type, ...]] = {
 UNREADABLE = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
 
 
-def read_value(text: str, schema: Mapping[str, Any]) -> Any:
+def read_value(text: str, schema: Any) -> Any:
     """The value that a text stands for; the text itself if it spells none.
 
     If a parameter takes strings and other types, a text that spells such a value is that value:
     `None` for `str | None`.
     """
     types = allowed_types(schema)
-    if types == {str} or text in schema.get("enum", ()):
+    if types == {str} or text in listed(schema, "enum"):
         return text
     try:
         value = read_literal(text)
@@ -38,14 +38,21 @@ def read_value(text: str, schema: Mapping[str, Any]) -> Any:
     return value
 
 
-def allowed_types(schema: Mapping[str, Any]) -> set[type]:
-    if "anyOf" in schema:
-        types = {type_ for option in schema["anyOf"] for type_ in allowed_types(option)}
+def allowed_types(schema: Any) -> set[type]:
+    if options := listed(schema, "anyOf"):
+        types = {type_ for option in options for type_ in allowed_types(option)}
     else:
-        names = schema.get("type", [*TYPES])
-        names = [names] if isinstance(names, str) else names
-        types = {type_ for name in names for type_ in TYPES.get(name, ())}
-    return types | {type(None)} if schema.get("nullable") else types
+        names = listed(schema, "type") or [*TYPES]
+        types = {type_ for name in names for type_ in TYPES.get(str(name), ())}
+    return types | {type(None)} if any(listed(schema, "nullable")) else types
+
+
+def listed(schema: Any, key: str) -> list[Any]:
+    """The values of a keyword. The schema of an agent's tool may be `true`, or any other JSON."""
+    value = schema.get(key) if isinstance(schema, Mapping) else None
+    if isinstance(value, list | tuple):
+        return [*value]
+    return [] if value is None else [value]
 
 
 def read_literal(text: str) -> Any:

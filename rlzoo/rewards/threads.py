@@ -16,8 +16,9 @@ import random
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from concurrent.futures import Future, InvalidStateError
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partialmethod
 from typing import Any, TypeVar
 
@@ -29,7 +30,6 @@ class State(threading.local):
     in_background = False
     handler: Any = None  # of SIGALRM
     timer: threading.Timer | None = None
-    generator: random.Random | None = None
 
 
 class Replacements:
@@ -76,6 +76,7 @@ class Replacements:
 
 
 _state = State()
+_generator: ContextVar[random.Random | None] = ContextVar("rlzoo_random", default=None)
 replacements = Replacements()
 
 
@@ -92,13 +93,13 @@ def in_background(
 
     def run() -> None:
         _state.in_background = True
-        _state.generator = generator
-        try:
-            with replaced_functions():
-                result = call()
-            future.set_result(result)
-        except BaseException as error:  # raised again by `future.result`
-            future.set_exception(error)
+        with suppress(InvalidStateError):  # the future was cancelled
+            try:
+                with replaced_functions(generator):
+                    result = call()
+                future.set_result(result)
+            except BaseException as error:  # raised again by `future.result`
+                future.set_exception(error)
 
     threading.Thread(target=run, name=name, daemon=True).start()
     return future
@@ -124,7 +125,9 @@ def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
 
 
 @contextmanager
-def replaced_functions() -> Iterator[None]:
+def replaced_functions(generator: random.Random | None) -> Iterator[None]:
+    """For the whole of a thread or a task, whose `random` then uses the generator."""
+    _generator.set(generator)
     call = object()
     replacements.begin(call)
     try:
@@ -137,12 +140,12 @@ def by_thread(
     owner: Any, name: str, function: Callable[..., Any] | None = None
 ) -> Callable[..., Any]:
     """The replacement of a function. In threads of `in_background` it calls `function`, or else the
-    method of their generator."""
+    method of the generator of the thread or task."""
     original = getattr(owner, name)
 
     def call(*arguments: Any, **keywords: Any) -> Any:
         other = function if _state.in_background else None
-        other = other or getattr(_state.generator, name, None)
+        other = other or getattr(_generator.get(), name, None)
         return (other or original)(*arguments, **keywords)
 
     return call
@@ -177,5 +180,8 @@ def ring(thread: int, handler: Any) -> None:
         # Python creates the exception from a class, without arguments.
         base = type(error)
         create = partialmethod(type(error).__init__, *error.args)
-        raised = ctypes.py_object(type(base.__name__, (base,), {"__init__": create}))
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), raised)
+        raise_in_thread(thread, type(base.__name__, (base,), {"__init__": create}))
+
+
+def raise_in_thread(thread: int, error: type[BaseException]) -> None:
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))

@@ -1,13 +1,18 @@
 """How an agent's end becomes its reward, and that its faults harm no other episode."""
 
 import asyncio
+import contextlib
 import itertools
 import json
 import logging
+import socket
 import sys
 import threading
+import time
+from concurrent.futures import Future
 
 import numpy as np
+import openai
 import pytest
 
 from rlzoo.agents import Agent, set_reward
@@ -115,7 +120,10 @@ def test_a_limit_of_tokens_ends_an_episode():
 def test_a_coroutine_that_blocks_the_loop_harms_no_other_episode():
     async def agent(client, question):
         await ask(client, question)
+        await set_reward(client, state="first")
+        await ask(client, "Next")
         if "557" in question:
+            await asyncio.sleep(0.02)
             RELEASE.wait(5)
         await asyncio.sleep(0.05)
         return (await ask(client, "Again")).choices[0].message.content
@@ -124,7 +132,8 @@ def test_a_coroutine_that_blocks_the_loop_harms_no_other_episode():
     rollouts = play(agent, engine, count=1, questions=3, seconds=1.0)
     assert [episode.limit for episode in rollouts.episodes] == ["seconds", None, None]
     assert rollouts.rewards.tolist() == [0.0, 1.0, 1.0]
-    assert len(engine.calls) == 5
+    assert len(engine.calls) == 8
+    assert [turn.state for turn in rollouts.turns[1]] == ["first", None, None]
 
 
 def test_an_agent_that_always_fails_stops_the_run_with_its_error():
@@ -157,3 +166,158 @@ def test_what_is_no_agent_is_refused(agent, message):
 def test_an_agent_beside_an_environment_is_refused():
     with pytest.raises(UserError, match="Leave out environment="):
         tool_choice((), "calculator", loop)
+
+
+@pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, BaseException])
+def test_a_task_that_exits_harms_no_other_episode(error):
+    async def run_code():
+        raise error
+
+    async def agent(client, question):
+        await ask(client, question)
+        if "557" in question:
+            await asyncio.gather(run_code())
+        return (await ask(client, "Again")).choices[0].message.content
+
+    rollouts = play(agent, count=1, questions=3, seconds=20)
+    assert rollouts.rewards.tolist() == [0.0, 1.0, 1.0]
+    assert rollouts.episodes[0].error.startswith(error.__name__)
+
+
+def spinning(is_async):
+    """An agent that computes for ever, the event of its end, and one that frees it."""
+    ended = threading.Event()
+    released = threading.Event()
+
+    def spin():
+        try:
+            while not released.is_set():
+                time.sleep(0.001)
+        finally:
+            ended.set()
+
+    async def agent(client):
+        await ask(client, "Hi")
+        spin()
+
+    return agent if is_async else lambda client: say(client, "Hi") and spin(), ended, released
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_endless_loop_ends_after_its_episode(is_async, monkeypatch):
+    """It would hold Python's lock for half of the rest of the run."""
+    monkeypatch.setattr("rlzoo.agents.threads.GRACE_SECONDS", 0.1)
+    agent, ended, released = spinning(is_async)
+    try:
+        assert play(agent, count=1, seconds=1.5).episodes[0].limit == "seconds"
+        assert ended.wait(3)
+    finally:
+        released.set()
+
+
+def test_a_thread_at_a_limit_prints_no_traceback(monkeypatch):
+    errors = []
+    threads = []
+    has_ended = threading.Event()
+    monkeypatch.setattr(threading, "excepthook", errors.append)
+
+    def agent(client):
+        threads.append(threading.current_thread())
+        try:
+            loop(client)
+        finally:
+            has_ended.wait(5)
+
+    play(agent, count=1, max_turns=1)
+    has_ended.set()
+    threads[0].join()
+    assert not errors
+
+
+async def wait_for_code(client):
+    await ask(client, "Hi")
+    await asyncio.wait_for(asyncio.sleep(5), 0.001)
+
+
+async def code_in_a_group(client):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(wait_for_code(client))
+
+
+def result_of_code(client):
+    say(client, "Hi")
+    Future().result(0.001)
+
+
+def socket_times_out(client):
+    say(client, "Hi")
+    one, other = socket.socketpair()
+    with one, other:
+        one.settimeout(0.001)
+        one.recv(1)
+
+
+@pytest.mark.parametrize(
+    "agent", [wait_for_code, code_in_a_group, result_of_code, socket_times_out]
+)
+def test_the_agents_own_deadline_is_no_outage(agent):
+    """Else a policy would escape a low reward by writing a program that never ends."""
+    (episode,) = play(agent, count=1).episodes
+    assert episode.is_aborted == (agent is not socket_times_out)
+
+
+@pytest.mark.parametrize("returned", [float("nan"), {"reward": 1}])
+def test_one_value_that_is_no_result_harms_no_other_episode(returned):
+    """The policy chooses what `float(text)` or `json.loads(text)` gives."""
+    values = iter([returned, -1.0, 1.0])
+    rollouts = play(lambda client: say(client, "Hi") and next(values), count=3, max_episodes=1)
+    assert rollouts.rewards.tolist() == [-1.0, -1.0, 1.0]
+
+
+@pytest.mark.parametrize(("answer", "value"), [("It is 1140.", 1140), ("11400", 1140), ("1", 1)])
+def test_a_reward_that_the_policy_has_written_is_named(answer, value, caplog):
+    play(lambda client: say(client, "Hi") and value, answer)
+    assert ("Return str(" in caplog.text) == answer.startswith("It is")
+
+
+def test_an_agent_that_repeats_a_refused_request_ends_at_once():
+    def agent(client):
+        say(client, "Hi")
+        while True:
+            with contextlib.suppress(openai.BadRequestError):
+                say(client, [])
+
+    (episode,) = play(agent, count=1, max_turns=3, seconds=20).episodes
+    assert (episode.limit, episode.refused_calls) == ("max_turns", 4)
+
+
+def test_a_frameworks_error_for_a_long_context_is_a_limit():
+    def agent(client):
+        try:
+            say(client, say(client, "Hi") * 500)
+        except openai.BadRequestError as error:
+            raise RuntimeError("the model has failed") from error
+
+    assert play(agent, count=1).episodes[0].limit == "context"
+
+
+@pytest.mark.slow
+def test_waiting_for_a_busy_engine_is_not_the_agents_time(monkeypatch):
+    monkeypatch.setattr("rlzoo.agents.episodes.PATIENCE_SECONDS", 0.05)
+    is_busy = threading.Event()
+
+    def answer(text, seed):
+        if "Slow" in text:
+            is_busy.set()
+            time.sleep(1)
+        return RIGHT
+
+    def agent(client, question):
+        say(client, "Hi")
+        if "557" in question:
+            return say(client, "Slow")
+        is_busy.wait(5)
+        set_reward(client, 1.0)
+
+    assert play(agent, answer, count=1, questions=2).episodes[1].seconds < 0.9

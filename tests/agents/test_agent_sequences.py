@@ -5,7 +5,9 @@ import json
 import random
 import re
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -26,6 +28,7 @@ from tests.agents.scripted import (
 )
 
 MOVES = ("continue", "summarize", "branch", "edit", "sub_agent", "two_choices", "repeat")
+NO_FOLLOW_UPS = SimpleNamespace(take=lambda wait_for: [])
 
 
 def numbered(text, seed):
@@ -181,3 +184,118 @@ def test_calls_that_a_coroutine_makes_together_join_one_batch():
     engine = ScriptedEngine(lambda text, seed: "1")
     play(agent, engine, count=2)
     assert engine.batch_sizes == [6]
+
+
+THINKING = "('<think>' + m.reasoning_content + '</think>' if m.reasoning_content else '') + x"
+
+
+@pytest.mark.parametrize(
+    ("sent", "sequences"),
+    [
+        ({"content": "<think>\n\nhm\n\n</think>so"}, 1),  # as pydantic-ai sends it
+        ({"content": "so", "reasoning_content": "hm"}, 1),
+        ({"content": "so", "reasoning_content": "ah"}, 2),
+        ({"content": "so"}, 2),
+    ],
+)
+def test_thoughts_may_come_back_in_another_form(sent, sequences):
+    def agent(client):
+        say(client, "Hi")
+        return say(client, [user("Hi"), {"role": "assistant"} | sent, user("Go on.")])
+
+    engine = ScriptedEngine(lambda text, seed: "<think>\nhm\n</think>\nso", with_template(THINKING))
+    assert num_sequences(play(agent, engine, count=1)) == [sequences]
+    assert ("hm" in engine.tokenizer.decode(engine.calls[-1][0])) == (sequences == 1)
+
+
+CONTINUE = {"extra_body": {"continue_final_message": True, "add_generation_prompt": False}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "options"), [({}, CONTINUE), ({"prefix": True}, {})], ids=["vllm", "litellm"]
+)
+def test_an_answer_continues_a_text_of_the_agent(fields, options, caplog):
+    """litellm#28580. The text is only read, and the whole answer keeps its tokens."""
+
+    def agent(client):
+        begun = {"role": "assistant", "content": "It is"}
+        text = say(client, [user("Hi"), begun | fields], **options)
+        return say(client, [user("Hi"), begun | {"content": f"It is{text}"}, user("Go on.")])
+
+    engine = ScriptedEngine(lambda text, seed: " what it is", with_template("x"))
+    rollouts = play(agent, engine, count=1)
+    assert engine.tokenizer.decode(engine.calls[0][0]) == "<|user|>Hi<|assistant|>It is"
+    assert recorded_calls(rollouts) == [call[:2] for call in engine.calls]
+    assert num_sequences(rollouts) == [1] and not caplog.messages
+
+
+@pytest.mark.parametrize(("added", "sequences"), [("", 1), ("\n", 2), (" Wait", 2)])
+def test_an_answer_that_was_cut_off_can_be_continued(added, sequences):
+    def agent(client):
+        begun = {"role": "assistant", "content": say(client, "Hi", max_tokens=4) + added}
+        return say(client, [user("Hi"), begun], **CONTINUE)
+
+    engine = ScriptedEngine(lambda text, seed: "What is it", with_template("x"))
+    assert num_sequences(play(agent, engine, count=1)) == [sequences]
+    assert engine.tokenizer.decode(engine.calls[1][0]) == f"<|user|>Hi<|assistant|>What{added}"
+
+
+def test_what_the_policy_does_not_read_changes_no_seed():
+    def agent(client):
+        name = uuid.uuid4().hex
+        call = {"id": name, "function": {"name": "f"}}
+        messages = [
+            user("Hi") | {"id": name},
+            {"role": "assistant", "tool_calls": [call]},
+            {"role": "tool", "tool_call_id": name, "content": "1"},
+        ]
+        return say(client, messages, user=name, metadata={"run": name}, extra_body={"trace": name})
+
+    engines = [ScriptedEngine(numbered), ScriptedEngine(numbered)]
+    for engine in engines:
+        play(agent, engine)
+    assert engines[0].calls == engines[1].calls != []
+
+
+def test_the_order_of_equal_answers_changes_no_token():
+    """Two choices differ only in their spaces, and an engine may finish either one first."""
+
+    class Reversed(ScriptedEngine):
+        def generate(self, requests, params, version, on_response, follow_ups):
+            first = []
+            super().generate(requests, params, version, lambda *x: first.append(x), NO_FOLLOW_UPS)
+            for arguments in first[:: self.direction]:
+                on_response(*arguments)
+            (request,) = follow_ups.take("all")
+            on_response(len(requests), 0, self.respond(request, 0))
+            follow_ups.take("all")
+
+    def agent(client):
+        return say(client, [user("Hi"), ask(client, "Hi", n=2).choices[0].message, user("Go on.")])
+
+    responses = []
+    for direction in (1, -1):
+        engine = Reversed(lambda text, seed: "so" + " " * (seed % 50))
+        engine.direction = direction
+        responses.append(play(agent, engine, count=1).responses[0].tolist())
+    assert responses[0] == responses[1]
+
+
+def choose(client):
+    return say(client, f"{random.random()} {say(client, 'Hi')} {random.randrange(10**9)}")
+
+
+async def choose_async(client):
+    first = random.random()
+    await ask(client, "Hi")
+    (second,) = await asyncio.gather(asyncio.to_thread(random.randrange, 10**9))
+    await ask(client, f"{first} {RIGHT} {second}")
+
+
+def test_random_depends_on_the_prompt_alone():
+    prompts = []
+    for agent in (choose, choose_async):
+        engine = ScriptedEngine(lambda text, seed: RIGHT)
+        play(agent, engine, count=3, questions=2)
+        prompts.append({tuple(read) for read, *_ in engine.calls})
+    assert prompts[0] == prompts[1] and len(prompts[0]) == 3
