@@ -1,6 +1,7 @@
 """The parts of a message besides its text, and whether a chat template writes them."""
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -9,6 +10,8 @@ Message = dict[str, Any]
 Render = Callable[[list[Message]], str]  # a chat template with its arguments
 
 THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")  # a template reads some of them
+LOSS_KEYS = ("weight", "loss", "step_loss_mask")  # of OpenAI, ms-swift and slime; 0: not trained
+LINK_KEYS = ("name", "tool_call_id")  # of a tool's result, which only say whose it is
 MARKER = "rlzoo_marker"  # stands for a part of a message, to see where a template writes it
 
 
@@ -48,6 +51,20 @@ def parse_arguments(message: Message) -> Message:
             with suppress(ValueError):  # a tool may take plain text
                 function["arguments"] = json.loads(function["arguments"] or "{}")
     return with_functions(message, functions)
+
+
+def further_keys(message: Message) -> set[str]:
+    """The keys with a value that nothing but a chat template could read."""
+    known = ("role", "content", *LOSS_KEYS, *(LINK_KEYS if message["role"] == "tool" else ()))
+    return {key for key, value in message.items() if key not in known and value not in ("", [], {})}
+
+
+def reads_key(key: str, messages: Sequence[Message], source: str, render: Render) -> bool:
+    """Whether a chat template with this source names a key of messages, or writes it anyway."""
+    if re.search(rf"""[.'"]{re.escape(key)}\b""", source):
+        return True
+    without = [{name: x for name, x in message.items() if name != key} for message in messages]
+    return render(without) != render([*messages])
 
 
 def without_spaces(text: str) -> str:

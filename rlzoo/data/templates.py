@@ -32,8 +32,10 @@ from rlzoo.data.messages import (
     THOUGHT_KEYS,
     Message,
     Render,
+    further_keys,
     missing_part,
     parse_arguments,
+    reads_key,
     text_arguments,
 )
 from rlzoo.errors import UserError
@@ -116,6 +118,7 @@ class PromptTemplate:
             ) from None
         self._checked: PreTrainedTokenizerBase | None = None
         self._warnings = set[str]()
+        self._seen_keys = set[str]()  # of messages
         self.add_tools([])
         self.has_environment = False
 
@@ -317,6 +320,8 @@ class PromptTemplate:
             messages = self.adapt_calls(messages, apply)
             text = apply(messages)
             part = missing_part(messages, text, apply)
+            if part is None:
+                self.warn_of_unread_keys(messages, tokenizer, options, apply)
         except TEMPLATE_ERRORS as error:
             fix = ""
             if any(message.get("tool_calls") for message in messages):
@@ -345,6 +350,24 @@ class PromptTemplate:
             " are parsed for it."
         )
         return [*map(parse_arguments, messages)]
+
+    def warn_of_unread_keys(
+        self,
+        messages: list[Message],
+        tokenizer: PreTrainedTokenizerBase,
+        options: Mapping[str, Any],
+        apply: Render,
+    ) -> None:
+        """Names each key of messages that has no effect, once."""
+        for key in sorted({key for x in messages for key in further_keys(x)} - self._seen_keys):
+            self._seen_keys.add(key)
+            source = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
+            if not reads_key(key, messages, source, apply):
+                log.warning(
+                    f"Messages have the key {key!r}, which the chat template of"
+                    f" {tokenizer_name(tokenizer)} does not read, so it has no effect. If it is to"
+                    ' keep a turn out of supervised training, write "weight": 0.'
+                )
 
     def options_for(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
@@ -461,6 +484,13 @@ def missing_part_error(part: str, prompt: Prompt, tokenizer: PreTrainedTokenizer
     fix = "Use another model's tokenizer, or correct its chat_template.jinja."
     if part == "the system turn" and prompt.turns is None:
         fix = "Set data.template.system=null and use data.template.user_prefix."
+    elif part in ("tool_calls", "the tool turn"):
+        fix += (
+            " With a template that has no tools, environment= uses a format of text. To teach it,"
+            ' write a call into the content as <tool_call>{"name": NAME, "arguments":'
+            " {...}}</tool_call>, and its result as a user's message between <tool_response> and"
+            " </tool_response>, each on a line of its own."
+        )
     elif part == "function_call":
         fix = "Write the call as tool_calls."
     elif part in THOUGHT_KEYS:

@@ -16,7 +16,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import PLAIN_TEXT, tokenize, tokenize_plain, tokenizer_name
-from rlzoo.data.messages import MARKER, Message, without_spaces
+from rlzoo.data.messages import LOSS_KEYS, MARKER, Message, without_spaces
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
@@ -71,8 +71,8 @@ class TargetEncoder:
             first = next((i for i, m in enumerate(messages) if m["role"] == "user"), first)
         messages += prompt.completion or [{"role": "assistant", "content": prompt.solution}]
         sequences: list[TrainedText] = []
-        for i in range(first, len(messages)):
-            if messages[i]["role"] != "assistant" or messages[i].get("weight") == 0:
+        for i, message in enumerate(messages):
+            if not self.is_trained(prompt, message, i >= first and message["role"] == "assistant"):
                 continue
             context, target = self.split(prompt, messages[: i + 1])
             is_appended = sequences and context.startswith(sequences[-1].text)
@@ -82,6 +82,30 @@ class TargetEncoder:
         if not sequences:
             raise UserError(f"Prompt {prompt.id!r} has only answers with weight 0. Remove it.")
         return [self.to_row(sequence) for sequence in sequences]
+
+    def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
+        """Whether a message has a loss; warns of its LOSS_KEYS if they ask for something else.
+
+        Args:
+            is_candidate: whether it would have one without these keys.
+        """
+        weights = {key: message[key] for key in LOSS_KEYS if key in message}
+        for key, weight in weights.items():
+            if not isinstance(weight, int | float):
+                raise UserError(
+                    f"Prompt {prompt.id!r} has a message with {key}={weight!r:.40}. Write 0 or"
+                    " false for a turn that is not to be trained."
+                )
+            if weight and not is_candidate:
+                self.template.warn_once(
+                    f"Some messages with {key!r} are not trained. Only those of the assistant are:"
+                    " the last one, or with datamodule.assistant_turns=all also earlier ones."
+                )
+            elif weight not in (0, 1):
+                self.template.warn_once(
+                    f"Some messages have a {key!r} other than 0 and 1. They are trained as with 1."
+                )
+        return is_candidate and all(weights.values())
 
     def render(self, prompt: Prompt, chat: list[Message]) -> str:
         """A chat as text, with a generation prompt unless the assistant has the last turn."""

@@ -130,7 +130,8 @@ PLAIN = template(TEXT, first="")
     [
         (PLAIN, [assistant("7", reasoning_content="7")], {}, "leaves out reasoning_content"),
         (PLAIN, [assistant("7", thinking="Hm.")], {}, "out thinking .* another key"),
-        (None, [CALLING], {}, "leaves out tool_calls"),
+        (None, [CALLING], {}, "leaves out tool_calls.*<tool_call>"),
+        (PLAIN, [assistant("7", loss="false")], {}, "loss='false'. Write 0 or false"),
         (PLAIN, [CALLING, ASK, assistant("7")], {}, "leaves out tool_calls"),
         (template(TEXT + "{{ (m.tool_calls or [])[:1] }}"), [CALLING], {}, "out tool_calls"),
         (template(CALLS), [CALLING], {}, "leaves out or changes the content 'I add.'"),
@@ -196,8 +197,24 @@ def test_solution_ends_with_eos_token_if_asked(tmp_path):
         data.load_state_dict(one_chat(tmp_path, source, assistant("7")).state_dict())
 
 
-def test_turn_of_weight_0_is_not_trained(tmp_path):
-    turns = [assistant("5"), ASK, assistant("6", weight=0), ASK, assistant("7")]
+@pytest.mark.parametrize(
+    ("first", "last", "warning"),
+    [
+        ({}, {"train": False}, "the key 'train', which the chat template"),
+        ({"name": "Al"}, {}, "the key 'name'"),
+        ({}, {"weight": 0.5}, "other than 0 and 1"),
+        ({"loss": True}, {}, "with 'loss' are not trained"),
+        ({"loss": False, "annotations": []}, {"weight": 1, "reasoning_content": "Hm."}, None),
+    ],
+)
+def test_key_of_a_message_is_used_or_named(tmp_path, caplog, first, last, warning):
+    trained(one_chat(tmp_path, template(), assistant("5") | first, ASK, assistant("7") | last))
+    assert caplog.text.count(warning) == 1 if warning else "essages" not in caplog.text
+
+
+@pytest.mark.parametrize("key", [{"weight": 0}, {"loss": False}, {"step_loss_mask": 0}])
+def test_turn_of_weight_0_is_not_trained(tmp_path, key):
+    turns = [assistant("5"), ASK, assistant("6", **key), ASK, assistant("7")]
     data = one_chat(tmp_path, PLAIN, *turns, assistant_turns="all")
     assert trained(data)[0][1] == "5<|end|>7<|end|>"
 
