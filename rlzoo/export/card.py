@@ -10,7 +10,7 @@ from huggingface_hub import ModelCardData
 from rlzoo.data.files import is_hub_name
 from rlzoo.export.settings import write_settings
 from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
-from rlzoo.values import unescape, value_at
+from rlzoo.values import plain_value, unescape, value_at
 
 CARD = """\
 ---
@@ -32,7 +32,7 @@ generate = pipeline("text-generation", "{name}")  # the name on the hub, or the 
 question = "What is 12 + 30?"
 {prompt}
 options = {{"max_new_tokens": {max_tokens}, "tokenizer": generate.tokenizer}}  # for stop strings
-print(generate(prompt, return_full_text=False, **options)[0]["generated_text"])
+{arguments}print(generate(prompt, return_full_text=False, **options)[0]["generated_text"])
 ```
 
 `rlzoo run --config rlzoo_config.yaml` repeats the run with the settings in this folder.
@@ -96,6 +96,7 @@ def model_card(config: Mapping[str, Any], summary: Mapping[str, Any], name: str)
         method="supervised training" if is_supervised else "reinforcement learning",
         rows="\n".join(f"| {title} | {x} |" for title, x in facts.items() if x not in ("", None)),
         prompt=prompt_code(value_at(config, "data.template") or {}),
+        arguments=arguments_code(value_at(config, "data.template") or {}),
         max_tokens=value_at(config, max_tokens) or 1024,
     )
 
@@ -128,6 +129,14 @@ def prompt_code(template: Mapping[str, Any]) -> str:
     system = template.get("system")
     first = f'{{"role": "system", "content": {system!r}}}, ' if system else ""
     return f'prompt = [{first}{{"role": "user", "content": {question}}}]'
+
+
+def arguments_code(template: Mapping[str, Any]) -> str:
+    """The line of Python that passes the run's arguments to the chat template, if it has any."""
+    if not template.get("arguments"):
+        return ""
+    arguments = plain_value(template["arguments"])
+    return f'options["tokenizer_encode_kwargs"] = {arguments!r}  # for the chat template\n'
 
 
 def costs(summary: Mapping[str, Any]) -> dict[str, str]:

@@ -15,6 +15,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.callbacks.state import Run
 from rlzoo.errors import UserError
 from rlzoo.export import write_card
+from rlzoo.logs.ledger import TOKEN_USES
 from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_metrics, validated_ks
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
@@ -135,6 +136,15 @@ NOTHING_LEARNT = (
     "Nothing was learnt: every update was skipped, because no response had an advantage"
     ' ("no signal" above gives the reason, and degenerate_groups in metrics.csv).'
 )
+NO_GROUP_ENDED = (
+    "Nothing was learnt: the run stopped before all responses to any prompt had ended, and only"
+    " such groups train. Raise its limit, or datamodule.partial_rollout_tokens."
+)
+
+
+def why_no_update(token_shares: dict[str, float]) -> str:
+    has_groups = any(token_shares.get(name) for name in TOKEN_USES)
+    return NO_GROUP_ENDED if token_shares.get("unfinished") and not has_groups else NOTHING_LEARNT
 
 
 def has_ended(run_dir: Path, rollout_steps: int) -> bool:
@@ -173,7 +183,7 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s{sampler_time(figures)}.",
         *restart_line(figures),
         *reward_line(figures, first, last),
-        *([] if figures["updates"] else [NOTHING_LEARNT]),
+        *([] if figures["updates"] else [why_no_update(figures["token_fate"])]),
         token_usage(figures["token_fate"]),
         f"Everything is in {run_dir}: {page}read the responses in rollouts/"
         + (", and load the policy from policy/." if (run_dir / "policy").is_dir() else "."),

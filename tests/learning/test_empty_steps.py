@@ -258,6 +258,12 @@ def test_run_without_a_signal_ends_with_the_initial_policy(options, tmp_path):
 
 
 @pytest.mark.slow
+def test_run_in_which_no_group_ends_says_so(tmp_path):
+    output = warm.passed(tmp_path, "datamodule.partial_rollout_tokens=3", "limits.max_tokens=1")
+    assert "before all responses to any prompt had ended" in " ".join(output.split())
+
+
+@pytest.mark.slow
 def test_steps_without_responses_are_logged_and_resumed(tmp_path):
     """One prompt has more than a step's responses, so the steps after it draw none."""
     options = ("algo=ppo", "algo.kl_coef=0.1", "algo.kl_in=reward")
