@@ -213,8 +213,9 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
 
 def read_record(record: str, table: str) -> Columns:
     try:
-        fields = {k: tuple(x) if type(x) is list else x for k, x in json.loads(record).items()}
-        return Columns(**{"answer": None, "solution": None, "id": None} | fields)
+        fields: dict[str, Any] = dict.fromkeys(("answer", "solution", "id"))
+        fields |= {k: tuple(x) if type(x) is list else x for k, x in json.loads(record).items()}
+        return Columns(**fields)
     except (ValueError, TypeError, AttributeError) as error:
         raise UserError(
             f"{table}: column {RECORDED!r} has {record!r:.80}, which rlzoo curate has not written."

@@ -360,10 +360,10 @@ class Overlap:
         prompts = list[Prompt]()
         shared = set[int]()  # by the questions of a suite, and so no sign of a copy
         for name, source in self.suites.items():
-            suite = load_suite(name, source)
-            questions = [split_question(prompt.question, prompt.turns) for prompt in suite]
-            shared |= shared_sentences(questions, (answer_key(prompt.answer) for prompt in suite))
-            prompts += [replace(prompt, id=f"{name}/{prompt.id}") for prompt in suite]
+            loaded = load_suite(name, source)
+            questions = [split_question(prompt.question, prompt.turns) for prompt in loaded]
+            shared |= shared_sentences(questions, (answer_key(prompt.answer) for prompt in loaded))
+            prompts += [replace(prompt, id=f"{name}/{prompt.id}") for prompt in loaded]
         prompts = [
             replace(prompt, question=split_question(prompt.question, prompt.turns).without(shared))
             for prompt in prompts
