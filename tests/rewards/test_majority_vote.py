@@ -41,7 +41,8 @@ def test_most_frequent_answer_wins(vote):
         ("5", "4", "4", "5"): [1, 0, 0, 1],
         (None, None, "3"): [0, 0, 1],
         (None, None): [0, 0],
-        ("7", "proof", "proof"): [0, 1, 1],
+        ("7", "light blue", "light blue"): [0, 1, 1],
+        **{(x, x, "-3"): [0, 0, 1] for x in (" ", r"\,", r"\text{}", "?", r"\text{unknown}")},
     }
     scores = score(vote, winners, [""] * len(winners))
     expected = [flag for flags in winners.values() for flag in flags]

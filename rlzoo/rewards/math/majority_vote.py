@@ -10,6 +10,7 @@ import torch
 from rlzoo.introspection import checked
 from rlzoo.rewards.base import Scores, Verdict
 from rlzoo.rewards.inputs import group_indices
+from rlzoo.rewards.math.grading import unusable_reference
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.types import Prompt
 
@@ -24,8 +25,8 @@ class MajorityVote(MathReward):
     """1 for the answer that most responses of a group give, else `wrong` (TTRL, arXiv:2504.16084).
 
     Answers that the verifier calls equal vote together. Of tied answers the most frequent spelling
-    wins, then the first. A response without an answer does not vote. Unlike in the paper, all
-    responses that vote also train, unless a sampler leaves some out.
+    wins, then the first. A response does not vote without an answer that `may_win`. Unlike in the
+    paper, all responses that vote also train, unless a sampler leaves some out.
 
     In training, a response counts as correct if it agrees with the majority, and reference answers
     only give the column `reference`. A validation grades by them, as `MathReward` does.
@@ -51,7 +52,7 @@ class MajorityVote(MathReward):
         if not is_training and len(answered) == len(prompts):
             return super().__call__(prompts, texts, truncated, on_progress)
         self.verify(["0"] * len(texts), texts, on_progress)  # the workers read the answers
-        answers = [*self.answers_read]
+        answers = [answer if may_win(answer) else None for answer in self.answers_read]
         agrees = torch.tensor(self.vote(prompts, answers))
         scores = Scores(torch.where(agrees, 1.0, self.wrong), agrees.char(), answers)
         graded = super().__call__([prompts[i] for i in answered], [texts[i] for i in answered], ())
@@ -100,6 +101,14 @@ class MajorityVote(MathReward):
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
         return super().check_prompts([prompt for prompt in prompts if prompt.answer.strip()])
+
+
+def may_win(answer: str | None) -> bool:
+    """Whether an answer could be a reference answer. An empty box cannot, and neither can
+    "unknown": a policy would learn to agree on it."""
+    if not answer or "\\boxed" in answer:  # the verifier has read nothing from the box
+        return False
+    return unusable_reference(rf"\boxed{{{answer}}}") is None
 
 
 def candidates(votes: Counter[str]) -> list[str]:
