@@ -54,11 +54,14 @@ def try_reward(
                 try_reward(reward.rewards[source], own, environment, group_sizes)
         return
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
+    is_agent = getattr(environment, "may_give_reward", False)
+    if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
+        group_sizes = [group_sizes[0], group_sizes[0] - 1]  # if one ends without an answer
     check_parts(reward, checked, environment, group_sizes)
     if len(reward.parts) > 1:
         warn_of_guess(reward)
         log.info(describe_verdict(reward))
-    if getattr(environment, "may_give_reward", False):
+    if is_agent:
         return
     check = getattr(reward.parts[reward.verdict].reward, "check_prompts", None)
     unparsed: Sequence[Prompt] = check(checked) if check else ()

@@ -40,15 +40,15 @@ def made_up_table(
     return table
 
 
-def score_table(reward: WeightedReward, name: str, table: ScoreTable) -> Tensor:
-    """[N] the scores of one part; NaN where it fails."""
+def scores_all(reward: WeightedReward, name: str, table: ScoreTable) -> bool:
+    """Scores a table with one part; whether it has failed on no response."""
     reward.score(table, range(len(table.prompts)), [name])
-    return table.column(name)
+    return not table.failed[name]
 
 
 def try_part(reward: WeightedReward, name: str, table: ScoreTable) -> None:
     """Raises a UserError if a part fails on all responses of a table."""
-    score_table(reward, name, table)
+    reward.score(table, range(len(table.prompts)), [name])
     if table.failed[name] < len(table.prompts):
         return
     message = next(text for (part, _), text in table.errors.items() if part == name)
@@ -77,6 +77,8 @@ def try_groups(
     part = reward.parts[name]
     for size in others[:2]:
         if problem := find_size_problem(reward, name, pair, size, has_tools):
+            if not scores_all(reward, name, made_up_table(pair, usual, has_tools)):
+                return  # it has stopped working, whatever the size is
             setting = f"reward.parts.{name}.by_group=true" if name else "its `by_group = True`"
             fix = (
                 "Let it take the size of a group from the length of its lists."
@@ -86,8 +88,8 @@ def try_groups(
             )
             log.warning(
                 f"The reward {part.name} {problem}. Groups of this run differ in size, by"
-                " datamodule.val_responses or the sampler's budgets, so that some will get wrong"
-                f" scores or none. {fix}"
+                " datamodule.val_responses, the sampler's budgets or agents that end without an"
+                f" answer, so that some will get wrong scores or none. {fix}"
             )
             return
 
@@ -100,8 +102,7 @@ def find_size_problem(
 
     def score(prompts: Sequence[Prompt], first: int = 0) -> Tensor | None:
         table = made_up_table(prompts, size, has_tools, first)
-        scores = score_table(reward, name, table)
-        return None if table.failed[name] else scores
+        return table.column(name) if scores_all(reward, name, table) else None
 
     def equal(one: Tensor, other: Tensor) -> bool:
         return torch.allclose(one, other, atol=1e-4, equal_nan=True)

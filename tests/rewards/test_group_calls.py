@@ -1,5 +1,7 @@
 """How parts that take lists are called, and how they are tried before a run."""
 
+from unittest import mock
+
 import pytest
 import torch
 
@@ -66,6 +68,18 @@ def noise(completions):
 def test_check_says_if_groups_of_other_sizes_go_wrong(function, by_group, sizes, warning, caplog):
     try_reward(only(function, by_group=by_group), [A, B, C], group_sizes=sizes)
     assert warning in caplog.text if warning else not caplog.text
+
+
+def test_check_does_not_blame_the_size_of_groups_for_a_server_that_goes_down(caplog):
+    replies = [[0.5] * 16]
+    try_reward(only(lambda completions: replies.pop()), [A, B, C], group_sizes=[8, 4])
+    assert not caplog.text
+
+
+def test_check_allows_for_agents_that_end_without_an_answer(caplog):
+    agent = mock.Mock(may_give_reward=True, start=lambda prompt: (None,))
+    try_reward(only(lambda completions: rank_in_eights([*map(str, completions)])), [A], agent, [8])
+    assert "made-up groups of 7 responses" in caplog.text
 
 
 def test_error_of_the_check_says_that_its_responses_are_made_up():
