@@ -56,6 +56,15 @@ def mean_reward(rollouts: Rollouts) -> float:
     return scored_mean(rollouts.rewards.double(), rollouts.verdicts == UNVERIFIABLE)
 
 
+def mean_prompt_reward(rollouts: Rollouts, k: int) -> float:
+    """The mean reward of `k` responses to each prompt. Prompts count equally, as in an accuracy,
+    however many of their responses have a score."""
+    if not (rollouts.verdicts == UNVERIFIABLE).any():  # one mean has fewer rounding errors
+        return mean_reward(rollouts)
+    means = prompt_rewards(rollouts.rewards.view(-1, k), rollouts.verdicts.view(-1, k))
+    return scored_mean(means, means.isnan())
+
+
 def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
     """[P] float64, the `scored_mean` of each prompt, from rewards and verdicts [P, k]."""
     means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE)
@@ -63,8 +72,10 @@ def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
 
 
 def ungraded(rollouts: Rollouts) -> Tensor:
-    """[N] bool, the responses that are unverifiable because an environment has failed."""
-    return failed_episodes(rollouts)
+    """[N] bool, the responses that are unverifiable because an environment, a judge or the server
+    of a reward has failed."""
+    failed = failed_episodes(rollouts)
+    return failed if rollouts.ungraded_mask is None else failed | rollouts.ungraded_mask
 
 
 def failed_episodes(rollouts: Rollouts) -> Tensor:

@@ -46,6 +46,8 @@ from rlzoo.evaluation.scores import (
 from rlzoo.models.tokenizer import response_text
 from rlzoo.ranks import all_gather, world
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.checks import warn_of_guess
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -282,6 +284,7 @@ def rescore(
         tokenizer: of the model that generated the responses.
         about: the conditions that describe the reward.
     """
+    warn_of_guess(reward)
     target.mkdir(parents=True, exist_ok=True)
     stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
     for path in response_files(source):
@@ -298,10 +301,14 @@ def rescore(
         end_ids = {int(answer[-1]) for answer in ended}
         texts = [without_stop(response_text(tokenizer, x, end_ids), stop) for x in answers]
         graded = [replace(p, grader=TaskPool) if ENTRY in p.row else p for p in rollouts.prompts]
-        prompts = [graded[group] for group in rollouts.group_ids.tolist()]
-        scores = reward(prompts, texts, rollouts.truncated.tolist(), rollouts.responses)
-        rescored = replace(rollouts, **scores._asdict())
         failed = failed_episodes(rollouts)
+        table = ScoreTable([graded[group] for group in rollouts.group_ids.tolist()])
+        table.texts = texts
+        table.truncated = rollouts.truncated.tolist()
+        table.token_ids = rollouts.responses
+        table.failed_episodes = failed.tolist()
+        scores = reward.score_all(table)
+        rescored = replace(rollouts, **scores._asdict(), ungraded_mask=table.ungraded_mask)
         rescored.verdicts[failed] = int(Verdict.UNVERIFIABLE)
         rescored.rewards[failed] = 0.0
         write_rollouts(target / path.name, rescored, tokenizer)

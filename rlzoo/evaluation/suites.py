@@ -14,7 +14,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.assembly.templates import Template, difference
 from rlzoo.callbacks.source_metrics import (
     grades,
-    mean_reward,
+    mean_prompt_reward,
     part_means,
     prompt_rewards,
     unscored_shares,
@@ -64,7 +64,7 @@ class PreparedSuite(NamedTuple):
             metrics = {name: scored_mean(values, values.isnan()) for name, values in scores.items()}
             metrics |= {"low": avg.low, "high": avg.high, "stderr": avg.stderr}
         return metrics | {
-            "reward": mean_reward(rollouts),
+            "reward": mean_prompt_reward(rollouts, self.k),
             **part_means(rollouts),
             "length": float(rollouts.lengths.double().mean()),
             "truncated": float(rollouts.truncated.double().mean()),

@@ -14,8 +14,11 @@ from rlzoo.sources import source_keys
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
 
-# The attributes of a `ScoreTable` that reward functions read
-INPUTS = ("texts", "truncated", "token_ids", "messages", "transcripts", "environments")
+# The attributes of a `ScoreTable` that describe its responses
+INPUTS = (
+    *("texts", "truncated", "token_ids"),
+    *("messages", "transcripts", "environments", "failed_episodes"),
+)
 
 
 class RewardBySource(WeightedReward):
@@ -148,6 +151,7 @@ class RewardBySource(WeightedReward):
                 table.failed[self.label(source, name)] = count
             for i, names in zip(rows, subtable.failed_parts, strict=True):
                 table.failed_parts[i] = [self.label(source, name) for name in names]
+            table.excluded[rows] = subtable.excluded
             table.unparsed_references += subtable.unparsed_references
             table.has_verdicts &= subtable.has_verdicts
             table.sources_without_verdicts |= subtable.sources_without_verdicts

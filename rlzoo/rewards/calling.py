@@ -126,6 +126,11 @@ class Part:
         return self.by_group or "group_ids" in signature(self.reward).parameters
 
     @property
+    def takes_any_group_size(self) -> bool:
+        """False for a function of another framework that may cut its lists into equal groups."""
+        return self.framework is None or self.compares
+
+    @property
     def stage(self) -> Stage:
         """The earliest stage in which the part can be called."""
         if self.by_response:
@@ -213,9 +218,11 @@ class ScoreTable:
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # all tokens as text
         self.environments: list[Any] = [None] * count
+        self.failed_episodes = [False] * count  # known only when whole groups are scored
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
         self.deciders = torch.full((count,), torch.inf)  # index of the part that gave the verdict
-        self.excluded = torch.zeros(count, dtype=torch.bool)  # by a part that `excludes`
+        # By a failure of something else than the policy: an outage, or a part that `excludes`
+        self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
         self.values: dict[str, Tensor] = {}  # by part: [N] float32, NaN without a score
         self.failed: Counter[str] = Counter()  # by part: responses that it failed on
@@ -227,6 +234,11 @@ class ScoreTable:
         # By source with its own reward: its responses, and their indices in this table
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
 
+    @property
+    def ungraded_mask(self) -> Tensor | None:
+        """See `Rollouts.ungraded_mask`."""
+        return self.excluded if self.excluded.any() else None
+
     def column(self, name: str) -> Tensor:
         """[N] float32, the unweighted scores of a part."""
         return self.values.setdefault(name, torch.full((len(self.prompts),), torch.nan))
@@ -235,7 +247,8 @@ class ScoreTable:
         """Removes all other responses, which no part may have scored."""
         rows = torch.tensor(indices, dtype=torch.long)
         texts = ("texts", "messages", "transcripts", "answers")
-        for name in ("prompts", "truncated", "token_ids", "environments", "failed_parts", *texts):
+        failures = ("failed_episodes", "failed_parts")
+        for name in ("prompts", "truncated", "token_ids", "environments", *failures, *texts):
             column = getattr(self, name)
             setattr(self, name, [column[i] for i in indices])
         self.verdicts = self.verdicts[rows]

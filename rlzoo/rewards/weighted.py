@@ -143,7 +143,11 @@ class WeightedReward:
         table.texts = list(texts)
         table.truncated = list(truncated)
         table.token_ids = list(token_ids)
-        self.score(table, range(len(prompts)), self.call_order)
+        return self.score_all(table)
+
+    def score_all(self, table: ScoreTable) -> Scores:
+        """Calls every part with all responses of a table, and adds up their scores."""
+        self.score(table, range(len(table.prompts)), self.call_order)
         return self.total(table)
 
     def score(
@@ -177,7 +181,11 @@ class WeightedReward:
     def score_whole_groups(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls a part with groups side by side, or with one at a time."""
+        """Calls a part with groups side by side, or with one at a time. What is left of a failed
+        episode neither votes nor is ranked."""
+        if self.parts[name].takes_any_group_size:
+            table.excluded[[i for i in indices if table.failed_episodes[i]]] = True
+            indices = [i for i in indices if not table.failed_episodes[i]]
         groups = group_indices(table.prompts, indices)
         calls = groups if self.parts[name].by_group else [[i for group in groups for i in group]]
         num_done = 0
@@ -331,8 +339,11 @@ class WeightedReward:
             scored = undecided & torch.stack([*map(table.column, self.parts)]).isfinite().any(0)
             table.verdicts[scored] = int(Verdict.WRONG)
             undecided &= ~scored
-        if undecided.any():
-            i = int(undecided.nonzero()[0])
+        unexplained = undecided & ~table.excluded
+        for name in table.values.keys() & map(failure_column, self.deciding):
+            unexplained &= table.values[name] != 1
+        if unexplained.any():
+            i = int(unexplained.nonzero()[0])
             self.warn_once(
                 "undecided",
                 f"The reward returned None for a response to prompt {table.prompts[i].id}. Such"

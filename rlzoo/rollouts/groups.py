@@ -33,11 +33,20 @@ class Member(NamedTuple):
     row: int
     record: ScoreRecord
 
+    @property
+    def has_failed_episode(self) -> bool:
+        """Whether its environment failed; it then has no reward."""
+        if self.record.group_size > 0:
+            return self.record.has_failed_episode
+        # Until its group is scored, only its episode changes its verdict
+        return bool(self.rollouts.verdicts[self.row] == Verdict.UNVERIFIABLE)
+
 
 class RankScores(NamedTuple):
     """What a rank has made of its groups, N responses."""
 
     scores: Scores
+    ungraded: list[bool]  # [N] see `Rollouts.ungraded_mask`
     failed_parts: list[tuple[str, ...]]  # [N]
     sources_without_verdicts: set[str | None]
     unparsed_references: list[str]
@@ -108,7 +117,7 @@ def score_members(
 ) -> RankScores:
     """Calls the parts that compare responses with some whole groups, and adds up all parts."""
     if not members:  # there are more ranks than groups
-        return RankScores(Scores(torch.zeros(0), torch.zeros(0).char()), [], set(), [])
+        return RankScores(Scores(torch.zeros(0), torch.zeros(0).char()), [], [], set(), [])
     prompts = [x.rollouts.prompts[int(x.rollouts.group_ids[x.row])] for x in members]
     table = ScoreTable(prompts, step, is_training)
     table.texts = [x.record.text for x in members]
@@ -116,12 +125,16 @@ def score_members(
     table.transcripts = [x.record.transcript for x in members]
     table.truncated = [bool(x.rollouts.truncated[x.row]) for x in members]
     table.token_ids = [x.rollouts.responses[x.row] for x in members]
+    table.failed_episodes = [x.has_failed_episode for x in members]
     reward.resume(table, [x.record for x in members])
     reward.score(table, range(len(members)), reward.grouped, on_progress)
     scores = reward.total(table)
-    failed_parts = [tuple(names) for names in table.failed_parts]
     return RankScores(
-        scores, failed_parts, table.sources_without_verdicts, table.unparsed_references
+        scores,
+        table.excluded.tolist(),
+        [tuple(names) for names in table.failed_parts],
+        table.sources_without_verdicts,
+        table.unparsed_references,
     )
 
 
@@ -141,10 +154,7 @@ def write_scores(
         answers = [*piece.answers]
         failed_rows = []
         for j, row in zip(positions, rows, strict=True):
-            record = members[j].record
-            if record.group_size == 0:  # until now only its episode has changed its verdict
-                has_failed = bool(piece.verdicts[row] == Verdict.UNVERIFIABLE)
-                record = record._replace(has_failed_episode=has_failed)
+            record = members[j].record._replace(has_failed_episode=members[j].has_failed_episode)
             if record.has_failed_episode:
                 failed_rows.append(row)
             records[row] = record._replace(group_size=sizes[j], failed_parts=result.failed_parts[j])
@@ -155,6 +165,7 @@ def write_scores(
         piece.verdicts[rows] = scores.verdicts[positions]
         piece.rewards[failed_rows] = 0.0
         piece.verdicts[failed_rows] = int(Verdict.UNVERIFIABLE)
+        write_ungraded(piece, rows, [result.ungraded[j] for j in positions])
         columns = dict(piece.parts)
         for name in dict.fromkeys([*columns, *scores.parts]):
             column = columns.setdefault(name, torch.full((len(piece),), torch.nan))
@@ -163,6 +174,15 @@ def write_scores(
         if piece is pieces[-1]:
             piece.has_verdicts &= not result.sources_without_verdicts
             piece.sources_without_verdicts |= result.sources_without_verdicts
+
+
+def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> None:
+    """Sets `ungraded_mask` for some responses."""
+    mask = rollouts.ungraded_mask
+    if mask is None:
+        mask = torch.zeros(len(rollouts), dtype=torch.bool)
+    mask[rows] = torch.tensor(flags)
+    rollouts.ungraded_mask = mask if mask.any() else None
 
 
 def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:

@@ -174,6 +174,11 @@ class Rollouts:
         Sequence[ScoreRecord | None],
         ObjectPerResponse(ScoreRecord, key="score_record", column=None),
     ] = ()
+    # [N] responses that are unverifiable because a judge gave no score or a reward had an outage;
+    # None: none is
+    ungraded_mask: Annotated[
+        Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
+    ] = None
 
     right = renamed_attribute("correct")
     sampler_logprobs = renamed_attribute("engine_logprobs")
