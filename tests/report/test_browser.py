@@ -269,6 +269,7 @@ def test_episode_is_shown_as_its_calls(browser, complaints, tmp_path, width):
     assert "reward" not in second and "read a new context" in second
     assert "reward -1" in third and "read all of call 1, then" in third and "7 + 7" in third
     assert "never called" in page.inner_text(".responses")
+    assert "no answer" not in page.inner_text(".responses")  # the reward extracts none
     for colors in ("no colors", "color by log-prob"):
         page.select_option("[aria-label='Token colors']", colors)
         assert page.locator(".responses .written").all_inner_texts() == ["12", "88", "34"]

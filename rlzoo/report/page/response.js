@@ -6,6 +6,7 @@ const LONG_READING = 400; // characters; what a call read is folded if it has mo
 
 const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 const isUnscored = (row) => row.verdict === "unverifiable";
+const readsAnswers = ({ rows }) => rows.some((row) => row.answer_read != null); // a user's function extracts none
 const rewardText = (row) => (isUnscored(row) && !row.advantage ? "no reward" : `reward ${row.reward}`);
 
 /** Short facts after a title. A line breaks between them. */
@@ -17,7 +18,7 @@ const factList = (facts) => facts.filter(Boolean).flatMap((fact) => [element("sp
  */
 function responseCard(row, view, { rank = "", isMatch = true } = {}) {
   const { hasVerdicts } = view, reward = rewardText(row) + rank;
-  const answer = row.answer_read == null ? hasVerdicts && "no answer" : `answer “${visible(row.answer_read)}”`;
+  const answer = row.answer_read == null ? hasVerdicts && readsAnswers(view.rollouts) && "no answer" : `answer “${visible(row.answer_read)}”`;
   const facts = [
     answer, hasVerdicts && reward, row.advantage != null && `advantage ${row.advantage}`,
     row.calls && counted(row.calls.length, "call"), `${counted(row.length, "token")}${row.truncated ? ", truncated" : ""}`,
