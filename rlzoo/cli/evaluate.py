@@ -80,8 +80,10 @@ def main() -> None:
         if cfg.compare is not None:
             compare(cfg)
         elif cfg.rescore is not None:
+            from rlzoo.evaluation.conditions import check_rescorable
             from rlzoo.evaluation.runner import rescore_evaluation
 
+            check_rescorable(Path(cfg.rescore).expanduser())
             rescore_evaluation(cfg)
         else:
             evaluate(cfg)

@@ -6,8 +6,10 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.fingerprint import FILE, changed_keys, describe_differences
-from rlzoo.evaluation.scores import suite_folder
+from rlzoo.errors import UserError
+from rlzoo.evaluation.scores import evaluated_suites, suite_folder
 from rlzoo.logs.run_settings import read_settings, resume_files
 from rlzoo.values import leaves, value_at
 
@@ -46,6 +48,18 @@ def read_conditions(evaluation: Path, suite: str) -> dict[str, Any]:
     configs = filter(Path.exists, [evaluation / "config.yaml", *resume_files(evaluation)])
     templates = (value_at(read_settings(x), f"eval.{suite}.data.template") for x in configs)
     return conditions | dict(leaves(next(filter(None, templates), None), "template"))
+
+
+def check_rescorable(evaluation: Path) -> None:
+    """Raises a UserError if the responses of an evaluation are episodes of an agent."""
+    for suite in evaluated_suites(evaluation):
+        fingerprint = read_conditions(evaluation, suite).get(GENERATION, {})
+        if is_agent_node({"_target_": fingerprint.get("environment._target_")}):
+            raise UserError(
+                f"rescore={evaluation} has episodes of an agent. Its files have the calls of the"
+                " policy, but not the text that the agent returned, which a reward grades."
+                " Evaluate the model again with this reward and a new run_dir."
+            )
 
 
 def difference_notes(suite: str, evaluations: Sequence[tuple[str, Conditions]]) -> list[str]:

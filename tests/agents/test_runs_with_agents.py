@@ -116,12 +116,16 @@ def test_a_trial_runs_the_agent(tmp_path):
     assert "The agent gives_up raised ValueError: no idea" in output
 
 
-def test_evaluation_and_questions_use_the_agent_of_the_run(whole, tmp_path, monkeypatch):
+def test_evaluation_and_questions_use_the_agent_of_the_run(whole, tmp_path, monkeypatch, capsys):
     suite = ("eval=arithmetic", "eval.arithmetic.data.num_test=4", "eval.arithmetic.k=1")
     monkeypatch.setattr(sys, "argv", ["evaluate", f"model={whole}", f"run_dir={tmp_path}", *suite])
     with warm.process_kept():
         rlzoo.cli.evaluate.main()
     assert numbers_of_calls(pd.read_parquet(tmp_path / "responses")) == {3}
+    monkeypatch.setattr(sys, "argv", ["evaluate", f"rescore={tmp_path}"])
+    with warm.process_kept(), pytest.raises(SystemExit):
+        rlzoo.cli.evaluate.main()
+    assert "the text that the agent returned" in capsys.readouterr().err
     (answer,) = rlzoo.load(whole).generate(["What is 5 + 3?"])
     assert " Settled: " in answer
 
