@@ -26,6 +26,10 @@ RANDOM = ("random", "getrandbits", "gauss", "seed", "getstate", "setstate")  # o
 T = TypeVar("T")
 
 
+class Alarm:
+    """A further base of the exception that the handler of a thread's `signal.alarm` has raised."""
+
+
 class State(threading.local):
     in_background = False
     handler: Any = None  # of SIGALRM
@@ -180,7 +184,7 @@ def ring(thread: int, handler: Any) -> None:
         # Python creates the exception from a class, without arguments.
         base = type(error)
         create = partialmethod(type(error).__init__, *error.args)
-        raise_in_thread(thread, type(base.__name__, (base,), {"__init__": create}))
+        raise_in_thread(thread, type(base.__name__, (base, Alarm), {"__init__": create}))
 
 
 def raise_in_thread(thread: int, error: type[BaseException]) -> None:

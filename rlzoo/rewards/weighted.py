@@ -27,7 +27,7 @@ from rlzoo.rewards.inspection import (
     reads_answer,
 )
 from rlzoo.rewards.records import load_scores, to_records
-from rlzoo.rewards.threads import replacements
+from rlzoo.rewards.threads import Alarm, replacements
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.targets import Node, build, target_of
 from rlzoo.types import Prompt, Rollouts
@@ -251,7 +251,7 @@ class WeightedReward:
             for i in indices:
                 table.failed_parts[i].append(name)
             table.column(failure_column(name))[list(indices)] = 1.0
-            table.excluded[list(indices)] |= is_outage(error)
+            table.excluded[list(indices)] |= is_outage(error, lambda x: isinstance(x, Alarm))
             table.errors.setdefault((name, type(error).__name__), self.message(name, error))
             unknown = torch.full((len(indices),), torch.nan)
             scores = Scores(unknown, torch.full_like(unknown, Verdict.UNVERIFIABLE).char())

@@ -2,6 +2,8 @@
 reward to the scores of a validation and of an evaluation."""
 
 import itertools
+import signal
+import time
 from statistics import fmean
 
 import pytest
@@ -135,6 +137,20 @@ def test_rescoring_says_anew_which_responses_are_ungraded(was_down, tmp_path):
     rescore(tmp_path, tmp_path / "again", reward, TOKENIZER, {})
     expected = [failing.is_down and text[0] == "3" for text in texts_of(rollouts)]
     assert read_responses(tmp_path / "again").ungraded.flatten().tolist() == expected
+
+
+def test_alarm_of_a_reward_is_its_time_limit_and_no_outage():
+    def ring(*_):
+        raise TimeoutError
+
+    def limited(solution_str):
+        signal.signal(signal.SIGALRM, ring)
+        signal.setitimer(signal.ITIMER_REAL, 0.01)
+        while True:
+            time.sleep(0.005)
+
+    parts = {"accuracy": Part(accuracy), "limited": Part(limited)}
+    assert WeightedReward(parts)(PROMPTS[:1], ["1"], [False]).verdicts.tolist() == [1]
 
 
 def own_signature(prompts, texts, truncated):
