@@ -6,9 +6,10 @@ Classes are recognized by their names, so that no client library has to be impor
 import errno
 from collections.abc import Callable, Mapping
 
-# Credentials, payment, a proxy's credentials, timeout, rate limit. The policy's text can cause the
-# other statuses below 500, such as 400, 403 and 404.
-HTTP_STATUSES = frozenset({401, 402, 407, 408, 429, *range(500, 600)})
+TEMPORARY_STATUSES = frozenset({408, 429, *range(500, 600)})  # timeout, rate limit, server errors
+# Also credentials, payment and a proxy's credentials. The policy's text can cause the other
+# statuses below 500, such as 400, 403 and 404.
+HTTP_STATUSES = TEMPORARY_STATUSES | {401, 402, 407}
 GRPC_CODES = frozenset(  # those that gRPC's gateways map to the statuses above
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
     | {"INTERNAL", "UNKNOWN", "UNIMPLEMENTED", "DATA_LOSS"}

@@ -26,6 +26,7 @@ from urllib3.util import Retry
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.introspection import checked
+from rlzoo.outages import TEMPORARY_STATUSES
 from rlzoo.ranks import world
 from rlzoo.rewards import placeholders
 from rlzoo.rewards.base import Scores
@@ -36,7 +37,6 @@ from rlzoo.values import AtLeast1, PathText, Positive, Text
 log = logging.getLogger(__name__)
 
 RETRIES = 5  # after 0, 2, 4, 8 and 16 seconds, or when the server allows it
-TEMPORARY_ERRORS = (408, 429, 500, 502, 503, 504)
 REFUSALS = (401, 402, 403, 404, 405, 407)  # which concern all requests
 MAX_PAUSE = 120  # seconds; a server that asks for a longer one has reached a quota
 INSTRUCTIONS = """You grade the response of an AI model to a question.
@@ -310,7 +310,7 @@ class Judge:
         retries = Retries(
             RETRIES,
             backoff_factor=1,
-            status_forcelist=TEMPORARY_ERRORS,
+            status_forcelist=TEMPORARY_STATUSES,
             allowed_methods=None,
             raise_on_status=False,
         )

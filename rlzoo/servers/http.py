@@ -16,6 +16,7 @@ import aiohttp
 
 from rlzoo.engines.base import ServerError
 from rlzoo.errors import UserError
+from rlzoo.outages import TEMPORARY_STATUSES
 from rlzoo.rewards.threads import event_loop
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,6 @@ POLL_SECONDS = 0.005  # between two looks for further requests
 RETRY_PAUSES = (1.0, 2.0, 4.0, 8.0)  # seconds before each further attempt of a request
 MAX_TIMEOUTS = 6  # that a request may take while its replica answers /health
 RETURN_TIMEOUT = 10.0  # seconds in which /health and a failed replica that returns must answer
-TEMPORARY_ERRORS = (408, 429)  # a timeout and too many requests; besides all from 500 on
 DESCRIBE = {"method": "rlzoo_describe", "args": list[Any]()}  # of `SyncWorker`
 RESUME = "Training resumes with ckpt_path=auto, an evaluation with the same command."
 
@@ -243,7 +243,7 @@ class Replicas:
         finally:
             request.cancel()
         if status != 200:
-            is_temporary = status >= 500 or status in TEMPORARY_ERRORS
+            is_temporary = status in TEMPORARY_STATUSES
             raise ReplicaError(f"status {status} {reason}: {text[:500]}", is_temporary)
         try:
             answer = json.loads(text)
