@@ -24,6 +24,7 @@ from tests.zoo import build
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 TRIED = {
     "README.md": "tests/api/test_api.py",
+    "docs/agents.md": "tests/agents/test_runs_with_agents.py",
     "docs/coming_from.md": "of TRL",
     "docs/data.md": "tests/test_guide.py",
     "docs/models.md": "tests/models/test_lora.py",
