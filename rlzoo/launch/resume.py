@@ -30,7 +30,7 @@ from rlzoo.models.checkpoints import (
 )
 from rlzoo.models.defaults import DECLARED
 from rlzoo.models.loading import load_config, model_directory
-from rlzoo.models.lora import lora_settings
+from rlzoo.models.lora import check_same_lora
 from rlzoo.targets import target_of
 
 log = logging.getLogger(__name__)
@@ -88,18 +88,6 @@ def check_strategy(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> 
         " state. Resume as it was saved, or add resume=weights: weights, data, counts and outputs"
         " go on from there, the optimizer starts anew."
     )
-
-
-def check_same_lora(lora: object, checkpoint: Path, saved: dict[str, Any] | None) -> None:
-    """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
-    settings = None if lora is None else lora_settings(lora)
-    current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (settings, saved))
-    if current != previous:
-        raise UserError(
-            f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has"
-            f" {settings}. Resume with the same adapters, or start a new run_dir from the weights"
-            " with init_from=CHECKPOINT."
-        )
 
 
 def strategy_kind(cfg: DictConfig) -> str:

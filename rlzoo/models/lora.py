@@ -117,6 +117,18 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
     return settings
 
 
+def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | None) -> None:
+    """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
+    settings = None if lora is None else lora_settings(lora)
+    current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (settings, saved))
+    if current != previous:
+        raise UserError(
+            f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has"
+            f" {settings}. Resume with the same adapters, or start a new run_dir from the weights"
+            " with init_from=CHECKPOINT; in a Trainer, from the folder that rlzoo export writes."
+        )
+
+
 class TrainingDropout(nn.Dropout):
     """Dropout that is only active in passes with gradient.
 

@@ -16,6 +16,7 @@ from peft import LoraConfig, PeftModel, get_peft_model, inject_adapter_in_model
 from transformers import AutoConfig, AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
+from rlzoo import GRPO, RolloutDataModule
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
 from rlzoo.diagnosis.causes import probe_sequences
@@ -23,7 +24,6 @@ from rlzoo.engines.base import weights_checksum
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.export import export
-from rlzoo.launch.resume import check_same_lora
 from rlzoo.launch.training import build as build_run
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.memory.formulas import shape_of
@@ -34,6 +34,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora import (
     adapters_off,
+    check_same_lora,
     engine_weights,
     is_adapter,
     merged_weights,
@@ -324,6 +325,22 @@ def test_a_resume_under_other_adapters_is_refused():
     for override, state in (("{r: 4}", saved), ("null", saved), ("{r: 8}", None)):
         with pytest.raises(UserError, match="model.lora.*init_from"):
             check_same_lora(compose(f"model.lora={override}").model.lora, Path("x.ckpt"), state)
+
+
+@pytest.mark.slow
+def test_trainer_refuses_to_resume_with_another_rank(tmp_path):
+    def fit(rank, epochs, ckpt_path=None):
+        sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 4}
+        data = RolloutDataModule(sampler="uniform", max_response_tokens=4, num_val=1, **sizes)
+        quiet = {"logger": False, "enable_checkpointing": False, "limit_val_batches": 0}
+        trainer = Trainer(accelerator="cpu", max_epochs=epochs, **quiet)
+        trainer.fit(GRPO("tiny", updates=1, lora={"r": rank}), datamodule=data, ckpt_path=ckpt_path)
+        return trainer
+
+    fit(2, 1).save_checkpoint(tmp_path / "a.ckpt")
+    fit(2, 2, tmp_path / "a.ckpt")
+    with pytest.raises(UserError, match="a.ckpt was saved with model.lora={'r': 2"):
+        fit(4, 2, tmp_path / "a.ckpt")
 
 
 # --- whole runs ---------------------------------------------------------------------------------
