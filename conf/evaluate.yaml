@@ -37,6 +37,7 @@ model:                   # model=DIR is short for model.path=DIR
   attention: auto        # see conf/model
   trust_remote_code: false  # run code that comes with a hub model
   init_from: null        # set automatically if model= is a checkpoint
+  images: auto           # see conf/model
 
 datamodule:              # set automatically from the suites; conf/engine reads it
   max_prompt_tokens: 1   # of the longest question

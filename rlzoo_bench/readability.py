@@ -37,7 +37,7 @@ OPTIONAL = (  # parts that a GRPO run on math questions does not need: loaded by
     *("supervised", "tasks", "rewards.code", "rewards.classifier", "rewards.judge"),
     *("rewards.ranking_judge", "rewards.rubric_judge"),
     *("engines.vllm", "engines.vllm_base", "strategies.deepspeed", "logs.trackers"),
-    *("logs.panels", "models.from_gguf"),
+    *("logs.panels", "models.from_gguf", "vision"),
 )
 RUN = (  # one rollout step
     *("algo=grpo", "sampler=uniform", "engine=transformers", "logger=csv", "report=false"),

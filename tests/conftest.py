@@ -37,6 +37,7 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
     "test_three_ways.py",
     "test_rounding.py",
     "test_resume.py",
+    "test_image_runs.py",
     "test_vllm_runs.py",
     "test_samplers.py",
     "test_bench_smoke.py",

@@ -35,6 +35,7 @@ LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "loop",  # the rollout step, in order
     "launch",  # from a configuration to a trainer
     "run",  # the command line
+    "vision",  # images in prompts
     "servers",  # engines in other processes
     "distillation",  # teachers
     "supervised",  # supervised fine-tuning

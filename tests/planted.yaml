@@ -494,3 +494,8 @@
 - [equal answers vote apart, MajorityVote.equal_pairs, "verdict != Verdict.RIGHT", "True", tests/rewards/test_majority_vote.py -k most_frequent]
 - [a ranking rewards the worst response, win_rates, "own[None] - own[:, None]", "own[:, None] - own[None]", tests/rewards/test_judge.py -k share_of_the_group]
 - [faults lower the full points of a rubric, RubricJudge.score, "x.points > 0", "True", tests/rewards/test_judge.py -k share_of_the_rubric]
+- [a shared prompt brings its images twice, ImagePass.packed, "row in computed", "True", tests/vision/test_image_families.py -k "pixels and idefics3"]
+- [tokens after an image keep their count as position, CachedDecoder._hidden, "positions + self.shifts[:, None]", "positions", tests/vision/test_image_families.py -k "pixels and qwen2_5"]
+- [the tokens of an image attend causally in Gemma, ImagePass.__call__, "arguments[token_types_name(self.model)] = self.is_image.long()", "arguments[token_types_name(self.model)] = 0 * self.is_image.long()", tests/vision/test_image_families.py -k "pixels and gemma3"]
+- [deepstack features are dropped, join_features, "[x.to(device) for x in layer]", "[0 * x.to(device) for x in layer]", tests/vision/test_image_families.py -k "pixels and qwen3_vl-"]
+- [a sampled placeholder is read as padding, ImagePass.__call__, "inputs[0][self.is_image][0]", "inputs[0]", tests/vision/test_image_families.py -k sampled_placeholder]

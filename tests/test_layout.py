@@ -29,6 +29,7 @@ BY_NAME = {  # where the core finds optional parts by name; elsewhere conf/ name
     "compatibility.old_names": "what released versions called something",
     "rewards.calling": "the reward for a loaded classifier",
     "algos.teachers": "the default class of teachers",
+    "types.images": "the package for images",
 }
 
 

@@ -25,3 +25,4 @@ model:
   # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear}
   lora: null
   quantization: null     # nf4 or fp4: the frozen linear layers under lora have 4 bits (QLoRA)
+  images: auto           # whether prompts may have images; auto: if the data has any; true: also if only eval= has

@@ -26,3 +26,4 @@ model:
   # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear}
   lora: null
   quantization: null     # nf4 or fp4: the frozen linear layers under lora have 4 bits (QLoRA)
+  images: auto           # see hf.yaml; this model takes none

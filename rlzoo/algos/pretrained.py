@@ -42,6 +42,8 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
         data: the data module of the training, which is set up.
     """
     origin: Origin = {"model": source.name, "tokenizer": None, "template": applied_template(data)}
+    if source.reads_images:
+        origin["images"] = True
     if source.path is not None and source.path != source.name:
         origin["model_files"] = read_files(Path(source.path))
     tokenizer = getattr(data, "tokenizer", None)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -9,16 +10,17 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from transformers import GenerationConfig, PreTrainedTokenizerBase, StoppingCriteria
 
-from rlzoo.data.answers import is_answer, read_question
+from rlzoo.data.answers import has_image_parts, is_answer, read_question
 from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
 from rlzoo.engines.base import Request, Response, SamplingParams, cut_at_stop
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
 from rlzoo.errors import UserError
-from rlzoo.models.tokenizer import eos_token_ids, response_text
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, response_text
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
+from rlzoo.types.images import vision
 
 
 def answer_questions(
@@ -35,7 +37,8 @@ def answer_questions(
         config: of the run, with its prompt template and its environment.
         path: of the model.
         options: of transformers' `generate`; `max_new_tokens` limits a response with all its turns.
-            `stop` or `stop_strings` replace the stop strings of the run.
+            `stop` or `stop_strings` replace the stop strings of the run. `images` are added to
+            each question.
 
     Raises:
         UserError: the environment failed.
@@ -50,9 +53,14 @@ def answer_questions(
     environment: Any = make_environment(config.get("environment"), [], tokenizer, stop_ids)
     if environment is not None:
         environment.prepare(template, tokenizer, stop_ids)
-    prompts = [to_prompt(str(i), question) for i, question in enumerate(questions)]
+    images = options.pop("images", None) or []
+    prompts = [to_prompt(str(i), question, images) for i, question in enumerate(questions)]
+    if any(prompt.images for prompt in prompts):
+        tokenizer = load_tokenizer(path)  # which knows its model, and so the processor
     prompts = template.encode(prompts, tokenizer, ANY_LENGTH)
-    requests = [Request(p.token_ids, (0,), media_hash=p.media_hash) for p in prompts]
+    requests = [
+        Request(p.token_ids, (0,), media_hash=p.media_hash, images=p.images) for p in prompts
+    ]
 
     def respond(requests: Sequence[Request]) -> list[Response]:
         batch = tokenizer.pad(
@@ -61,6 +69,8 @@ def answer_questions(
             return_tensors="pt",
         ).to(model.device)
         width = batch["input_ids"].shape[1]
+        if any(request.images for request in requests):
+            batch.update(vision("engines").generate_arguments(model, requests, batch["input_ids"]))
         at_stop = [] if stop is None else [StopAtString(stop, width)]
         limits = [request.max_tokens for request in requests if request.max_tokens is not None]
         limit = {"max_new_tokens": max(limits)} if len(limits) == len(requests) else {}
@@ -125,11 +135,24 @@ def run_episodes(
     return [record.messages[-1]["content"] or "" for record in records]
 
 
-def to_prompt(name: str, question: Any) -> Prompt:
-    """The prompt of a text, or of a chat that is read like one of the data."""
+def to_prompt(name: str, question: Any, images: Any = ()) -> Prompt:
+    """The prompt of a text, or of a chat that is read like one of the data.
+
+    Args:
+        images: one or several, beside those in the messages.
+    """
+    question = [*question] if isinstance(question, tuple) else question
+    if images or has_image_parts(question):
+        try:
+            row = {"question": question, "images": images}
+            row, files = vision("rows").take_images(row, ["question"], "images", (), False)
+            prompt = to_prompt(name, row["question"])
+            return replace(prompt, **vision("rows").prompt_fields(prompt.question, files))
+        except InvalidRow as problem:
+            raise UserError(f"generate: question {name} {problem}.") from None
     if isinstance(question, str):
         return Prompt(name, question, "")
-    if not isinstance(question, list | tuple):
+    if not isinstance(question, list):
         raise UserError(
             f"generate: question {name} is {question!r:.60}. Pass a text, or a chat as a list of"
             " messages."
@@ -137,7 +160,7 @@ def to_prompt(name: str, question: Any) -> Prompt:
     if question and is_answer(question[-1]):
         raise UserError(f"generate: chat {name} ends with an assistant's message. Leave it out.")
     try:
-        turns, text = read_question(list(question))
+        turns, text = read_question(question)
     except InvalidRow as problem:
         raise UserError(f"generate: chat {name} {problem}.") from None
     return Prompt(name, text, "", turns=turns)

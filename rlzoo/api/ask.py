@@ -13,10 +13,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="rlzoo ask", description=__doc__)
     parser.add_argument("run", help="a run directory")
     parser.add_argument("questions", nargs="+", metavar="question")
+    parser.add_argument(
+        "--image", action="append", metavar="FILE", help="a picture for each question; repeatable"
+    )
     arguments = parser.parse_args()
     disable_progress_bar()
     try:
-        for response in TrainedRun(arguments.run).generate(arguments.questions):
+        run = TrainedRun(arguments.run)
+        for response in run.generate(arguments.questions, images=arguments.image):
             print(response)
     except UserError as error:
         sys.exit(f"rlzoo: {error}")

@@ -232,9 +232,10 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
     from transformers import AutoTokenizer
 
     from rlzoo.models.from_peft import has_adapters
-    from rlzoo.models.model_files import declare_defaults
+    from rlzoo.models.model_files import copy_processor, declare_defaults
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
+    from rlzoo.models.tokenizer import adopt_processor_template
     from rlzoo.models.trained_template import trained_template
 
     if under_torchrun():
@@ -242,7 +243,9 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
             "model= is a loaded model, and this program has several processes. Save it once with"
             " model.save_pretrained(FOLDER) and tokenizer.save_pretrained(FOLDER), and pass FOLDER."
         )
-    tokenizer = tokenizer or AutoTokenizer.from_pretrained(model.config._name_or_path)
+    if tokenizer is None:
+        tokenizer = AutoTokenizer.from_pretrained(model.config._name_or_path)
+        adopt_processor_template(tokenizer, model.config._name_or_path, model.config)
     path = folder / "model"
     if path.exists() and (folder.parent / "checkpoints").exists():
         return path  # of a run that is resumed, or refused because it has ended
@@ -254,6 +257,7 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
         declare_defaults(model.config)
         model.save_pretrained(path)
         tokenizer.save_pretrained(path)
+        copy_processor(model, path)
         write_frozen(path, model)
     write_template(path, trained_template(model.name_or_path))
     return path

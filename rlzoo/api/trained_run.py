@@ -67,9 +67,12 @@ class TrainedRun:
     @cached_property
     def model(self) -> PreTrainedModel:
         """The trained model, as transformers loads it."""
-        from transformers import AutoModelForCausalLM
+        from transformers import AutoConfig
 
-        model: PreTrainedModel = AutoModelForCausalLM.from_pretrained(self.policy_path)
+        from rlzoo.models.images import auto_class
+
+        kind = auto_class(AutoConfig.from_pretrained(self.policy_path), images=True)
+        model: PreTrainedModel = kind.from_pretrained(self.policy_path)
         model.eval()
         return model
 
@@ -96,6 +99,7 @@ class TrainedRun:
         final answer. Responses are greedy and have at most `datamodule.max_response_tokens` tokens,
         unless `options` of transformers' `generate` say otherwise. Of generation_config.json, only
         the end tokens and stop strings are read; `stop=` replaces the stop strings of the run.
+        `images=`, a list of paths or PIL images, adds them to each question.
         """
         from rlzoo.api.answering import answer_questions
 

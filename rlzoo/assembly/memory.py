@@ -48,7 +48,8 @@ def fit_memory(
     """
     workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
     trust = cfg.model.trust_remote_code
-    model = empty_model(load_config(cfg.model.path, trust), trust)
+    images = workload.policy_options.get("images")
+    model = empty_model(load_config(cfg.model.path, trust), trust, images)
     total = device_bytes(workload.hardware)
     has_vllm = why_not_vllm(workload.hardware.accelerator) is None
     forecast = forecast_memory(memory_inputs(workload, model, total, has_vllm, size))
@@ -90,7 +91,8 @@ def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> No
 def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Forecast:
     """Forecasts a run on an assumed device, whether or not it fits."""
     trust = cfg.model.trust_remote_code
-    model = empty_model(assumptions.read_config(cfg.model.path, trust), trust)
+    config = assumptions.read_config(cfg.model.path, trust)
+    model = empty_model(config, trust, cfg.model.get("images"))
     inputs = memory_inputs(
         describe_workload(cfg, given),
         model,

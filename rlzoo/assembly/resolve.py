@@ -9,6 +9,7 @@ from transformers import PretrainedConfig
 
 from rlzoo.assembly.algorithm import build_algorithm, build_policy_factory, update_policy_factory
 from rlzoo.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.assembly.images import resolve_images
 from rlzoo.assembly.learning_rate import resolve_lr
 from rlzoo.assembly.memory import estimate_memory, fit_memory
 from rlzoo.assembly.parts import build_tokenizer
@@ -76,7 +77,7 @@ def resolve_data(
     resumed: Mapping[str, Any] | None = None,
     assumptions: Assumptions | None = None,
 ) -> tuple[PretrainedConfig, DataSize | None]:
-    """The part of `resolve` that needs no algorithm: template, precision and sizes.
+    """The part of `resolve` that needs no algorithm: template, images, precision and sizes.
 
     Returns:
         The model's configuration, and as much of the data's size as the run needs.
@@ -86,6 +87,8 @@ def resolve_data(
     if reads_prompts:
         choose_template(cfg, resumed, given.trained_template)
     model = read_config(cfg.model.path, cfg.model.trust_remote_code)
+    if assumptions is None:
+        resolve_images(cfg, given, model)
     resolve_precision(cfg, resumed, model)
     size = find_data_size(cfg, given) if assumptions is None else assumptions.data_size
     resolve_sizes(cfg, model, size, resumed)

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,13 +64,15 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     config = OmegaConf.create(latest_settings(run_dir))
     trust = config.model.trust_remote_code
     rows = validation_rows(run_dir, config)
-    new = score_rows(load_policy(str(run_dir / "policy"), trust_remote_code=trust), rows, config)
-    initial = load_policy(config.model.path, trust_remote_code=trust, init_from=config.init_from)
+    load = partial(load_policy, trust_remote_code=trust, images=config.model.get("images", "auto"))
+    new = score_rows(load(str(run_dir / "policy")), rows, config)
+    initial = load(config.model.path, init_from=config.init_from)
     kl = new.logprobs - score_rows(initial, rows, config).logprobs
     final = {"entropy": float(new.entropy.mean()), "kl_to_start": float(kl.mean())}
     along = {}
     for step in read_run(run_dir).history().steps[:-1]:
-        rows = read_rollouts(run_dir / "rollouts" / f"step_{step:06d}.parquet", step).rows()
+        file = run_dir / "rollouts" / f"step_{step:06d}.parquet"
+        rows = read_rollouts(file, step, model=config.model.path).rows()
         if not rows:  # with partial rollouts, no group may have ended
             continue
         before, _, after = score_rows(initial, rows, config)
@@ -89,21 +92,29 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     )
     prompts = encoded[:NUM_PROMPTS]
     trust = config.model.trust_remote_code
+    images = config.model.get("images", "auto")
     engine = TransformersEngine(
-        lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust),
+        lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust, images=images),
         eos_token_ids(path, tokenizer),
         tokenizer.pad_token_id,
         precision=config.trainer.precision,
     )
     engine.load_weights(engine.weights.items(), version=0)
     requests = [
-        Request(p.token_ids, (response_seed(0, "val", 0, 0, p.id, 0),), media_hash=p.media_hash)
+        Request(
+            p.token_ids,
+            (response_seed(0, "val", 0, 0, p.id, 0),),
+            media_hash=p.media_hash,
+            images=p.images,
+        )
         for p in prompts
     ]
     params = sampling_params(sizes, tokenizer)
     pairs = zip(prompts, engine.generate(requests, params, 0), strict=True)
     return [
-        BatchRow(prompt.token_ids, response.token_ids, media_hash=prompt.media_hash)
+        BatchRow(
+            prompt.token_ids, response.token_ids, media_hash=prompt.media_hash, images=prompt.images
+        )
         for prompt, (response,) in pairs
     ]
 

@@ -14,6 +14,7 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "min_val_prompts": (0, 8),
     "tools_column": (None, "auto"),
     "template_arguments_column": (None, "auto"),
+    "image_column": (None, "auto"),
     "end_of_turn": ("eos_token", "template"),
 }
 RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too

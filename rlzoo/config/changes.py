@@ -21,7 +21,7 @@ RULES = (
     ("weights", "algo.scheduler.num_*"),  # of transformers, whose schedules are not saved
     ("optimizer", "algo.optimizer*|algo.scheduler*|algo.lr|algo.critic_lr"),
     ("weights", "sizes.max_response_tokens|sizes.max_solution_tokens"),
-    ("weights", "data.sources.*.weight|data.weights*"),
+    ("weights", "data.sources.*.weight|data.weights*|data.*max_image_pixels"),
     ("weights", "trainer.accelerator|trainer.precision|trainer.gradient_clip_*"),
     ("weights", "engine*.dtype|engine*.precision|engine*.kv_cache_dtype|engine*.options*"),
     ("rounding", "num_threads|model.attention|engine*max_rows|algo.tokens_per_microbatch"),

@@ -37,6 +37,8 @@ _CHAT = re.compile(  # a chat as text
     re.DOTALL,
 )
 _LIST = re.compile(r"""\[".*"\]|\['.*',?\s+'.*'\]""")  # of answers as text; [1, 2] is an interval
+IMAGE_PARTS = ("image", "image_url", "input_image")  # types of the parts of a message
+IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
 _SPACED = re.compile("(?<=[0-9])[\u00a0\u2009\u202f](?=[0-9]{3}(?![0-9]))")  # no-break spaces
 
 
@@ -379,9 +381,22 @@ def join_content(content: Any) -> Any:
     parts = [part for part in content if isinstance(part, dict)]
     for part in parts:
         if part.get("type") not in (None, "text", "input_text", "output_text"):
-            raise InvalidRow(f"has content of type {part['type']!r}, but only text is supported")
+            supported = "text is" if part["type"] in IMAGE_PARTS else "text and images are"
+            raise InvalidRow(
+                f"has content of type {part['type']!r}, but only {supported} supported"
+            )
     texts = [part["text"] for part in parts if part.get("text") is not None]
     return "".join(map(str, texts)) if len(texts) == len(content) else content
+
+
+def has_image_parts(cell: Any) -> bool:
+    """Whether a cell is a chat in which a message has an image among its parts."""
+    if isinstance(cell, str):
+        return cell[:1] == "[" and bool(IMAGE_TYPE.search(cell)) and is_chat(cell)
+    messages = cell if isinstance(cell, list) else ()
+    contents = (message.get("content") for message in messages if isinstance(message, dict))
+    parts = (part for content in contents if isinstance(content, list) for part in content)
+    return any(isinstance(part, dict) and part.get("type") in IMAGE_PARTS for part in parts)
 
 
 def read_objects(value: Any, name: str) -> list[dict[str, Any]]:

@@ -42,6 +42,7 @@ from rlzoo.data.options import (
 from rlzoo.data.tables import InvalidRow, Row, Table, column_names, has_column, parse
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
+from rlzoo.types.images import IMAGE
 
 log = logging.getLogger(__name__)
 
@@ -69,12 +70,15 @@ OTHER_PARTS = (  # columns that usually belong to the prompt, and are never adde
 )
 TOOLS = "tools"  # columns for the chat template, named as in TRL
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
-MEDIA = ("image", "images", "video", "videos", "audio", "audios")  # columns that no policy gets
+IMAGES = ("images", "image", "image_paths", "image_path", "image_url", "file_names", "file_name")
+IMAGE_NAME = re.compile(r"""^data:image|\.(png|jpe?g|webp|gif|bmp|tiff?|avif)($|[?"'])""", re.I)
+MEDIA = (*IMAGES[:5], "video", "videos", "audio", "audios")  # columns that are rarely for a reward
 LATER = (  # patterns of columns that a mixture of data sets may have in some rows only
     *PARTS,
     *SYSTEMS,
     TOOLS,
     TEMPLATE_ARGUMENTS,
+    *IMAGES,
     *OPTION_LISTS,
     WRONG_OPTION.pattern,
     *(rf"(?:(?:option|choice|answer)[ _]?|op)?{x}" for x in "abcdefghij0123456789"),
@@ -98,6 +102,7 @@ class Columns(NamedTuple):
     system: str | None = None  # of the system prompt
     tools: str | None = None  # of their schemas
     template_arguments: str | None = None
+    image: str | None = None  # of one image or a list of them
     record: str | None = None  # they read only rows that have this text in the column RECORDED
 
     def to_record(self) -> str:
@@ -131,6 +136,8 @@ class Columns(NamedTuple):
         text = f"question from {' and '.join(map(repr, self.question))}"
         if self.system:
             text += f", system prompt from {self.system!r}"
+        if self.image:
+            text += f", images from {self.image!r}"
         for name in filter(None, (self.tools, self.template_arguments)):
             text += f", {name!r} for the chat template"
         if self.options:
@@ -203,8 +210,12 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
             fields["answer_format"] = recorded.answer_format
         is_prompt = recorded.is_prompt and not settings.is_raw
         columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
+        sampled = range(len(table))[:NUM_SAMPLED]
+        rows = dict_rows(table, sampled)
+        if settings.image == AUTO:  # a curation reads no images, and keeps their column
+            later = later_questions(table, IMAGES, columns, rows, sampled)
+            columns = columns._replace(image=detect_image([*rows, *later]))
         if columns.solution == REQUIRED:
-            rows = dict_rows(table, range(len(table))[:NUM_SAMPLED])
             solution = recorded.solution or detect_solution(columns, rows, table.name)
             columns = columns._replace(solution=solution)
         result.append(columns)
@@ -325,6 +336,8 @@ def resolve_columns(
     if columns.template_arguments == AUTO:
         names = [] if columns.is_raw else filled_columns([TEMPLATE_ARGUMENTS], rows)
         columns = columns._replace(template_arguments=next(iter(names), None))
+    if columns.image == AUTO:
+        columns = columns._replace(image=detect_image(rows))
     check_columns(columns, settings, rows, name)
     return columns
 
@@ -533,6 +546,18 @@ def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
     return None
 
 
+def detect_image(rows: Sequence[Row]) -> str | None:
+    """The column with images. One with such a name may also hold the names of containers."""
+
+    def is_image(cell: Any) -> bool:
+        if isinstance(cell, list | dict):
+            return any(map(is_image, cell.values() if isinstance(cell, dict) else cell))
+        return isinstance(cell, bytes) or (isinstance(cell, str) and bool(IMAGE_NAME.search(cell)))
+
+    names = filled_columns(IMAGES, rows)
+    return next((x for x in names if any(is_image(get_cell(row, x)) for row in rows)), None)
+
+
 def detect_answer(rows: Sequence[Row], table: str, options: Sequence[str]) -> str | None:
     """The column with the reference answer, or None; the first of several with the same answers."""
     names = filled_columns(CHOICE_ANSWERS if options else ANSWERS, rows)
@@ -600,18 +625,20 @@ def warn_of_unused_parts(
                 f" data.question_column=[{name},COLUMN]."
             )
     questions = str([get_cell(row, column) for row in rows for column in columns.question])
-    if "<image>" in questions:  # the check of the texts reports these rows
+    if IMAGE in questions and not columns.image:  # the check of the texts reports these rows
         return
     for name in filled_columns(MEDIA, rows):
         if name not in used:
-            log.warning(
-                f"{table}: column {name!r} is not part of the prompts: the policy reads only text."
-            )
+            fix = "video and audio are not supported."
+            if name.lower() in IMAGES:
+                fix = f"if it has their images, set data.image_column={name}."
+            log.warning(f"{table}: column {name!r} is not part of the prompts: {fix}")
 
 
 # Damaged text
 
 SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
+IMAGE_MARKS = r"<image\w*>|<\|?vision_start|!\[[^\]]*\]\("
 DAMAGE = {  # pattern: description, after "12 of the first 200 rows"
     # \frac, \beta, \theta and \rho in JSON with one backslash
     r"\x0c(?=rac|orall|lat)|\x08(?=ar\b|eta|egin|inom|oxed|ig|mod)|\r(?=ight|ho\b|angle)"
@@ -627,9 +654,7 @@ DAMAGE = {  # pattern: description, after "12 of the first 200 rows"
         "have the special tokens of a chat template, which adds them again. Pass the texts as they"
         " are with data/template=raw, or remove the tokens"
     ),
-    r"<image\w*>|<\|?vision_start|!\[[^\]]*\]\(": (
-        "refer to an image, which the policy cannot read. Remove such rows"
-    ),
+    IMAGE_MARKS: "refer to an image that the data lacks. Set data.image_column, or remove them",
 }
 
 
@@ -638,7 +663,9 @@ def warn_of_damage(rows: Sequence[Row], columns: Columns, name: str) -> None:
     names = (*columns.question, *columns.options, *filter(None, [columns.answer]))
     row_texts = [[*texts([get_cell(row, name) for name in names])] for row in rows]
     for pattern, description in DAMAGE.items():
-        if columns.is_raw and pattern == SPECIAL_TOKENS:
+        if (columns.is_raw and pattern == SPECIAL_TOKENS) or (
+            columns.image and pattern == IMAGE_MARKS
+        ):
             continue
         search = re.compile(f".{{0,20}}(?:{pattern}).{{0,20}}", re.DOTALL).search
         examples = [next(filter(None, map(search, cells)), None) for cells in row_texts]

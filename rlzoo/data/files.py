@@ -131,6 +131,8 @@ def download_data_set(name: str, setting: str, revision: str | None) -> Path:
 
 def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, list[Path]]:
     """The files of each split of a folder, by their names or as its README says."""
+    if subset is None and (splits := image_folder_splits(folder)):
+        return splits
     import datasets  # takes two seconds, and not all runs read folders
     from datasets.data_files import EmptyDatasetError
 
@@ -166,6 +168,20 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     return splits
 
 
+def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
+    """The tables of a folder of images, which list them under `file_name`, by split."""
+    splits: dict[str, list[Path]] = {}
+    for parent in (folder, *(folder / name for name in (*SPLIT_NAMES, "validation"))):
+        for table in filter(Path.is_file, (parent / "metadata.jsonl", parent / "metadata.csv")):
+            with table.open("rb") as file:
+                if b"file_name" in file.readline():
+                    split = (
+                        "train" if parent == folder else SPLIT_NAMES.get(parent.name, parent.name)
+                    )
+                    splits.setdefault(split, []).append(table)
+    return splits
+
+
 def file_format(file: Path) -> str | None:
     """The format that the ending of a file's name stands for."""
     endings = [ending for ending in file.suffixes if ending not in PACKED]
@@ -186,17 +202,20 @@ def choose_split(splits: Sequence[str], name: str | None, purpose: str, setting:
 # Cache
 
 
+def cache_folder() -> Path:
+    from huggingface_hub import constants
+
+    return Path(os.environ.get("HF_DATASETS_CACHE") or f"{constants.HF_HOME}/datasets") / "rlzoo"
+
+
 def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
     """The file that `write` makes, once per machine: other processes wait, later runs reuse it.
 
     Args:
         key: everything the file depends on except rlzoo's version; has a stable `repr`.
     """
-    from huggingface_hub import constants
-
     digest = hashlib.blake2b(repr((key, rlzoo.__version__)).encode(), digest_size=16)
-    folder = Path(os.environ.get("HF_DATASETS_CACHE") or f"{constants.HF_HOME}/datasets")
-    path = folder / "rlzoo" / f"{digest.hexdigest()}{ending}"
+    path = cache_folder() / f"{digest.hexdigest()}{ending}"
     path.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(f"{path}.lock"):
         if not path.exists():

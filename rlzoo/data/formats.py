@@ -44,6 +44,8 @@ NO_TABLES = {  # pattern of the first bytes: what the file is, and what to do
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
 }
 LONGEST_LINE = 2**24  # bytes
+BATCH_ROWS = 4096  # of a Parquet file that are read together
+BATCH_BYTES = 2**25  # the same, if rows are as large as images
 BLOCK = 2**22  # characters of JSON that are read together
 PROMPT = "prompt"  # column of a file with a prompt on each line
 JSON = "\0json"  # column of a JSON file, whose cells are its lines
@@ -162,7 +164,11 @@ def read_batches(
 ) -> pyarrow.RecordBatchReader:
     if content.kind == "parquet":
         table = pyarrow.parquet.ParquetFile(file, buffer_size=2**20)  # else a row group in memory
-        return pyarrow.RecordBatchReader.from_batches(table.schema_arrow, table.iter_batches(4096))
+        groups = map(table.metadata.row_group, range(table.num_row_groups))
+        size = max(1, sum(group.total_byte_size for group in groups))
+        num_rows = max(1, min(BATCH_ROWS, BATCH_BYTES * table.metadata.num_rows // size))
+        batches = table.iter_batches(num_rows)
+        return pyarrow.RecordBatchReader.from_batches(table.schema_arrow, batches)
     if content.kind == "arrow":
         if file.read(4) == b"\xff" * 4:
             file.seek(0)

@@ -22,6 +22,7 @@ CHUNK = 1024  # prompts that are created together
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")  # columns
 NUM_COMPARED = 16  # prompts whose tokens ranks compare
 NUM_HASHED = 64  # prompts whose tokens stand for all in a checkpoint
+IMAGE_TOKENS = 2**20  # more than any image has; a bound until its prompt is tokenized
 DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
 
@@ -67,6 +68,7 @@ class LazyPrompts(Sequence[Prompt]):
     hashes: PromptIndex  # of all prompts
     create: Callable[[Array], Iterable[Prompt]]  # the prompts at some indices
     sources: SourceIndex | None = None  # if the data has several
+    has_images: bool = False  # whether a prompt of the data has any
 
     def __len__(self) -> int:
         return len(self.hashes.ids)
@@ -86,7 +88,8 @@ class LazyPrompts(Sequence[Prompt]):
 
     def subset(self, indices: Array) -> "LazyPrompts":
         sources = self.sources and self.sources.at(indices)
-        return LazyPrompts(self.hashes.at(indices), lambda at: self.create(indices[at]), sources)
+        hashes = self.hashes.at(indices)
+        return LazyPrompts(hashes, lambda at: self.create(indices[at]), sources, self.has_images)
 
 
 def as_lazy(prompts: Sequence[Prompt]) -> LazyPrompts:
@@ -94,7 +97,14 @@ def as_lazy(prompts: Sequence[Prompt]) -> LazyPrompts:
         return prompts
     create = np.fromiter(prompts, object, len(prompts)).take
     sources = SourceIndex.from_names([prompt.source for prompt in prompts])
-    return LazyPrompts(index_prompts(prompts), create, sources)
+    return LazyPrompts(index_prompts(prompts), create, sources, has_images(prompts))
+
+
+def has_images(prompts: Sequence[Prompt]) -> bool:
+    """Whether any of some prompts has images; lazy ones are not created for it."""
+    if isinstance(prompts, LazyPrompts):
+        return prompts.has_images
+    return any(prompt.images for prompt in prompts)
 
 
 def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
@@ -128,12 +138,13 @@ def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
 
 
 def count_bytes(prompt: Prompt) -> int:
-    """The length of a prompt's text, with its system prompt, calls, thoughts and tools."""
+    """The length of a prompt's text, with its system prompt, calls, thoughts, tools and images."""
     turns = prompt.turns or ()
     texts = [turn["content"] for turn in turns] if prompt.is_text and turns else [prompt.question]
     texts += [str(x) for turn in turns for key, x in turn.items() if key not in ("role", "content")]
     texts += map(str, prompt.template_arguments.values())
-    return sum(len(to_bytes(text)) for text in texts)
+    num_images = len(prompt.images.files) if prompt.images else 0
+    return sum(len(to_bytes(text)) for text in texts) + num_images * IMAGE_TOKENS
 
 
 def default_id(row_key: int) -> str:

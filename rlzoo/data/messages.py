@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from rlzoo.types.images import IMAGE
+
 Message = dict[str, Any]
 Render = Callable[[list[Message]], str]  # a chat template with its arguments
 
@@ -83,6 +85,9 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
     characters = without_spaces(text)
     names: dict[str, str] = {}  # of the parts, by their markers
 
+    def is_written(content: str) -> bool:
+        return all(without_spaces(piece) in characters for piece in content.split(IMAGE))
+
     def mark(name: str) -> str:
         marker = f"{MARKER}_{len(names)}_"
         names[marker] = name
@@ -94,7 +99,7 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
         markers: Message = {}
         if role in ("tool", "ipython"):
             markers["content"] = mark(f"the {role} turn")
-        elif role != "assistant" and without_spaces(message["content"]) not in characters:
+        elif role != "assistant" and not is_written(message["content"]):
             return f"the {role} turn"
         if message.get("function_call"):  # OpenAI's earlier form of a call
             markers["function_call"] = {"name": mark("function_call"), "arguments": "{}"}

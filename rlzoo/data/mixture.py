@@ -87,7 +87,8 @@ class Mixture:
         hashes = PromptIndex(*map(np.concatenate, columns))
         sources = SourceIndex((*parts,), np.arange(len(parts), dtype=np.int16).repeat(sizes))
         creators = [prompts.create for prompts in parts.values()]
-        return LazyPrompts(hashes, partial(self.create, creators, starts), sources)
+        has_images = any(prompts.has_images for prompts in parts.values())
+        return LazyPrompts(hashes, partial(self.create, creators, starts), sources, has_images)
 
     def create(self, creators: Sequence[Any], starts: Array, indices: Array) -> list[Prompt]:
         """The prompts at some indices of the joined sources, which begin at `starts`."""

@@ -1,6 +1,7 @@
 """Prompts from files and from the Hugging Face hub, and their splits."""
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
@@ -62,6 +63,10 @@ class FilePrompts:
         val_prompts, max_prompts: maximum numbers of validation prompts and of prompts of a split,
             a seeded choice; None: all.
         environment: the class that reads the other columns, if there is one.
+        image_column: an image or a list of them: paths, bytes, data URLs or web addresses.
+        image_folder: where their relative paths begin; None: the folder of the data file, or else
+            the working directory.
+        fetch_images: whether images are downloaded from their web addresses.
 
     Raises:
         UserError: no path, or no training prompts; in `load`, a file that cannot be used.
@@ -89,6 +94,9 @@ class FilePrompts:
         system_column: Text | None = AUTO,
         tools_column: Text | None = AUTO,
         template_arguments_column: Text | None = AUTO,
+        image_column: Text | None = AUTO,
+        image_folder: PathText | None = None,
+        fetch_images: bool = False,
         source_column: Text | None = AUTO,
         weights: Mapping[str, Any] | Sequence[float] | None = None,
         file_format: Literal["auto", "jsonl", "parquet", "csv", "arrow", "text"] = "auto",
@@ -129,7 +137,10 @@ class FilePrompts:
             system=system_column,
             tools=tools_column,
             template_arguments=template_arguments_column,
+            image=image_column,
         )
+        self.image_folder = image_folder
+        self.fetch_images = fetch_images
         self.paths = {
             split_name: value if value is None or isinstance(value, str) else tuple(value)
             for split_name, value in (("train", path), ("val", val_path), ("test", test_path))
@@ -188,7 +199,7 @@ class FilePrompts:
             names = (sources.names[code] for code in sources.codes[chosen])
             return [replace(p, source=name) for p, name in zip(prompts, names, strict=True)]
 
-        prompts = LazyPrompts(rows.prompts.at(indices), create, sources)
+        prompts = LazyPrompts(rows.prompts.at(indices), create, sources, rows.has_images)
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
     def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
@@ -244,6 +255,13 @@ class FilePrompts:
 
     # Tables
 
+    def image_folders(self, table: Table) -> tuple[str, ...]:
+        """Where the relative paths of a table's images may begin."""
+        folders = [os.path.dirname(file.name) for file in table.files]
+        if self.image_folder is not None:
+            folders = [os.path.expanduser(self.image_folder)]
+        return tuple(dict.fromkeys(map(os.path.abspath, folders)))
+
     def open_split(self, split: str) -> tuple[Table, RowReader]:
         """The table of a separate split, and the reader of its rows; opened once."""
         path = self.paths[split]
@@ -276,7 +294,13 @@ class FilePrompts:
             is_optional = settings.answer == OPTIONAL or settings.answer_format == ANY
             needs_answer = not is_optional or self.on_bad_row == "skip"
             reader = RowReader(
-                columns, needs_solution, self.needs_row, self.needs_solution, needs_answer
+                columns,
+                needs_solution,
+                self.needs_row,
+                self.needs_solution,
+                needs_answer,
+                self.image_folders(table),
+                self.fetch_images,
             )
             self._tables[path, name] = table, reader
         return self._tables[path, name]

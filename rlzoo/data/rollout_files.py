@@ -20,6 +20,7 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.errors import UserError, atomic_write
+from rlzoo.models.loading import limits_of
 from rlzoo.rewards.base import Verdict, is_correct
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.fields import (
@@ -30,6 +31,7 @@ from rlzoo.types.fields import (
     PerToken,
     TuplePerResponse,
 )
+from rlzoo.types.images import Images
 from rlzoo.types.rollouts import FIELDS, Episode
 
 REQUIRED = (  # columns that a replay needs
@@ -52,6 +54,7 @@ REUSED = "reused"  # of pilots: whether the file of a rollout step gets the resp
 ROW = "row"  # of the data source, as JSON; files of earlier versions lack it
 SOURCE = "source"  # its name, if the data has several
 MEDIA = "media_hash"  # see `Prompt`; only if a prompt has one
+IMAGES = "images"  # their files as JSON; only if a prompt has any
 ORDER = (  # of the columns that a file has; any others follow
     *("rollout_step", "policy_version", "prompt_id", "question", "answer", ROW, "response"),
     *("reward", "verdict", "answer_read", "advantage", "reward/", "length", "truncated"),
@@ -142,6 +145,8 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
         texts[SOURCE] = [prompt.source for prompt in prompts]
     if any(prompt.media_hash for prompt in prompts):
         texts[MEDIA] = [prompt.media_hash for prompt in prompts]
+    if any(prompt.images for prompt in prompts):
+        texts[IMAGES] = [prompt.images and prompt.images.to_json() for prompt in prompts]
     columns = {name: pyarrow.array(values, pyarrow.string()) for name, values in texts.items()}
     token_ids = [prompt.token_ids for prompt in prompts]
     columns["prompt_ids"] = pyarrow.array(token_ids, pyarrow.list_(pyarrow.int32()))
@@ -213,20 +218,23 @@ def to_lists(rows: Sequence[Tensor], dtype: torch.dtype) -> pyarrow.ListArray:
 
 
 def read_rollouts(
-    path: Path, rollout_step: int, tokenizer: PreTrainedTokenizerBase | None = None
+    path: Path, rollout_step: int, tokenizer: PreTrainedTokenizerBase | None = None, model: str = ""
 ) -> Rollouts:
     """The rollouts of a file by `write_rollouts`, as those of this run's `rollout_step`.
 
     Args:
         tokenizer: of the policy, to check that it wrote the tokens; None skips the check.
+        model: whose processor reads the images; by default that of the tokenizer.
 
     Raises:
         UserError: the file is damaged, or was written with another tokenizer.
     """
     names = column_names(path)
     table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
-    texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, "verdict", "reward")
+    texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, IMAGES, "verdict", "reward")
     rows: list[dict[str, Any]] = table.select([x for x in texts if x in names]).to_pylist()
+    if tokenizer is not None:
+        model = model or limits_of(tokenizer).path
     prompts: dict[str, Prompt] = {}
     for row, token_ids in zip(rows, table["prompt_ids"], strict=True):
         if (prompt_id := row["prompt_id"]) not in prompts:
@@ -238,6 +246,7 @@ def read_rollouts(
                 token_ids=tuple(token_ids.as_py()),
                 source=row.get(SOURCE),
                 media_hash=row.get(MEDIA) or "",
+                images=Images.from_json(row[IMAGES], model) if row.get(IMAGES) else None,
             )
     without_verdicts = frozenset(row.get(SOURCE) for row in rows if not row["verdict"])
     is_judged = (row.get(SOURCE) not in without_verdicts for row in rows)

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import os
 import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import pyarrow
 import pyarrow.json
+import xxhash
 from tqdm import tqdm
 
 from rlzoo.data.answers import (
@@ -23,6 +25,7 @@ from rlzoo.data.answers import (
     ANY_OF,
     Turns,
     accepted_answers,
+    has_image_parts,
     hashes,
     is_answer,
     is_chat,
@@ -65,6 +68,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.math.grading import tight
 from rlzoo.rewards.math.spelling import number, with_units
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
+from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash
 
 log = logging.getLogger(__name__)
@@ -84,6 +88,8 @@ class RowReader:
         needs_row: whether rows with the same question differ if another column does.
         is_supervised: whether rows with the same question differ if their solutions do.
         needs_answer: whether a row without a reference answer is invalid, if others have one.
+        image_folders: where the relative path of an image may begin.
+        fetch_images: whether an image is downloaded from its address.
     """
 
     columns: Sequence[Columns]
@@ -91,13 +97,21 @@ class RowReader:
     needs_row: bool = False
     is_supervised: bool = False
     needs_answer: bool = True
+    image_folders: tuple[str, ...] = ()
+    fetch_images: bool = False
 
     def prompt(self, row: RawRow) -> Prompt:
         if not isinstance(row, dict):
             raise row or InvalidRow("is empty")
         columns = columns_for(row, self.columns)
+        images = None
+        if columns.image or has_image_parts(get_cell(row, columns.question[-1])):
+            places = (columns.question, columns.image, self.image_folders, self.fetch_images)
+            taken: tuple[Row, list[Any]] = vision("rows").take_images(row, *places)
+            row, images = taken
         system = read_system(row, columns)
         turns, question = read_prompt_question(row, columns, system)
+        media = {} if images is None else vision("rows").prompt_fields(question, images)
         source = to_number(row)
         source.pop(RECORDED, None)
         is_text = turns is None and (columns.is_prompt or system is not None)
@@ -105,7 +119,7 @@ class RowReader:
         row_hash = self.row_hash(source, system if is_text else None, arguments)
         source.pop(REPEAT, None)
         if columns.id is None:
-            prompt_id = default_id(row_key(question, row_hash))
+            prompt_id = default_id(row_key(question, row_hash, media.get("media_hash", "")))
         else:
             prompt_id = convert_cell(row, columns.id, "id_column", to_text)
         answer = "" if self.is_supervised else read_answer(row, columns, self.needs_answer)
@@ -134,6 +148,7 @@ class RowReader:
             ground_truth=value if isinstance(value, dict | list) else None,
             completion=completion,
             template_arguments=arguments,
+            **media,
         )
 
     def solution(self, row: Row, columns: Columns) -> tuple[str | None, Turns | None]:
@@ -305,6 +320,7 @@ class TableScan(NamedTuple):
 
     rows: Array  # [P] indices in the table
     prompts: PromptIndex  # [P]
+    has_images: bool = False
 
 
 def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
@@ -314,8 +330,15 @@ def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
         UserError: no row is valid; or one is not, and `on_bad_row` is "error".
     """
     path = table.name
-    key = ("rows", table.stamp, reader)
-    arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
+    key: object = ("rows", table.stamp, reader)
+    while True:  # until the images are those that the scan has seen
+        arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
+        image_paths = arrays.pop("image_paths").tobytes()
+        stamp = stamp_of_files(image_paths)
+        if stamp == arrays.pop("image_stamp"):
+            break
+        key = key, stamp
+    has_images = bool(arrays.pop("has_images"))
     rows = arrays.pop("rows")
     skipped, first_error, repeated = arrays.pop("problems").tolist()
     if first_error and on_bad_row == "error":
@@ -337,16 +360,29 @@ def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
         )
     description = "; or ".join(columns.description() for columns in reader.columns)
     log.info(f"{path}: {len(rows):,} prompts; {description}.")
-    return TableScan(rows, PromptIndex(**arrays))
+    return TableScan(rows, PromptIndex(**arrays), has_images)
+
+
+def stamp_of_files(paths: bytes) -> str:
+    """Changes if a file does, or appears; each path ends in a null byte."""
+    stamp = xxhash.xxh3_64()
+    for path in paths.split(b"\0")[:-1]:
+        with suppress(OSError):
+            stat = os.stat(path)
+            stamp.update(b"%s %d %d" % (path, stat.st_size, stat.st_mtime_ns))
+    return stamp.hexdigest()
 
 
 def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     """The fields of a `TableScan`, and `problems` as three texts: the number of invalid rows, the
-    first of them, and the number of rows that repeat an earlier one."""
+    first of them, and the number of rows that repeat an earlier one. `image_paths` are the files on
+    which these depend, and `image_stamp` is their `stamp_of_files`."""
     valid = [np.zeros(0, int)]
     parts = [index_prompts([])]
     solutions: list[int] = []  # hashes, if they tell rows apart
     errors: list[tuple[int, str]] = []  # (row, message)
+    image_paths: list[str] = []
+    has_images = False
     hide = None if len(table) >= LARGE else True  # None: hidden unless on a terminal
     batches = zip(table.starts.tolist(), table.batches, strict=False)
     pool = ThreadPoolExecutor(2)  # one parses JSON while the other holds Python's lock
@@ -361,9 +397,11 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
         for i, row in enumerate(parse(batch), start):
             try:
                 if row is not None:  # an empty line
-                    prompts[i] = reader.prompt(row)
+                    prompts[i] = checked_prompt(reader, row, image_paths)
             except InvalidRow as problem:
                 errors.append((i, str(problem)))
+                image_paths += getattr(problem, "paths", ())  # of an `InvalidImage`
+        has_images |= any(prompt.images for prompt in prompts.values())
         valid.append(np.array([*prompts], int))
         parts.append(index_prompts([*prompts.values()]))
         if reader.is_supervised:
@@ -389,7 +427,23 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
         error,
         equal if is_equal.any() else "",
     ]
-    return {"rows": rows[is_new], "problems": np.array(problems), **index.at(is_new)._asdict()}
+    paths = b"".join(os.fsencode(path) + b"\0" for path in image_paths)
+    return index.at(is_new)._asdict() | {
+        "rows": rows[is_new],
+        "problems": np.array(problems),
+        "has_images": np.array(has_images),
+        "image_paths": np.frombuffer(paths, np.uint8),
+        "image_stamp": np.array(stamp_of_files(paths)),
+    }
+
+
+def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Prompt:
+    """The prompt of a row, whose images are decoded once and added to `image_paths`."""
+    prompt = reader.prompt(row)
+    if prompt.images is not None:
+        image_paths += [file.path for file in prompt.images.files]
+        vision("rows").check_images(prompt)
+    return prompt
 
 
 def solution_hash(prompt: Prompt) -> int:
@@ -450,7 +504,7 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
     answer = columns.answer
     more = (others, columns.id, columns.tolerance, columns.options, columns.system, columns.is_raw)
     needs_row = reader.needs_row or reader.is_supervised or REPEAT in batch.schema.names
-    has_arguments = columns.tools or columns.template_arguments
+    has_arguments = columns.tools or columns.template_arguments or columns.image
     if answer is None or any(more) or has_arguments or needs_row or len(reader.columns) > 1:
         return None
     try:

@@ -17,6 +17,7 @@ import pyarrow.parquet
 
 from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
+from rlzoo.types.images import vision
 
 log = logging.getLogger(__name__)
 
@@ -106,9 +107,19 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     try:
         return pyarrow.array(cells)
     except (pyarrow.ArrowException, OverflowError) as error:
+        if has_image_objects(cells):
+            return to_column(name, vision("rows").storable(cells))
         raise UserError(
             f"data=: column {name!r} has values of different types ({error}). Convert them to text."
         ) from error
+
+
+def has_image_objects(value: Any) -> bool:
+    """Whether a value has a PIL image or a path object, at any depth."""
+    if isinstance(value, dict | list | tuple):
+        return any(map(has_image_objects, value.values() if isinstance(value, dict) else value))
+    pillow = sys.modules.get("PIL.Image")  # loaded if the value is one of its images
+    return isinstance(value, os.PathLike) or bool(pillow and isinstance(value, pillow.Image))
 
 
 def has_text_keys(value: Any) -> bool:

@@ -41,7 +41,8 @@ from rlzoo.data.messages import (
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.types import Prompt
-from rlzoo.values import plain_value, unescape
+from rlzoo.types.images import vision
+from rlzoo.values import AtLeast1, plain_value, unescape
 
 if TYPE_CHECKING:  # the verifier's workers import prompts, but need no transformers
     from transformers import PreTrainedTokenizerBase
@@ -86,7 +87,11 @@ class PromptTemplate:
             plain text, and a chat is an error.
         date: today's date for a chat template that asks for it, as YYYY-MM-DD; None: 2024-07-26.
             The actual date would change the prompts of a run that is resumed another day.
+        max_image_pixels: a larger image is scaled down, for trainer and engines; None leaves that
+            to the model's processor.
     """
+
+    max_image_pixels: int | None = None
 
     def __init__(
         self,
@@ -98,11 +103,13 @@ class PromptTemplate:
         chats_alone: bool = False,
         only_with_answer: bool = False,
         apply_chat_template: bool = True,
+        max_image_pixels: AtLeast1 | None = None,
     ) -> None:
         self.system = system and unescape(system)
         self.user_suffix = unescape(user_suffix)
         self.user_prefix = unescape(user_prefix)
         self.apply_chat_template = apply_chat_template
+        self.max_image_pixels = max_image_pixels
         self.chats_alone = chats_alone
         self.only_with_answer = only_with_answer
         self.arguments = dict(arguments or {})
@@ -192,8 +199,12 @@ class PromptTemplate:
                     too_long.append((len(ids), prompt.id))
                     continue
                 opens_think = text.rstrip().endswith("<think>")
+                image_prompt = self.image_prompt(prompt, tokenizer, options)
+                images = image_prompt and image_prompt.encoded(text, len(ids))
                 encoded.append(
-                    dataclasses.replace(prompt, token_ids=tuple(ids), opens_think=opens_think)
+                    dataclasses.replace(
+                        prompt, token_ids=tuple(ids), opens_think=opens_think, images=images
+                    )
                 )
             if too_long and on_too_long == "error":
                 break
@@ -211,6 +222,19 @@ class PromptTemplate:
                 raise UserError(f"No prompt is left: {report}. Raise the limit.{hint}")
             log.warning(f"Prompts dropped: {report}.")
         return encoded
+
+    def image_prompt(
+        self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
+    ) -> Any:
+        """The `rlzoo.vision.processor.ImagePrompt` that renders a prompt; None for text."""
+        if prompt.images is None:
+            return None
+        if self.has_environment:
+            raise UserError(
+                f"Prompt {prompt.id!r} has images, which tools, environments and agents do not"
+                " support. Leave out environment=, or the images: data.image_column=null."
+            )
+        return vision("processor").ImagePrompt(prompt, tokenizer, self.max_image_pixels, options)
 
     def tool_hint(self, tokenizer: PreTrainedTokenizerBase) -> str:
         """How much of a prompt that is too long describes the tools."""
@@ -312,8 +336,10 @@ class PromptTemplate:
         """
         options = self.options_for(prompt, tokenizer, options)
         options |= {"add_generation_prompt": add_generation_prompt, "tokenize": False}
+        image_prompt = self.image_prompt(prompt, tokenizer, options)
 
         def apply(chat: list[Message]) -> str:
+            chat = chat if image_prompt is None else image_prompt.messages(chat)
             return str(tokenizer.apply_chat_template(chat, **options))
 
         try:
@@ -333,7 +359,7 @@ class PromptTemplate:
             ) from error
         if part is not None:
             raise missing_part_error(part, prompt, tokenizer)
-        return text
+        return text if image_prompt is None else str(image_prompt.expand(text))
 
     def adapt_calls(self, messages: list[Message], apply: Render) -> list[Message]:
         """Messages with objects as the arguments of their calls, if they have JSON text that the
@@ -555,7 +581,12 @@ def encode_lazily(
 
     if len(candidates) and on_too_long == "error":
         token_ids = [prompt.token_ids for prompt in first]
-        key = "lengths", token_ids, digest(prompts.hashes.questions[candidates])
+        key = (
+            "lengths",
+            token_ids,
+            digest(prompts.hashes.questions[candidates]),
+            template.max_image_pixels,
+        )
         max_tokens[candidates] = cached_arrays(key, len(candidates), measure)["lengths"]
         longest = int(max_tokens.argmax())
         if max_tokens[longest] > max_prompt_tokens:
@@ -566,4 +597,5 @@ def encode_lazily(
     def create(indices: Array) -> list[Prompt]:
         return template.encode([*prompts.create(indices)], tokenizer, ANY_LENGTH)
 
-    return LazyPrompts(prompts.hashes._replace(max_tokens=max_tokens), create, prompts.sources)
+    hashes = prompts.hashes._replace(max_tokens=max_tokens)
+    return LazyPrompts(hashes, create, prompts.sources, prompts.has_images)

@@ -23,6 +23,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.engines.base import (
     Engine,
+    Request,
     SamplingParams,
     runs_in_own_process,
     truncate_logits,
@@ -30,6 +31,7 @@ from rlzoo.engines.base import (
 )
 from rlzoo.models.checks import head_logits, training_mode
 from rlzoo.models.gather import run_as_forward
+from rlzoo.models.images import reads_images
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora import adapters_off, engine_weights, lora_of
@@ -41,6 +43,7 @@ from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, collate
 MAX_TOKENS = 32  # of a response, that are scored
 MAX_REMAINDER = 1 / 3  # share of the difference that may be left under a true hypothesis
 PROBE_SEQUENCES = 8
+PROBE_IMAGES = 2  # prompts with images, to which the engine samples a response
 PROBE_LENGTH = 16  # tokens of each
 LONG_PROBE_LENGTH = 512  # tokens of one more sequence; bfloat16 counts positions only up to 256
 LONG_PROBE_SCORED = 96  # its last tokens, which are compared
@@ -193,6 +196,28 @@ def long_probe_rows(
     return [BatchRow(ids[:-count], torch.tensor(ids[-count:]), scores)]
 
 
+def image_probe_rows(engine: Engine, prompts: Sequence[Prompt], max_tokens: int) -> list[BatchRow]:
+    """Short responses to the first prompts with images, with the engine's log-probs. They are
+    sampled, since an engine scores only text.
+
+    Args:
+        max_tokens: of a sequence of the run.
+    """
+    fitting = [p for p in prompts if p.images and len(p.token_ids) < max_tokens][:PROBE_IMAGES]
+    if not fitting:
+        return []
+    length = min(PROBE_LENGTH, max_tokens - max(len(p.token_ids) for p in fitting))
+    requests = [
+        Request(p.token_ids, (0,), media_hash=p.media_hash, images=p.images) for p in fitting
+    ]
+    groups = engine.generate(requests, SamplingParams(max_response_tokens=length), engine.version)
+    rows = []
+    for prompt, (response,) in zip(fitting, groups, strict=True):
+        row = BatchRow(prompt.token_ids, response.token_ids, {"engine_logprobs": response.logprobs})
+        rows.append(row._replace(media_hash=prompt.media_hash, images=prompt.images))
+    return rows
+
+
 def probe_mismatch(
     module: TrainedModule,
     engine: Engine,
@@ -207,12 +232,18 @@ def probe_mismatch(
     Args:
         engine: awake, with the trainer's weights.
         autocast: see `number_formats`.
-        max_tokens: of a sequence of the run; late positions are compared too. 0 leaves them out.
+        max_tokens: of a sequence of the run; late positions and images are compared too. 0 leaves
+            them out.
         on_device: context in which the trainer is on its device; the engine may sleep meanwhile.
         limit: nats a token; None: what rounding explains.
     """
+    image_rows = []
+    if reads_images(module.policy):
+        first = prompts[:LONG_PROBE_SCORED]
+        image_rows = image_probe_rows(engine, first, max_tokens)
+        prompts = [prompt for prompt in first if prompt.images is None]
     sequences = probe_sequences(module.policy, prompts)
-    rows = [
+    rows = image_rows + [
         BatchRow(ids[:1], torch.tensor(ids[1:]), {"engine_logprobs": logprobs})
         for ids, logprobs in zip(sequences, engine.score(sequences), strict=True)
     ]

@@ -14,6 +14,7 @@ from rlzoo.data.rollout_files import TEACHER, column_names
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
+from rlzoo.models.images import check_takes_images
 from rlzoo.models.loading import limits_of, load_config
 from rlzoo.models.paths import is_address
 from rlzoo.models.policy import load_frozen
@@ -117,10 +118,15 @@ class Teachers:
                 " replay= to the rollouts/ of a run with a teacher."
             )
 
-    def load(self, dtype: torch.dtype) -> dict[str, PreTrainedModel]:
-        """The models in memory."""
+    def load(self, dtype: torch.dtype, images: bool = False) -> dict[str, PreTrainedModel]:
+        """The models in memory; `images` says whether prompts may have any."""
+        for address in filter(is_address, self.models.values() if images else ()):
+            raise UserError(
+                f"algo.teacher={address}: a server scores only text, but prompts have images. Give"
+                " the teacher's directory or hub name."
+            )
         return {
-            name: model() if callable(model) else load_teacher(model, dtype)
+            name: model() if callable(model) else load_teacher(model, dtype, images)
             for name, model in self.models.items()
             if not is_address(model)
         }
@@ -213,9 +219,11 @@ def check_recorded(rollouts: Rollouts) -> None:
         )
 
 
-def load_teacher(path: str, dtype: torch.dtype) -> PreTrainedModel:
-    load_config(path, key="algo.teacher")  # its errors name the setting
-    return load_frozen(path, str(dtype).removeprefix("torch."))
+def load_teacher(path: str, dtype: torch.dtype, images: bool = False) -> PreTrainedModel:
+    config = load_config(path, key="algo.teacher")  # its errors name the setting
+    if images:
+        check_takes_images(config, f"algo.teacher={path}")
+    return load_frozen(path, str(dtype).removeprefix("torch."), images=images)
 
 
 def check_tokenizers(tokenizer: Any, teacher: str) -> None:

@@ -8,11 +8,13 @@ from typing import Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-from transformers import AutoModelForCausalLM, PretrainedConfig, PreTrainedModel
+from transformers import PretrainedConfig, PreTrainedModel
 
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.errors import UserError
+from rlzoo.models.images import auto_class
 from rlzoo.ranks import world
+from rlzoo.types.images import Images
 from rlzoo.types.rollouts import collect_per_token
 
 log = logging.getLogger(__name__)
@@ -41,6 +43,7 @@ class Request(NamedTuple):
     # See `Prompt`. What an engine has cached for equal tokens holds only if this is equal too.
     media_hash: str = ""
     stop: StopStrings | None = None  # of this request, beside those of `SamplingParams`
+    images: Images | None = None  # of the prompt that `token_ids` begin with
 
 
 class Response(NamedTuple):
@@ -275,10 +278,12 @@ class BaseEngine:
     def close(self) -> None: ...
 
 
-def empty_model(config: PretrainedConfig, trust_remote_code: bool = False) -> PreTrainedModel:
-    """A model on the meta device, which needs no memory."""
+def empty_model(
+    config: PretrainedConfig, trust_remote_code: bool = False, images: object = False
+) -> PreTrainedModel:
+    """A model on the meta device, which needs no memory; `images` is that of `load_policy`."""
     with torch.device("meta"):
-        model: PreTrainedModel = AutoModelForCausalLM.from_config(
+        model: PreTrainedModel = auto_class(config, images is True).from_config(
             config, trust_remote_code=trust_remote_code
         )
     return model

@@ -31,10 +31,13 @@ from rlzoo.engines.kv_cache import (
     TransposedKVLayer,
 )
 from rlzoo.engines.states import StateCache, has_states
+from rlzoo.errors import UserError
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
+from rlzoo.models.images import ImageBackbone, image_pass
 from rlzoo.models.logprobs import PACKED, SHARED_PROMPTS, sdpa
 from rlzoo.models.vocabulary import backbone_of
+from rlzoo.types.images import Images
 
 log = logging.getLogger(__name__)
 
@@ -161,9 +164,11 @@ class CachedDecoder:
 
     kv_layer = KVLayer
     can_read = True  # whether a row that has finished can go on, by `read`
+    shifts: Tensor | None = None  # [R] from lengths to positions, if images have made them differ
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
         self.pad_token_id = pad_token_id
+        self.model = model
         self.backbone = backbone_of(model)
         self.device = next(model.parameters()).device
         parameters = inspect.signature(self.backbone.forward).parameters
@@ -178,7 +183,9 @@ class CachedDecoder:
         num_layers = config.get_text_config().num_hidden_layers
         return KVCache([self.kv_layer() for _ in range(num_layers)])
 
-    def prefill(self, prompts: Sequence[Sequence[int]]) -> Tensor:
+    def prefill(
+        self, prompts: Sequence[Sequence[int]], images: Sequence[Images | None] = ()
+    ) -> Tensor:
         """Makes a row of each prompt; [R, D] hidden states that predict its next token."""
         width = max(map(len, prompts))
         ids = torch.full((len(prompts), width), self.pad_token_id)
@@ -190,7 +197,11 @@ class CachedDecoder:
         self.lengths = mask.sum(-1)  # [R] tokens of each row; also the next token's position
         self.ends = torch.full_like(self.lengths, width)  # [R] column after each row's last token
         positions = (mask.cumsum(-1) - 1).clamp(min=0)
-        return self._hidden(ids.to(self.device), mask, positions)[:, -1]
+        ids = ids.to(self.device)
+        backbone = image_pass(self.model, ids, images)
+        hidden = self._hidden(ids, mask, positions, backbone=backbone)
+        self.shifts = None if backbone is None else backbone.shifts
+        return hidden[:, -1]
 
     def join(self, *parts: tuple[Self, Tensor], spare: int = 0) -> None:
         """Replaces the rows by rows of several decoders, of which this one may be the first.
@@ -201,6 +212,11 @@ class CachedDecoder:
         """
         parts = tuple((decoder, rows) for decoder, rows in parts if len(rows))
         self.cache.join([(decoder.cache, decoder._select(rows)) for decoder, rows in parts], spare)
+        if any(decoder.shifts is not None for decoder, _ in parts):
+            shifts = (0 * rows if x.shifts is None else x.shifts[rows] for x, rows in parts)
+            self.shifts = torch.cat([*shifts])
+        else:
+            self.shifts = None
         self.lengths = torch.cat([decoder.lengths[rows] for decoder, rows in parts])
         width = self.cache.length
         self.ends = torch.full_like(self.lengths, width)
@@ -247,12 +263,15 @@ class CachedDecoder:
         return hidden[torch.arange(len(tokens), device=self.device), lengths - 1]
 
     def _hidden(self, ids: Tensor, mask: Tensor, positions: Tensor, **kwargs: Any) -> Tensor:
-        """[R, Q, D]."""
+        """[R, Q, D]. `backbone` among the arguments replaces the model's."""
+        backbone: nn.Module | ImageBackbone = kwargs.pop("backbone", None) or self.backbone
+        if self.shifts is not None:
+            positions = positions + self.shifts[:, None]
         if self.takes_positions:
             kwargs["position_ids"] = positions
         kwargs[self.cache_argument] = self.cache
         with without_cudnn_attention():
-            output = self.backbone(input_ids=ids, attention_mask=mask, use_cache=True, **kwargs)
+            output = backbone(input_ids=ids, attention_mask=mask, use_cache=True, **kwargs)
         self.cache.length += ids.shape[1]
         hidden: Tensor = output.last_hidden_state
         return hidden
@@ -290,7 +309,14 @@ class RecomputingDecoder(CachedDecoder):
         self.backbone = backbone_of(model)
         self.device = next(model.parameters()).device
 
-    def prefill(self, prompts: Sequence[Sequence[int]]) -> Tensor:
+    def prefill(
+        self, prompts: Sequence[Sequence[int]], images: Sequence[Images | None] = ()
+    ) -> Tensor:
+        if any(images):
+            raise UserError(
+                "engine=transformers has no key-value cache for this model, without which it takes"
+                " no images. Set engine=vllm."
+            )
         lengths = [len(prompt) for prompt in prompts]
         ids = torch.full((len(prompts), max(lengths)), self.pad_token_id)
         for row, prompt in enumerate(prompts):

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from rlzoo.engines.base import (
@@ -50,6 +50,7 @@ from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.models.checks import check_after_placement
 from rlzoo.models.gather import DTYPES, stored_weights
+from rlzoo.models.images import TOWER, reads_images
 from rlzoo.models.loading import prefill_batches
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import DequantizedFactory, without_lora
@@ -273,6 +274,8 @@ class TransformersEngine(BaseEngine):
         self.weight_dtype = DTYPES.get(str(precision).partition("-")[0])  # None: the model's
         self.model_factory = without_lora(policy)
         self.shared_policy: PreTrainedModel | None = None
+        self.reads_images = False  # whether the policy does
+        self.tower: object = None  # the policy's; without one, the engine's model makes its own
         self.has_model = False
         if isinstance(self.model_factory, DequantizedFactory):  # the first weight sync decides
             dtype = self.weight_dtype or self.model_factory.keywords.get("dtype", "float32")
@@ -306,7 +309,10 @@ class TransformersEngine(BaseEngine):
                 parameter.data = parameter.data.to(self.weight_dtype)
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Names the policy of the next weight syncs. If it is in 4 bits, they share its weights."""
+        """Names the policy of the next weight syncs. If it is in 4 bits, they share its weights.
+        Its tower encodes the images, so that generation and training share their features."""
+        self.reads_images = reads_images(policy)
+        self.tower = vars(policy).get(TOWER)
         shared = policy if quantization_of(policy) else None
         if shared is not self.shared_policy:
             self.shared_policy = shared
@@ -319,6 +325,8 @@ class TransformersEngine(BaseEngine):
     def load_weights(self, named_tensors: Iterable[tuple[str, Tensor]], version: int) -> None:
         if not self.has_model:
             self._build_model()
+        if self.reads_images:
+            vars(self.model)[TOWER] = self.tower or vars(self.model).get(TOWER)
         if self.shared_policy is None:
             self._copy_weights(named_tensors)
         else:
@@ -361,7 +369,10 @@ class TransformersEngine(BaseEngine):
         follow_ups: FollowUps | None = None,
     ) -> None:
         backlog = Backlog(requests, params, add, follow_ups)
-        with packed_weights(self.model):
+        layers: nn.Module = self.model
+        if self.reads_images:  # without the tower, which it does not call
+            layers = nn.ModuleList([self.model.get_decoder(), self.model.get_output_embeddings()])
+        with packed_weights(layers):
             while not self._try_to_finish(backlog, params):
                 self._lower_max_rows(backlog, params)
 
@@ -518,7 +529,9 @@ class PromptCache:
         prompts = [self.requests[i].token_ids for i in requests]
         for batch in self._batches(prompts):
             decoder = self.new_decoder()
-            hidden = decoder.prefill([prompts[i] for i in batch])
+            images = [self.requests[requests[i]].images for i in batch]
+            rows = [prompts[i] for i in batch]
+            hidden = decoder.prefill(rows, images) if any(images) else decoder.prefill(rows)
             yield PrefilledPrompts(decoder, hidden, [requests[i] for i in batch])
 
     def _batches(self, sequences: Sequence[Sequence[int]]) -> Iterator[list[int]]:

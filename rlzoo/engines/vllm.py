@@ -28,6 +28,7 @@ from rlzoo.engines.base import (
     stop_strings_of,
 )
 from rlzoo.engines.vllm_base import (
+    IMAGES_ALONE,
     StreamedResponse,
     VLLMBase,
     cuda_stream,
@@ -44,6 +45,7 @@ from rlzoo.logs.ledger import vllm_bytes
 from rlzoo.models.allocator import without_expandable_segments
 from rlzoo.private_names import set_private
 from rlzoo.ranks import all_gather, world
+from rlzoo.types.images import vision
 from rlzoo.values import AtLeast1, Positive, ShareAbove0, Text
 
 log = logging.getLogger(__name__)
@@ -221,8 +223,8 @@ class VLLMEngine(VLLMBase):
     def _arguments(self) -> dict[str, Any]:
         arguments = {
             "model": self.path,
-            "skip_tokenizer_init": True,  # token ids in, token ids out
-            "language_model_only": True,  # of models that take images, which else need a tokenizer
+            "skip_tokenizer_init": not self.reads_images,  # token ids in, token ids out
+            "language_model_only": not self.reads_images,  # else it needs a tokenizer
             "hf_overrides": self.hf_overrides,
             "generation_config": "vllm",  # the model's own would add end tokens
             "load_format": "dummy",  # the first weight sync brings the weights
@@ -239,6 +241,9 @@ class VLLMEngine(VLLMBase):
             "disable_log_stats": True,
             "seed": 0,  # for requests without a seed; all of rlzoo's have one
         }
+        if self.reads_images:
+            arguments["limit_mm_per_prompt"] = IMAGES_ALONE
+            arguments["skip_mm_profiling"] = not self.cuda  # a pass that only measures memory
         if self.cuda:
             # With a cache of a fixed size, vLLM only checks that this share is free.
             share = self.gpu_memory_share if self.kv_cache_gb is None else 0.01
@@ -290,6 +295,8 @@ class VLLMEngine(VLLMBase):
             self.asleep = False
         if not self._llm.reset_prefix_cache():
             raise RuntimeError("vLLM kept prefixes of the old weights: its cache was in use.")
+        if self.reads_images:  # its worker has dropped their features, and its scheduler must know
+            self._llm.llm_engine.reset_encoder_cache()
         self.version = version
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
@@ -360,7 +367,6 @@ class VLLMEngine(VLLMBase):
         """Gives vLLM requests, whose indices begin at `start`. Their responses, by the ids that
         its outputs have."""
         import vllm
-        from vllm.inputs import tokens_input
         from vllm.sampling_params import RequestOutputKind
 
         shared = self.sampling(params) | {"flat_logprobs": True, "detokenize": False}
@@ -374,11 +380,21 @@ class VLLMEngine(VLLMBase):
                 **shared | limit, seed=request.seeds[k], output_kind=kind
             )
             request_id = f"rlzoo-{next(self._request_numbers)}"
-            # Without the salt, the prefix cache would match all equal tokens.
-            prompt = tokens_input(list(request.token_ids), cache_salt=request.media_hash or None)
+            if k == 0 or request.images is None:  # images are decoded once for all responses
+                prompt = self._prompt(request)
             self._llm.llm_engine.add_request(request_id, prompt, sampling)
             running[request_id] = RunningResponse(start + i, k, StreamedResponse(stop))
         return running
+
+    def _prompt(self, request: Request) -> Any:
+        """The prompt of a request as vLLM's engine takes it."""
+        from vllm.inputs import tokens_input
+
+        self.check_images(request)
+        if request.images is not None:
+            return vision("engines").render_for_vllm(self._llm, request)
+        # Without the salt, the prefix cache would match all equal tokens.
+        return tokens_input(list(request.token_ids), cache_salt=request.media_hash or None)
 
 
 def newer_arguments(release: tuple[int, int]) -> dict[str, Any]:

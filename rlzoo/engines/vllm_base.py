@@ -12,12 +12,14 @@ from typing import Any
 import torch
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor
+from transformers import PreTrainedModel
 
-from rlzoo.engines.base import BaseEngine, Response, SamplingParams, empty_model
+from rlzoo.engines.base import BaseEngine, Request, Response, SamplingParams, empty_model
 from rlzoo.engines.stop_strings import StopSearch, StopStrings
 from rlzoo.errors import UserError, install_command
 from rlzoo.introspection import checked
 from rlzoo.models.gather import stored_weights
+from rlzoo.models.images import reads_images
 from rlzoo.models.loading import (
     TokenLimits,
     check_length,
@@ -29,6 +31,7 @@ from rlzoo.values import AtLeast1, PathText
 
 VLLM_VERSIONS = ">=0.32,<0.37"  # as in setup.cfg
 MAX_TEMPERATURE = 2  # of vllm.SamplingParams
+IMAGES_ALONE = {"video": 0, "audio": 0}  # of a prompt; vLLM keeps no memory for them then
 
 
 @checked
@@ -59,7 +62,12 @@ class VLLMBase(BaseEngine):
         self.eos_token_ids = sorted(eos_token_ids)
         self.log_file = Path(log_file)
         self.trust_remote_code = trust_remote_code
-        model = empty_model(self.config, trust_remote_code)
+        self._describe_model(images=False)
+
+    def _describe_model(self, images: bool) -> None:
+        """Sets the weights and the architecture of the trainer's model, for text or for images."""
+        self.reads_images = images
+        model = empty_model(self.config, self.trust_remote_code, images)
         self.shapes = {name: weight.shape for name, weight in stored_weights(model).items()}
         self.architectures: list[str] = self.config.architectures or []
         self.hf_overrides: dict[str, Any] = {}
@@ -67,6 +75,19 @@ class VLLMBase(BaseEngine):
             # Of Qwen3.5 and others that take images, the trainer has the text model alone.
             self.architectures = [type(model).__name__]
             self.hf_overrides = {"architectures": self.architectures}
+
+    def follow(self, policy: PreTrainedModel) -> None:
+        """Names the policy of the weight syncs. If it reads images, vLLM starts with its tower."""
+        if reads_images(policy) and not self.reads_images:
+            self._describe_model(images=True)
+
+    def check_images(self, request: Request) -> None:
+        """Raises a UserError if a request has images that vLLM was not started for."""
+        if request.images is not None and not self.reads_images:
+            raise UserError(
+                "A prompt has images, but vLLM was started for text alone, as for training data"
+                " without images. Set model.images=true."
+            )
 
     def sampling(self, params: SamplingParams) -> dict[str, Any]:
         """Arguments of vllm.SamplingParams. vLLM runs without a tokenizer, so it gets no stop

@@ -21,6 +21,7 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.checkpoints import is_checkpoint
+from rlzoo.models.images import reads_images
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.lora import merged_weights
 from rlzoo.models.policy import load_frozen
@@ -136,7 +137,10 @@ def candidate(
                 dtype=engine.dtype,
                 trust_remote_code=cfg.model.trust_remote_code,
                 init_from=cfg.model.init_from,
+                images=cfg.model.get("images", "auto"),
             )
+            if reads_images(policy) and hasattr(engine, "follow"):
+                engine.follow(policy)
             engine.wake()
             engine.load_weights(merged_weights(policy), 0)
             del policy  # the engine has its own copy

@@ -23,9 +23,9 @@ from rlzoo.config.changes import change_rule
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.fingerprint import make_fingerprint
 from rlzoo.config.names import to_container
-from rlzoo.config.settings import freeze
+from rlzoo.config.settings import add_settings, freeze
 from rlzoo.data.environment import Environment, context_tokens, make_environment
-from rlzoo.data.lazy import check_same_on_ranks
+from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
@@ -52,6 +52,7 @@ from rlzoo.launch.process_state import redirect_library_logs, set_up_process
 from rlzoo.launch.run_dir import claim, describe, installed, make
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.fitting import resolve_engine_auto
+from rlzoo.models.policy import IMAGES_REFUSED
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import template_in, trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
@@ -101,6 +102,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     environment = make_environment(cfg.environment, sources, tokenizer, stop_ids)
     stop = OmegaConf.select(source.run, "datamodule.stop")
     suites = {name: ask(name, suite, tokenizer, stop) for name, suite in made.items()}
+    resolve_images(cfg, suites, source)
     choose_reward(cfg, suites, source.run)
     if environment is not None and is_agent_node(cfg.environment):
         longest = max(suite.params.max_response_tokens for suite in suites.values())
@@ -129,6 +131,18 @@ def evaluate_model(cfg: DictConfig) -> None:
             lock.close()
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+def resolve_images(
+    cfg: DictConfig, suites: Mapping[str, PreparedSuite], source: ModelSource
+) -> None:
+    """Sets `model.images` if a suite has images, or if the weights of a checkpoint have a tower."""
+    if any(has_images(suite.prompts) for suite in suites.values()):
+        if cfg.model.get("images") is False:
+            raise UserError(IMAGES_REFUSED)
+        add_settings(cfg.model, {"images": True})
+    elif source.init_from and OmegaConf.select(source.run, "model.images") is True:
+        add_settings(cfg.model, {"images": True})
 
 
 def evaluation_dir(cfg: DictConfig) -> str:

@@ -70,7 +70,7 @@ def write(
                 f"{checkpoint} names no model, and is in no run directory whose config.yaml does."
                 " Name the model that was trained: --model DIRECTORY."
             )
-        policy = described_model(path, trust)
+        policy = described_model(path, trust, origin.get("images", False))
         if files:
             policy.name_or_path = name or ""  # where the base of adapters may be
         weights = matching_weights(checkpoint, policy)
@@ -102,11 +102,11 @@ def model_of_trainer(state: Mapping[str, Any]) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def described_model(path: str, trust_remote_code: bool) -> PreTrainedModel:
+def described_model(path: str, trust_remote_code: bool, images: bool = False) -> PreTrainedModel:
     """The model at `path` as training loads it, on the meta device."""
     config = load_config(path, trust_remote_code)
     disable_noise(config)
-    model = empty_model(config, trust_remote_code)
+    model = empty_model(config, trust_remote_code, images)
     with suppress(OSError):  # the file is optional
         model.generation_config = GenerationConfig.from_pretrained(model_directory(path))
     return model

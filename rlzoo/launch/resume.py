@@ -64,7 +64,7 @@ def check_resume(resolved: Resolved, checkpoint: Path, state: dict[str, Any], ex
 def check_model(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> None:
     """Raises a UserError if the checkpoint's model has another size than the run's."""
     trust = cfg.model.trust_remote_code
-    model = empty_model(load_config(cfg.model.path, trust), trust)
+    model = empty_model(load_config(cfg.model.path, trust), trust, cfg.model.get("images"))
     count = sum(parameter.numel() for parameter in model.parameters())
     if not saved["model"].endswith(f" of {count:,} parameters"):
         raise UserError(

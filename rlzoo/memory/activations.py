@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch import nn
-from transformers import AutoModelForCausalLM, LlamaConfig, PretrainedConfig, PreTrainedModel
+from transformers import LlamaConfig, PretrainedConfig, PreTrainedModel
 
 from rlzoo.errors import one_line
 from rlzoo.memory.distinct_layers import DistinctLayers
@@ -28,6 +28,7 @@ from rlzoo.memory.gpu_kernels import as_on_gpu
 from rlzoo.models.checks import AUTO, replaced_attribute
 from rlzoo.models.cpu import is_wide
 from rlzoo.models.fused import ROTARY, families_of, fuse_layers
+from rlzoo.models.images import auto_class
 from rlzoo.models.loading import (
     disable_noise,
     freeze_other_modalities,
@@ -164,7 +165,7 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
     # Kernels from other packages need data, and store what sdpa stores.
     attention = "eager" if layers.attention == "eager" else None
     with torch.device("meta"):
-        model: PreTrainedModel = AutoModelForCausalLM.from_config(
+        model: PreTrainedModel = auto_class(config, images=True).from_config(
             config,
             dtype=torch.bfloat16 if is_half else torch.float32,
             attn_implementation=attention,

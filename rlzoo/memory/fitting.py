@@ -144,7 +144,7 @@ def resolve_engine_auto(cfg: Node) -> None:
         cfg: has `model`, `engine`, `reward`, `trainer` and the maximum lengths in `datamodule`.
     """
     trust = cfg["model"]["trust_remote_code"]
-    model = empty_model(load_config(cfg["model"]["path"], trust), trust)
+    model = empty_model(load_config(cfg["model"]["path"], trust), trust, cfg["model"].get("images"))
     hardware = configured_hardware(cfg)
     device: Literal["cpu", "cuda"] = "cuda" if hardware.on_gpu else "cpu"
     is_float32 = cfg["model"]["dtype"] == "float32"

@@ -114,6 +114,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     process = {"process": CONTEXT[setting.device]}
     if inputs.reward_model:
         process["reward model"] = inputs.reward_model
+    if inputs.tower:
+        process["vision tower"] = inputs.tower
     sampling = process | {"trainer": resident, "engine": size}
     syncing = sampling | {"engine": size - lent, "largest parameter": parameter}
     planning = {}
@@ -141,7 +143,8 @@ def usable_bytes(inputs: MemoryInputs) -> float:
 
 
 def tensor_bytes(inputs: MemoryInputs) -> float:
-    return usable_bytes(inputs) - CONTEXT[inputs.setting.device] - inputs.reward_model
+    beside = CONTEXT[inputs.setting.device] + inputs.reward_model + inputs.tower
+    return usable_bytes(inputs) - beside
 
 
 def fits_without_recomputing(inputs: MemoryInputs) -> bool:

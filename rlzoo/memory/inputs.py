@@ -24,6 +24,7 @@ from rlzoo.memory.offload import (
 )
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
+from rlzoo.models.images import takes_images, tower_names
 from rlzoo.models.loading import load_config
 from rlzoo.models.lora import lora_settings, target_names
 from rlzoo.models.paths import is_address
@@ -111,6 +112,7 @@ class MemoryInputs(NamedTuple):
     auto_recompute: bool = False  # gradient checkpointing is off if microbatches fit without
     offload_trainer: bool | None = False  # None: if the run fits only with it
     can_offload: bool = False  # whether strategy and engine allow it
+    tower: float = 0  # bytes of the unsharded copy of the vision tower that encodes images
     has_agent: bool = False  # see `Workload`
 
     @property
@@ -160,6 +162,10 @@ def memory_inputs(
         unknown_teachers=teachers.count(None),
         auto_recompute=workload.policy_options.get("gradient_checkpointing") == "auto",
     )
+    if workload.policy_options.get("images") is True and takes_images(model.config):
+        parts = map(model.get_submodule, tower_names(model))
+        size_of_tower = sum(weight.numel() for part in parts for weight in part.parameters())
+        inputs = inputs._replace(tower=size_of_tower * setting.bytes_per_weight)
     if workload.generation is None:
         return inputs
     return with_generation(inputs, workload.generation, workload, vllm, size)

@@ -8,11 +8,12 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
-from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfig, PreTrainedModel
+from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from rlzoo.errors import first_line
 from rlzoo.models.defaults import DECLARED
 from rlzoo.models.gather import stored_weights, without_partitioning
+from rlzoo.models.images import auto_class
 from rlzoo.models.loading import disable_noise, has_remote_code
 from rlzoo.models.lora import ADAPTER, PolicyWeights
 from rlzoo.models.model_files import saved_config
@@ -73,7 +74,7 @@ def base_difference(
     """
     try:
         with without_partitioning(), torch.random.fork_rng(devices=[]):
-            stored = AutoModelForCausalLM.from_pretrained(
+            stored = auto_class(policy.config, images=True).from_pretrained(
                 name,
                 local_files_only=True,
                 trust_remote_code=has_remote_code(policy),

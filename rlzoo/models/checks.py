@@ -19,6 +19,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.gather import as_forward
+from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.loading import explain_errors, longest_sequence
 from rlzoo.models.logprobs import PACKED, SHARED_PROMPTS, packed_hidden, use_flash_attention
 from rlzoo.models.rounding import (
@@ -228,6 +229,8 @@ def packing_obstacle(policy: PreTrainedModel) -> str | None:
     """Switches a model to packed rows; returns the reason if that is not possible."""
     if not (policy._supports_flash_attn and policy._supports_attention_backend):
         return "transformers has no flash attention for it"
+    if reads_images(policy) and has_image_blocks(policy.config):
+        return "the tokens of an image attend to each other, which needs a mask"
     previous = policy.config._attn_implementation
     use_flash_attention(policy, False)  # a fault of the kernel is no property of the family
     with short_window(policy, PROBE_WINDOW):

@@ -145,7 +145,8 @@ def check_adapters(policy: PreTrainedModel) -> None:
     if others := [name for name in adapted_names(policy) if name not in linear]:
         raise UserError(
             f"The policy has an adapter on {others[0]}, but rlzoo trains only adapters on linear"
-            f" layers other than the output head. Remove it from target_modules. {MERGE}"
+            " layers other than the output head and a vision tower. Remove it from target_modules."
+            f" {MERGE}"
         )
 
 

@@ -15,10 +15,10 @@ from rlzoo.models.from_peft import check_adapters, has_adapters, unwrap
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.loading import NOISE, disable_noise, explain_errors
 from rlzoo.models.lora import merged_weights
-from rlzoo.models.model_files import saved_config, write_generation_config
+from rlzoo.models.model_files import copy_processor, saved_config, write_generation_config
 from rlzoo.models.quantization import quantization_of
 from rlzoo.models.saving import write_template
-from rlzoo.models.tokenizer import read_tokenizer
+from rlzoo.models.tokenizer import adopt_processor_template, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 
 
@@ -133,7 +133,7 @@ def merged_copy(model: PreTrainedModel) -> PreTrainedModel:
 
 def write_description(model: PreTrainedModel, folder: Path) -> None:
     """Writes a model directory without weights: the model's config and generation config as they
-    are in memory, and the tokenizer and prompt template of the directory that it was loaded from.
+    are in memory, and tokenizer, processor and prompt template of the directory that it came from.
     """
     config = saved_config(model)
     config.architectures = [transformers_class(model).__name__]
@@ -146,7 +146,9 @@ def write_description(model: PreTrainedModel, folder: Path) -> None:
     with suppress(UserError):  # `load_tokenizer` asks for a tokenizer if it needs this one
         tokenizer = explain_errors(origin, lambda: read_tokenizer(origin))
         if len(tokenizer) > len(tokenizer.all_special_ids):  # without files, it has only these
+            adopt_processor_template(tokenizer, origin, config)
             tokenizer.save_pretrained(folder)
+    copy_processor(model, folder)
     write_template(folder, trained_template(origin))
 
 

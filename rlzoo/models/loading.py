@@ -20,6 +20,13 @@ from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.gather import without_partitioning
+from rlzoo.models.images import (
+    auto_class,
+    check_takes_images,
+    expect_images,
+    has_causal_class,
+    tower_names,
+)
 from rlzoo.models.paths import TINY as TINY
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
@@ -140,12 +147,14 @@ def load_model(
     trust_remote_code: bool = False,
     init_from: str | None = None,
     quantization: Quantization | None = None,
+    images: bool = False,
 ) -> PreTrainedModel:
     """Loads a causal language model without dropout or other noise.
 
     Args:
         init_from: another model directory or hub model, whose weights are loaded.
         quantization: the format of the linear layers; None is `dtype`.
+        images: whether its prompts may have images.
 
     Raises:
         UserError: no model, or weights that are missing, unexpected or of another shape; the
@@ -154,6 +163,8 @@ def load_model(
     directory = model_directory(path)
     source = f"model.path={path}"
     config = load_config(path, trust_remote_code)
+    if images:
+        check_takes_images(config, source)
     disable_noise(config)
     if init_from is not None:
         directory = model_directory(init_from, "init_from")
@@ -166,10 +177,14 @@ def load_model(
     }
     if is_deepspeed_zero3_enabled() or quantization:  # transformers then does not check shapes
         with without_partitioning():
-            read_model(directory, source, device_map="meta", **options)
+            empty = read_model(directory, source, images, device_map="meta", **options)
     if quantization is not None:
-        options |= quantizing_options(quantization)
-    policy = read_model(directory, source, **options)
+        has_tower = images or not has_causal_class(config)
+        unquantized = [*tower_names(empty), "lm_head"] if has_tower else None
+        options |= quantizing_options(quantization, unquantized)
+    policy = read_model(directory, source, images, **options)
+    if images:
+        expect_images(policy, source)
     if quantization_of(policy) != quantization:
         raise UserError(
             f"model.quantization={quantization}: transformers quantizes no layer of"
@@ -181,11 +196,14 @@ def load_model(
     return policy
 
 
-def read_model(directory: str | Path, source: str, **options: Any) -> PreTrainedModel:
+def read_model(
+    directory: str | Path, source: str, images: bool = False, **options: Any
+) -> PreTrainedModel:
     """`from_pretrained`; raises a UserError unless files and model have the same weights."""
+    auto = auto_class(options["config"], images) if "config" in options else AutoModelForCausalLM
     pair: Any = explain_errors(
         source,
-        lambda: AutoModelForCausalLM.from_pretrained(
+        lambda: auto.from_pretrained(
             directory,
             output_loading_info=True,
             ignore_mismatched_sizes=True,  # reported below by name

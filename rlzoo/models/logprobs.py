@@ -29,6 +29,7 @@ from transformers.masking_utils import sdpa_mask
 
 from rlzoo.models.cpu_attention import block_attention
 from rlzoo.models.gather import as_forward, run_as_forward
+from rlzoo.models.images import ImageBackbone, image_pass
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     PLAIN,
@@ -375,6 +376,7 @@ def packed_hidden(
     lengths: Tensor,
     wanted: tuple[Tensor, Tensor],
     shared: tuple[Tensor, Tensor] | None = None,
+    images: ImageBackbone | None = None,
 ) -> Tensor:
     """[M, D] last hidden states from a pass over all tokens except padding.
 
@@ -384,6 +386,7 @@ def packed_hidden(
         wanted: [M] rows and [M] positions in them.
         shared: [B] tokens at the start of each row that another row has too, and [B] that row.
             They are computed there alone. None: there are none.
+        images: of the rows, if they have any.
     """
     positions = torch.arange(input_ids.shape[1], device=lengths.device).expand_as(input_ids)
     in_row = positions < lengths[:, None]
@@ -395,7 +398,8 @@ def packed_hidden(
     starts = pad(sizes.cumsum(1), (1, 0)).int()
     longest, total = torch.stack([sizes.amax(1), sizes.sum(1)]).tolist()  # synchronizes with a GPU
     indices = computed.flatten().nonzero()[:, 0]
-    outputs = backbone_of(policy)(
+    backbone = backbone_of(policy) if images is None else images.packed(indices)
+    outputs = backbone(
         input_ids=input_ids.flatten()[indices][None],
         position_ids=positions.flatten()[indices][None],
         # With four dimensions transformers builds no mask. `packed_attention` ignores it.
@@ -439,12 +443,14 @@ def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
     Rows that are not packed are padded on the right, where causal attention hides the padding.
     """
     input_ids, wanted = sequence_inputs(batch)
+    images = image_pass(policy, input_ids, batch.prompt_images)
     if not is_packed(policy):
-        hidden: Tensor = backbone_of(policy)(input_ids=input_ids, use_cache=False).last_hidden_state
+        backbone = backbone_of(policy) if images is None else images
+        hidden: Tensor = backbone(input_ids=input_ids, use_cache=False).last_hidden_state
         return hidden[wanted]
     sequences = batch.read_sequences()
     shared = (shared_lengths(batch), sequences.prompt_rows) if shares_prompts(policy) else None
-    return packed_hidden(policy, input_ids, sequences.lengths, wanted, shared)
+    return packed_hidden(policy, input_ids, sequences.lengths, wanted, shared, images)
 
 
 def response_scores(

@@ -29,6 +29,7 @@ from rlzoo.models.gather import (
     gathered_in_place,
     stored_weights,
 )
+from rlzoo.models.images import has_causal_class, reads_images, takes_images, tower_names
 from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
@@ -69,7 +70,8 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     A target names all layers whose full name ends in it: q_proj, self_attn.q_proj. "all-linear" is
     every linear layer except the output head, which gets no adapter, because log-probs and gradient
     norms read its weight directly. If a model has `Conv1D` layers, such as GPT-2, only these count.
-    None stands for peft's default layers for the model's family.
+    None stands for peft's default layers for the model's family. A tower that encodes images gets
+    no adapter.
 
     Raises:
         UserError: no such layer has this name.
@@ -80,6 +82,11 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     kind = Conv1D if has_transposed_weights(dict(policy.named_parameters())) else nn.Linear
     modules = policy.named_modules()
     layers = [n for n, layer in modules if isinstance(layer, kind) and layer is not head]
+    if reads_images(policy) or (
+        takes_images(policy.config) and not has_causal_class(policy.config)
+    ):
+        tower = tuple(f"{name}." for name in tower_names(policy))
+        layers = [name for name in layers if not name.startswith(tower)]
     endings = [""] if target_modules == "all-linear" else [f".{name}" for name in target_modules]
     for ending in endings:
         if not any(f".{name}".endswith(ending) for name in layers):

@@ -2,7 +2,9 @@
 
 import json
 import re
+import shutil
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 
@@ -11,14 +13,21 @@ from safetensors import safe_open
 from torch import Tensor, nn
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
-from rlzoo.errors import one_line
+from rlzoo.errors import UserError, one_line
 from rlzoo.models.defaults import DECLARED, defaults_of_config
 from rlzoo.models.gather import collect_on_cpu
+from rlzoo.models.images import takes_images
+from rlzoo.models.loading import model_directory, model_file
 from rlzoo.models.quantization import plain_config
 from rlzoo.private_names import set_private
 
 SHARD_BYTES = 4 * 10**9  # after which a file of weights ends; host memory holds one at a time
 WEIGHTS = "model.safetensors"
+PROCESSOR_FILES = (  # of a model that takes images; its chat template is saved with the tokenizer
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
+)
 LAYER = re.compile(r".*?\.\d+\.")  # begins the names of the weights of one decoder layer
 
 
@@ -99,6 +108,23 @@ def write_index(folder: Path, files: list[Path], total_size: int) -> None:
             weight_map |= dict.fromkeys(shard.keys(), name)
     index = {"metadata": {"total_size": total_size}, "weight_map": weight_map}
     (folder / f"{WEIGHTS}.index.json").write_text(json.dumps(index, indent=2) + "\n", "utf-8")
+
+
+def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = None) -> None:
+    """Copies the processor of a model that takes images from the directory that it was loaded from.
+
+    Args:
+        origin: a directory or hub name that is tried first.
+    """
+    if not takes_images(model.config):
+        return
+    for path in filter(None, (origin, model.name_or_path)):
+        with suppress(UserError, OSError):  # it is gone
+            files = [model_file(model_directory(path), name) for name in PROCESSOR_FILES]
+            for file in filter(None, files):
+                shutil.copyfile(file, folder / file.name)
+            if any(files):
+                return
 
 
 def generation_fault(config: GenerationConfig | None) -> str | None:

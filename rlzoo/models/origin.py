@@ -27,6 +27,7 @@ class Origin(TypedDict, total=False):
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
     end_ids: list[int]  # tokens that ended a response
     stop: list[str] | None  # texts that ended a response
+    images: bool  # whether prompts could have images, so that the policy has its vision tower
 
 
 def read_files(folder: Path) -> dict[str, str]:

@@ -30,6 +30,8 @@ from rlzoo.values import PathText
 
 log = logging.getLogger(__name__)
 
+IMAGES_REFUSED = "model.images=false, but the data has images. Set model.images=auto."
+
 
 def load_policy(
     path: PathText,
@@ -40,6 +42,7 @@ def load_policy(
     init_from: str | None = None,
     lora: Mapping[str, Any] | None = None,
     quantization: Quantization | None = None,
+    images: bool | Literal["auto"] = "auto",
 ) -> PreTrainedModel:
     """Loads a causal language model for training.
 
@@ -56,6 +59,7 @@ def load_policy(
         lora: settings of low-rank adapters, see `rlzoo.models.lora`; None trains all weights,
             except those that were frozen in a model that a program passed to `rlzoo.train`.
         quantization: "nf4" or "fp4" keeps the frozen linear layers under `lora` in 4 bits.
+        images: whether prompts may have images; a run sets "auto" to True if its data has any.
 
     Raises:
         UserError: no model; weights that are missing, unexpected or not finite; a family whose
@@ -68,7 +72,7 @@ def load_policy(
             " may be float16."
         )
     check_quantization(quantization, lora)
-    policy = load_frozen(path, dtype, attention, trust_remote_code, init_from, quantization)
+    policy = load_frozen(path, dtype, attention, trust_remote_code, init_from, quantization, images)
     if quantization is not None:
         warn_of_second_quantization(init_from or path)
     if lora is None:
@@ -94,6 +98,7 @@ def load_frozen(
     trust_remote_code: bool = False,
     init_from: str | None = None,
     quantization: Quantization | None = None,
+    images: bool | Literal["auto"] = "auto",
 ) -> PreTrainedModel:
     """Loads the model of `load_policy` without adapters and in any dtype, for inference."""
     from_checkpoint = init_from is not None and is_checkpoint(Path(init_from).expanduser())
@@ -104,6 +109,7 @@ def load_frozen(
         trust_remote_code=trust_remote_code,
         init_from=None if from_checkpoint else init_from,
         quantization=quantization,
+        images=images is True,
     )
     if init_from is not None and from_checkpoint:
         source = f"init_from={init_from}"

@@ -54,10 +54,18 @@ def check_not_sharded(quantization: str | None, is_sharded: bool) -> None:
 # Loading
 
 
-def quantizing_options(quantization: Quantization) -> dict[str, Any]:
-    """Arguments with which `from_pretrained` quantizes each weight as it reads it."""
+def quantizing_options(
+    quantization: Quantization, unquantized: list[str] | None = None
+) -> dict[str, Any]:
+    """Arguments with which `from_pretrained` quantizes each weight as it reads it.
+
+    Args:
+        unquantized: the modules that stay as they are; None: the output head.
+    """
     bitsandbytes()
-    config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type=quantization)
+    config = BitsAndBytesConfig(
+        load_in_4bit=True, bnb_4bit_quant_type=quantization, llm_int8_skip_modules=unquantized
+    )
     return {"quantization_config": config, "device_map": {"": torch.get_default_device()}}
 
 

@@ -22,7 +22,7 @@ from rlzoo.models.adapter_files import base_difference, write_adapter
 from rlzoo.models.gather import collect_on_cpu, full_shape, not_finite
 from rlzoo.models.loading import FROZEN
 from rlzoo.models.lora import PolicyWeights
-from rlzoo.models.model_files import write_generation_config, write_model
+from rlzoo.models.model_files import copy_processor, write_generation_config, write_model
 from rlzoo.models.origin import Origin, trained_generation_config
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.staging import staged
@@ -121,6 +121,8 @@ def write_directory(
     write_model(description.model, weights, dtype, folder)
     write_generation_config(description.generation, folder)
     description.tokenizer.save_pretrained(folder)
+    limits = getattr(description.tokenizer, "token_limits", None)
+    copy_processor(description.model, folder, limits and limits.path)
     write_template(folder, description.template)
     add_old_names(folder, description.model.config)
     match_permissions(folder, "config.json")

@@ -27,10 +27,12 @@ from rlzoo.models.from_peft import (
     settings_of_config,
 )
 from rlzoo.models.gather import is_partitioned
+from rlzoo.models.images import expect_images
 from rlzoo.models.loading import freeze_other_modalities, has_remote_code
 from rlzoo.models.lora import add_lora, lora_of
 from rlzoo.models.paths import LOADED_MODEL
 from rlzoo.models.policy import (
+    IMAGES_REFUSED,
     DequantizedFactory,
     check_when_placed,
     load_policy,
@@ -121,6 +123,16 @@ class PolicySource:
         if self.factory is not None and self.loads_by_name:
             self.factory = partial(self.factory, **{name: value})
 
+    def require_images(self) -> None:
+        """Makes the models that are built from now on take images."""
+        if self.options.get("images") is False:
+            raise UserError(IMAGES_REFUSED)
+        self.set_option("images", True)
+
+    @property
+    def reads_images(self) -> bool:
+        return self.options.get("images") is True
+
     def find_path(self) -> str:
         """`path`. A function is called to find it; its model is kept for `build`."""
         if self.path is not None:
@@ -186,7 +198,10 @@ class PolicySource:
         return copy.deepcopy(first)
 
     def engine_model(self) -> PreTrainedModel:
-        return loaded.merged_copy(self.initial_model())
+        model = loaded.merged_copy(self.initial_model())
+        if self.reads_images:
+            expect_images(model, "The policy")
+        return model
 
     def check(self, given: nn.Module) -> PreTrainedModel:
         """The transformers model in what the user has given; a UserError if it cannot train."""
@@ -222,6 +237,8 @@ class PolicySource:
         prepare_quantized(model)
         loaded.disable_module_noise(model)
         freeze_other_modalities(model)
+        if self.reads_images:
+            expect_images(model, "The policy")
         if has_adapters(model):
             adopt_adapters(model)
         else:

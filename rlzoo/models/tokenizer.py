@@ -5,14 +5,17 @@ import json
 import logging
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
+from jinja2 import TemplateError
 from tokenizers import Tokenizer
 from torch import Tensor
-from transformers import AutoTokenizer, PreTrainedTokenizerBase
+from transformers import AutoTokenizer, PretrainedConfig, PreTrainedTokenizerBase
 from transformers.tokenization_utils_tokenizers import TokenizersBackend
 
 from rlzoo.errors import UserError
+from rlzoo.models.images import has_causal_class, takes_images
 from rlzoo.models.loading import (
     TokenLimits,
     check_tokenizer,
@@ -28,6 +31,14 @@ log = logging.getLogger(__name__)
 
 # A tokenizer of the wrong class loses the spaces or newlines, or splits digits, LaTeX or accents.
 SAMPLE_TEXT = "What is 12 + 3045?\n\nLet $x = \\frac{1}{2}$.  Où est-ce ?"
+# Before a chat template that reads only lists of parts, as LLaVA's does
+TEXTS_AS_PARTS = (
+    "{%- set as_parts = namespace(messages=[]) -%}{%- for message in messages -%}"
+    "{%- set part = {'type': 'text', 'text': message.content} -%}"
+    "{%- set new = dict(message, content=[part]) if message.content is string else message -%}"
+    "{%- set as_parts.messages = as_parts.messages + [new] -%}"
+    "{%- endfor -%}{%- set messages = as_parts.messages -%}"
+)
 
 
 def load_tokenizer(
@@ -58,6 +69,7 @@ def load_tokenizer(
         raise no_tokenizer(name.removeprefix("The tokenizer of "))
     check_tokenizer(tokenizer, source)
     config = load_config(path, trust_remote_code)
+    adopt_processor_template(tokenizer, directory, config)
     rows = getattr(config.get_text_config(), "vocab_size", None)
     tokenizer.token_limits = TokenLimits(path, rows, longest_sequence(config))
     if rows is not None and tokenizer.eos_token_id >= rows:
@@ -69,6 +81,24 @@ def load_tokenizer(
     if tokenizer.pad_token_id is None or (rows is not None and tokenizer.pad_token_id >= rows):
         tokenizer.pad_token = tokenizer.eos_token
     return tokenizer
+
+
+def adopt_processor_template(
+    tokenizer: PreTrainedTokenizerBase, directory: str, config: PretrainedConfig
+) -> None:
+    """Gives the tokenizer of a model that only loads with its vision tower the chat template of its
+    processor, which writes images, in a form that also takes a message as one text."""
+    if not takes_images(config) or has_causal_class(config):
+        return
+    if (file := model_file(directory, "chat_template.json")) is not None:
+        tokenizer.chat_template = json.loads(file.read_text("utf-8"))["chat_template"]
+    if not isinstance(tokenizer.chat_template, str):
+        return
+    chat = [{"role": "user", "content": SAMPLE_TEXT}]
+    with suppress(TemplateError, TypeError):
+        if SAMPLE_TEXT in str(tokenizer.apply_chat_template(chat, tokenize=False)):
+            return
+    tokenizer.chat_template = TEXTS_AS_PARTS + tokenizer.chat_template
 
 
 def check_has_tokenizer(directory: Path) -> None:

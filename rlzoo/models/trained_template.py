@@ -27,6 +27,7 @@ PLAIN = NO_TEXTS | {  # the keys of a template that decide a prompt, with values
     "arguments": None,
     "date": None,
     "only_with_answer": False,
+    "max_image_pixels": None,
 }
 
 

@@ -20,6 +20,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.runs import Run, numbered_files
 from rlzoo.rewards.failures import failure_column
 from rlzoo.types import Turn
+from rlzoo.types.images import Images, vision
 
 MAX_RESPONSES = 5_000  # on a page
 MAX_TOKENS = 600_000  # also those that the policy has read
@@ -28,6 +29,7 @@ COLUMNS = (
     *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means")
+MAX_PREVIEWS = 200  # prompts whose images a page shows
 PART = "reward/"  # before the name of a part, in its column
 ROUNDING = 1e-5  # of a reward in float32
 
@@ -98,13 +100,14 @@ class ResponseReader:
 
     Attributes:
         prompts: by id, the question and answer of those that the rows belong to; for an episode
-            also the `text` that the policy read.
+            also the `text` that the policy read; and its `images`, if it has any.
     """
 
     def __init__(self, weights: Mapping[str, float], decode: Decode | None) -> None:
         self.weights = weights
         self.decode = decode
-        self.prompts = dict[str, dict[str, str]]()
+        self.prompts = dict[str, dict[str, Any]]()
+        self.num_previews = 0
 
     def rows(self, table: pyarrow.Table, step: int) -> list[Row]:
         """The responses of a rollout step or a validation."""
@@ -122,9 +125,17 @@ class ResponseReader:
             rows.append(self.row(stored) | in_group)
         return rows
 
+    def previews(self, images: Images) -> list[str | None]:
+        """Small copies of a prompt's images; None for one that the page leaves out."""
+        self.num_previews += 1
+        is_shown = self.num_previews <= MAX_PREVIEWS
+        return [vision("files").preview(file) if is_shown else None for file in images.files]
+
     def row(self, stored: Row) -> Row:
         prompt = {"question": stored["question"], "answer": stored["answer"]}
         prompt = self.prompts.setdefault(stored["prompt_id"], prompt)
+        if stored.get("images") and "images" not in prompt:
+            prompt["images"] = self.previews(Images.from_json(stored["images"]))
         row = {name: stored[name] for name in COLUMNS if name in stored}
         row["verdict"] = "correct" if row["verdict"] == "right" else row["verdict"]
         row["is_favoured"] = (row.get("advantage") or 0) > 0  # before it is rounded

@@ -97,6 +97,7 @@ def call_trl(
         "log_extra": log_extra,
         "log_metric": log_metric,
     }
+    keywords |= named_images(function, prompts)
     keywords = named_group_ids(function, group_ids) | keywords  # a column may have the name
     if token_ids:
         keywords["completion_ids"] = [ids.tolist() for ids in token_ids]
@@ -117,6 +118,21 @@ def call_trl(
         rewards = call(as_chats=True)
         chats.append(True)
     return Scores(rewards, verdicts, parts=logged)
+
+
+def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dict[str, list[Any]]:
+    """The PIL `images` of each prompt, or its first `image`, if a function has that parameter."""
+    names = {"image", "images"} & inspect.signature(function).parameters.keys()
+    if not names:
+        return {}
+    decoded = {x: x.open() for x in {prompt.images for prompt in prompts} if x is not None}
+    images = [[*decoded[p.images]] if p.images else [] for p in prompts]
+    columns: dict[str, list[Any]] = {
+        "images": images,
+        "image": [next(iter(x), None) for x in images],
+    }
+    # Without images, a column of the data may have the name.
+    return {x: columns[x] for x in names if decoded or not any(x in p.row for p in prompts)}
 
 
 def conversations(

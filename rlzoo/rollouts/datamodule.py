@@ -171,6 +171,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     forecast: Forecast | None = None  # of the run's memory
     needs_offload = False  # whether the memory forecast has the trainer offloaded
     released_defaults: dict[str, Any] | None = None  # of the sampler, in a released version's run
+    has_images = False  # whether a prompt for training or validation has any
     source: PromptSource
     tokenizer: PreTrainedTokenizerBase
 
@@ -480,6 +481,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
         self.val_prompts = [*val]
+        self.has_images = train.has_images or val.has_images
         self.num_train = len(self.train_prompts)
         check_same_on_ranks(self.train_prompts, val)
         self.order = self.make_order()

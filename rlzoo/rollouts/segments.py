@@ -87,6 +87,7 @@ def next_requests(
             seeds,
             max_tokens=min(segment_tokens, limit),
             media_hash=prompt.media_hash,
+            images=prompt.images,
         )
         return [(request, group.unfinished(params))]
     requests = []
@@ -99,6 +100,7 @@ def next_requests(
             max_tokens=min(segment_tokens, limit - response.length),
             prefix=Prefix(response.seed, response.length),
             media_hash=prompt.media_hash,
+            images=prompt.images,
         )
         requests.append((request, [k]))
     return requests

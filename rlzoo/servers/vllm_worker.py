@@ -52,5 +52,6 @@ class SyncWorker:
             "vocab_size": text.vocab_size,
             "max_model_len": config.max_model_len,
             "logprobs_mode": str(config.logprobs_mode),
+            "reads_images": not config.skip_tokenizer_init and bool(config.multimodal_config),
             "dtype": str(config.dtype).removeprefix("torch."),
         }

@@ -22,6 +22,7 @@ from rlzoo.data.lazy import (
     as_lazy,
     check_changes,
     drop_overlap,
+    has_images,
     hash_prompts,
 )
 from rlzoo.data.messages import message_text
@@ -89,6 +90,7 @@ class SFTDataModule(lightning.LightningDataModule):
     """
 
     loop_class = "rlzoo.supervised.SupervisedLoop"  # in place of `rlzoo.loop.RolloutLoop`
+    has_images = False  # whether an example or a validation prompt has any; set by `setup`
     # Arguments that a resume may never, or always, change; see `rlzoo.config.changes` for others.
     fixed_on_resume = (
         "corpus",
@@ -179,6 +181,7 @@ class SFTDataModule(lightning.LightningDataModule):
     def setup(self, stage: str) -> None:
         train = self.source.load("train") if self.uses_train_split else None
         val = self.source.load("val")  # later: the first file has the columns of the settings
+        self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
             pairs = WorkedSolutions(drop_overlap(as_lazy(train), as_lazy(val), self.on_overlap))
             self.corpus = pairs if isinstance(train, LazyPrompts) else [*pairs]
@@ -283,8 +286,10 @@ class SFTDataModule(lightning.LightningDataModule):
             self._encoders[prompt.source] = TargetEncoder(
                 template, self.tokenizer, self.assistant_turns, self.end_of_turn
             )
-        rows = self._encoders[prompt.source].encode(prompt)
-        return [row._replace(media_hash=prompt.media_hash) for row in rows]
+        encoder = self._encoders[prompt.source]
+        image_prompt = encoder.template.image_prompt(prompt, self.tokenizer, encoder.options)
+        media = {"media_hash": prompt.media_hash, "images": image_prompt and image_prompt.images}
+        return [row._replace(**media) for row in encoder.encode(prompt)]
 
     # Updates
 
@@ -482,7 +487,8 @@ def further_parts(pair: Pair) -> str:
     messages = pair.prompt.completion or ()
     # The text of the last message is the second half.
     last = [x for m in messages[-1:] for key, x in m.items() if key not in ("role", "content")]
-    return "".join(map(str, [*messages[:-1], *last, *pair.prompt.template_arguments.items()]))
+    parts = [*messages[:-1], *last, *pair.prompt.template_arguments.items()]
+    return "".join(map(str, parts)) + pair.prompt.media_hash
 
 
 def example_size(pair: Pair) -> int:
@@ -541,6 +547,11 @@ def correct_responses(
     pairs: list[tuple[Sequence[int], Sequence[int]]] = []
     for file in rollout_files(path, key):
         rollouts = read_rollouts(file, 0, tokenizer)
+        if has_images(rollouts.prompts):
+            raise UserError(
+                f"{key}={path} has prompts with images, which it does not support. Train on them"
+                f" with replay={path} and algo=raft."
+            )
         for i in rollouts.correct.nonzero()[:, 0].tolist():
             for row in rollouts.rows([i])[0].sequences():
                 response = tuple(row.response_ids.tolist())

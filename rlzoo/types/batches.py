@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rlzoo.compatibility import renamed_attribute
 from rlzoo.errors import UserError
+from rlzoo.types.images import Images
 from rlzoo.types.prompts import InputKey
 from rlzoo.types.turns import Span
 
@@ -26,6 +27,7 @@ class BatchRow(NamedTuple):
     generated: Tensor | None = None  # [L] bool, see `Rollouts.generated`
     media_hash: str = ""  # of the prompt
     spans: tuple[Span, ...] = ()  # the sequences of an episode, unless all tokens follow the prompt
+    images: Images | None = None  # of the prompt
 
     @property
     def input_key(self) -> InputKey:
@@ -45,7 +47,13 @@ class BatchRow(NamedTuple):
             for name, values in self.tokens.items()
         }
         generated = None if self.generated is None else self.generated[part]
-        return BatchRow(prompt_ids, self.response_ids[part], tokens, generated, self.media_hash)
+        return self._replace(
+            prompt_ids=prompt_ids,
+            response_ids=self.response_ids[part],
+            tokens=tokens,
+            generated=generated,
+            spans=(),
+        )
 
     def sequences(self) -> list[BatchRow]:
         """Each sequence as a row of its own."""
@@ -114,6 +122,7 @@ class RolloutBatch:
     )
 
     sampler_logprobs = renamed_attribute("engine_logprobs")
+    prompt_images: Sequence[Images | None] = ()  # [B] if a row has any
 
     def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
         self.__dict__.update(tensors)
@@ -168,7 +177,10 @@ class RolloutBatch:
 
     def replaced(self, **tensors: Tensor) -> RolloutBatch:
         """A copy of the microbatch with some tensors replaced."""
-        return type(self)(self.tensors() | tensors, self.divisor)
+        batch = type(self)(self.tensors() | tensors, self.divisor)
+        if self.prompt_images:
+            batch.prompt_images = self.prompt_images
+        return batch
 
 
 class EmptyStepBatch(RolloutBatch):
@@ -265,7 +277,10 @@ def collate(
             tensors[name][i, :length] = values * mask
     if any(row.spans or not len(row.prompt_ids) for row in rows):
         tensors[CUTS] = torch.tensor(cut_rows(rows, total)).T.contiguous()
-    return RolloutBatch(tensors, divisor)
+    batch = RolloutBatch(tensors, divisor)
+    if any(row.images for row in rows):
+        batch.prompt_images = [row.images for row in rows]
+    return batch
 
 
 def cut_rows(rows: Sequence[BatchRow], width: int) -> list[tuple[int, int, int, int]]:

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 import xxhash
 
+from rlzoo.types.images import Images
+
 TOLERANCE = "answer_tolerance"  # key in `Prompt.row`, which is stored with the rollouts
 ACCEPTED = "any_of_answers"  # the same
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
@@ -106,6 +108,7 @@ class Prompt:
         template_arguments: what the row passes to the chat template, such as `tools`.
         media_hash: a hexadecimal digest of what the model reads that the tokens do not determine,
             as the pixels behind the placeholders of an image; empty for text.
+        images: if it has any; `rlzoo.vision.with_images` sets them and `media_hash`.
     """
 
     id: str
@@ -125,6 +128,7 @@ class Prompt:
     completion: tuple[dict[str, Any], ...] | None = None
     template_arguments: Mapping[str, Any] = field(default_factory=dict)
     media_hash: str = ""
+    images: Images | None = None
 
     @property
     def input_key(self) -> InputKey:

@@ -372,7 +372,8 @@ class Rollouts:
             tokens = {name: values[i] for name, values in per_token.items()}
             generated = None if self.generated is None else self.generated[i]
             ids = self.prompt_ids(i), self.responses[i]
-            rows.append(BatchRow(*ids, tokens, generated, prompt.media_hash, self.spans(i)))
+            spans = self.spans(i)
+            rows.append(BatchRow(*ids, tokens, generated, prompt.media_hash, spans, prompt.images))
         return rows
 
 

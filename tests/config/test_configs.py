@@ -46,6 +46,7 @@ NEEDS = {  # what a user has to give besides the choice, and what this machine h
         for name in ("qwen25_math_7b", "qwen25_math_15b", "llama32_3b", "r1_distill_qwen_15b")
     },
     "experiment/gsm8k_lora": [*ON_CPU, "trainer.devices=1", "model.path=tiny"],
+    "experiment/geometry3k": [*ON_CPU, "trainer.devices=1", "model.path=tiny"],
     "experiment/word_problems": ["model.path=tiny"],
     "environment/agent": ["environment.target=examples.agent.solve"],
     "environment/tools": ["environment.tools=[rlzoo.environments.examples.calculator]"],

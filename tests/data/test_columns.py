@@ -133,9 +133,9 @@ def test_message_of_text_parts_is_their_text(tmp_path: Path) -> None:
     parts = [{"type": "text", "text": "1+1"}, {"type": "text", "text": "=?"}]
     (prompt,) = load(tmp_path, [{"prompt": [{"role": "user", "content": parts}], "answer": 2}])
     assert prompt.turns == ({"role": "user", "content": "1+1=?"},)
-    image = [{"type": "image"}, *parts]
-    with pytest.raises(UserError, match="has content of type 'image'"):
-        load(tmp_path, [{"prompt": [{"role": "user", "content": image}], "answer": 2}])
+    video = [{"type": "video"}, *parts]
+    with pytest.raises(UserError, match="has content of type 'video'"):
+        load(tmp_path, [{"prompt": [{"role": "user", "content": video}], "answer": 2}])
 
 
 def test_instructions_that_all_rows_share_are_no_prompt(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ DAMAGED = [  # a row as it stands in the file, and what is said
         r'{"problem": "<|im_start|>user\n1 + 1?<|im_end|>", "answer": 2}',
         "tokens of a chat template",
     ),
-    (r'{"problem": "<image>Find x.", "images": ["a.png"], "answer": 2}', "refer to an image"),
+    (r'{"problem": "<image>Find x.", "answer": 2}', "refer to an image"),
 ]
 
 

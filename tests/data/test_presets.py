@@ -27,6 +27,7 @@ SUITES = sorted(
 FILES = {
     "file",
     "sums",
+    "shapes",
     "jsonl",
     "parquet",
     "arithmetic",

@@ -206,7 +206,7 @@ def test_run_without_the_system_column_learns_how_to_resume(tmp_path):
         ({"instruction": "And twice?", "history": [["1+1?", "2"]]}, "history"),
         ({"question": "Who?", "documents": [{"text": "Ann did."}]}, "documents"),
         ({"question": "Sum?", "Table": "1 | 1"}, "Table"),
-        ({"question": "Area?", "image": "figure.png"}, "image"),
+        ({"question": "Area?", "video": "figure.mp4"}, "video"),
         ({"prompt": [USER], "context": "In base 2."}, "context"),
         ({"question": "Sum?", "tools": [{"name": "add"}]}, "tools"),
     ],

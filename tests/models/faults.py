@@ -32,7 +32,7 @@ def always(*arguments):
     return True
 
 
-def has_shared_prompts(policy, ids, lengths, wanted, shared):
+def has_shared_prompts(policy, ids, lengths, wanted, shared, images):
     return shared is not None
 
 

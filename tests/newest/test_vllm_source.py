@@ -78,6 +78,7 @@ MESSAGES = {  # functions whose keys of dictionaries are vLLM's, and where it de
         "vllm.SamplingParams",
     ),
     "servers/vllm_server.py:make_body": ("GenerateRequest", "vllm.SamplingParams"),
+    "servers/vllm_server.py:_prompt_fields": ("GenerateRequest",),
     "servers/vllm_server.py:read_tokens": (
         "GenerateTokensResponse",
         "GenerateTokensChoice",

@@ -8,3 +8,4 @@ only_with_answer: false  # true: none of these three for a question without a re
 chats_alone: false # true: a question that is not a chat is an error
 arguments: null    # arguments of the chat template, such as {enable_thinking: false}
 date: null         # YYYY-MM-DD, for chat templates that add the date; null: 2024-07-26
+max_image_pixels: null  # a larger image is scaled down, for trainer and engines; null: as the model's processor does

@@ -150,6 +150,11 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
 
 def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
     """TEXTS and the other columns of a prompt's source."""
+    if prompt.images is not None:
+        raise UserError(
+            f"Prompt {prompt.id!r} has images, which rlzoo curate does not support: it compares"
+            " rows by their text. To curate them so, set data.image_column=null."
+        )
     others = {name: cell for name, cell in prompt.row.items() if name not in used}
     texts = {name: getattr(prompt, name) for name in ("question", "answer", "solution")}
     turns = prompt.turns and json.dumps(prompt.turns)

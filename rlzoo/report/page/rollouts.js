@@ -156,6 +156,8 @@ function rollouts() {
     const view = { rollouts: run, hasVerdicts, pattern, colors: TOKEN_COLORS[colors.value] };
     details.replaceChildren(
       element("div", { class: "card" },
+        (prompt.images ?? []).map((src) => (src ? element("img", { src, alt: "An image of the prompt", style: "max-width: 100%; margin-right: 8px" })
+          : element("p", { class: "soft" }, "An image that this page does not have; rollouts/ names its file."))),
         element("p", { class: "text" }, marked(prompt.question, pattern)),
         prompt.answer ? element("p", {}, "Reference answer: ", element("strong", {}, visible(prompt.answer))) : null,
         element("p", { class: "soft" }, `${id} · ${summarize(group)} · mean length ${mean(group.map((row) => row.length)).toFixed(0)} tokens`),

@@ -1,0 +1,307 @@
+"""Image files: finds them for the cells of a data set, checks them, and decodes them.
+
+An image that a data set holds itself gets a file in the cache, named by its content. So a prompt
+holds paths and no pixels, whatever the format of its data.
+"""
+
+import base64
+import io
+import math
+import os
+import tempfile
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+import numpy as np
+import xxhash
+from PIL import ExifTags, Image, ImageCms, UnidentifiedImageError
+
+from rlzoo.data.files import cache_file, cache_folder
+from rlzoo.data.tables import InvalidRow
+from rlzoo.errors import UserError, first_line
+from rlzoo.types.images import ImageFile
+
+FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF")  # Pillow runs programs for others
+MAX_PIXELS = 64_000_000  # of an image in the data
+MAX_BYTES = 256 * 2**20  # of its file
+MAX_ASPECT_RATIO = 200  # Qwen's processors refuse more
+FETCH_SECONDS = 30
+PREVIEW_PIXELS = 384**2
+CELL_KEYS = ("bytes", "path", "image", "image_url", "url")  # of an object, the first that is filled
+UPRIGHT = {  # by the orientation in EXIF; from 5 on, width and height change places
+    2: Image.Transpose.FLIP_LEFT_RIGHT,
+    3: Image.Transpose.ROTATE_180,
+    4: Image.Transpose.FLIP_TOP_BOTTOM,
+    5: Image.Transpose.TRANSPOSE,
+    6: Image.Transpose.ROTATE_270,
+    7: Image.Transpose.TRANSVERSE,
+    8: Image.Transpose.ROTATE_90,
+}
+
+
+class InvalidImage(InvalidRow):
+    """What is wrong with an image.
+
+    Attributes:
+        paths: the files on which that depends, or where one is missing.
+    """
+
+    def __init__(self, problem: str, *paths: str | Path) -> None:
+        super().__init__(problem)
+        self.paths = [*map(str, paths)]
+
+
+# From a cell to a file
+
+
+def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) -> ImageFile:
+    """The file of a path, bytes, a data URL, a web address, a PIL image, or an object with one.
+
+    Args:
+        folders: where a relative path may begin; else at the working directory.
+        may_fetch: whether a web address is downloaded.
+
+    Raises:
+        InvalidImage: there is no such image, or it is over a limit. Its pixels are not read.
+    """
+    while isinstance(cell, Mapping) and (key := next(filter(cell.get, CELL_KEYS), None)):
+        cell = cell[key]
+    if isinstance(cell, Image.Image):
+        cell = to_bytes(cell)
+    if isinstance(cell, os.PathLike):
+        cell = os.fspath(cell)
+    if isinstance(cell, bytes):
+        return store(cell)
+    if not isinstance(cell, str) or not cell.strip():
+        raise InvalidImage(f"has {cell!r:.80} as an image, which is no path, URL or bytes")
+    if cell.startswith("data:"):
+        return store(read_data_url(cell))
+    if cell.lower().startswith(("http://", "https://")):
+        path = fetch(cell, may_fetch)
+    else:
+        path = locate(unquote(urlsplit(cell).path) if cell.startswith("file:") else cell, folders)
+    return describe(read_file(path), path)
+
+
+def locate(name: str, folders: Sequence[str]) -> Path:
+    """The one file that a path names."""
+    name = os.path.expanduser(name.strip())
+    candidates = [*dict.fromkeys(os.path.abspath(os.path.join(x, name)) for x in folders)]
+    matches = [*filter(os.path.isfile, candidates)]
+    if len(matches) > 1:
+        raise InvalidImage(
+            f"has the image {name!r}, which is both {matches[0]} and {matches[1]}. Set"
+            " data.image_folder, or give each folder as a source of a mixture",
+            *matches,
+        )
+    candidates = [*dict.fromkeys([*candidates, os.path.abspath(name)])]
+    path = next(filter(os.path.isfile, candidates), None)
+    if path is None:
+        raise InvalidImage(
+            f"has the image {name!r:.200}, but there is no file {candidates[0]:.300}. Relative"
+            " paths begin at data.image_folder, by default the folder of the data file",
+            *candidates,
+        )
+    return Path(path)
+
+
+def read_file(path: Path) -> bytes:
+    try:
+        if path.stat().st_size > MAX_BYTES:
+            raise InvalidImage(f"has the image {path} of over {MAX_BYTES // 2**20} MiB", path)
+        return path.read_bytes()
+    except OSError as error:
+        raise InvalidImage(f"has the image {path}, which cannot be read ({error})", path) from None
+
+
+def read_data_url(url: str) -> bytes:
+    header, _, content = url.partition(",")
+    with suppress(ValueError):
+        if header.endswith(";base64"):
+            return base64.b64decode(content)
+    raise InvalidImage(f"has an image whose data URL is not base64: {url:.60}")
+
+
+def fetch(url: str, may_fetch: bool) -> Path:
+    """The file in the cache with what a web address gave the first time."""
+    if not may_fetch:
+        raise InvalidImage(
+            f"has the address {url:.200} as an image. Download it, or let rlzoo do so with"
+            " data.fetch_images=true"
+        )
+    return cache_file(("image", url), ".image", partial(download, url))
+
+
+def download(url: str, path: Path) -> None:
+    import requests
+
+    try:
+        with (
+            requests.get(url, stream=True, timeout=FETCH_SECONDS) as answer,
+            path.open("wb") as out,
+        ):
+            answer.raise_for_status()
+            for block in answer.iter_content(2**20):
+                out.write(block)
+                if out.tell() > MAX_BYTES:
+                    raise InvalidImage(f"has the image {url} of over {MAX_BYTES // 2**20} MiB")
+    except requests.RequestException as error:
+        problem = f"has the image {url:.200}, which was not fetched ({first_line(error)})"
+        raise InvalidImage(problem) from None
+
+
+def store(content: bytes) -> ImageFile:
+    """The file in the cache with some bytes."""
+    file = describe(content, None)
+    path = cache_folder() / "images" / file.digest[:2] / file.digest
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as new:  # each rank has one
+            new.write(content)
+        os.chmod(new.name, 0o644)
+        os.replace(new.name, path)
+    return file._replace(path=str(path))
+
+
+def describe(content: bytes, path: Path | None) -> ImageFile:
+    """Digest and size of an image, from its header; `path` is None for one inside the data."""
+    with opened(content, path) as image:
+        width, height = image.size[:: -1 if orientation(image) >= 5 else 1]
+    name = f"the image {path}" if path else "an image"
+    paths = [path] if path else []
+    if width * height > MAX_PIXELS:
+        problem = f"has {name} of {width} x {height} pixels, over the limit of {MAX_PIXELS:,}"
+        raise InvalidImage(f"{problem}. Scale it down", *paths)
+    if max(width, height) > MAX_ASPECT_RATIO * min(width, height):
+        problem = f"has {name} of {width} x {height} pixels, over the limit of {MAX_ASPECT_RATIO}"
+        raise InvalidImage(f"{problem} to 1. Pad or cut it", *paths)
+    return ImageFile(str(path), xxhash.xxh3_128_hexdigest(content), width, height)
+
+
+@contextmanager
+def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
+    """Context with an image; errors of decoding it become an InvalidImage."""
+    Image.init()
+    formats = [name for name in FORMATS if name in Image.OPEN]
+    try:
+        with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
+            image = Image.open(io.BytesIO(content), formats=formats)
+        yield image
+    except Exception as error:  # a decoder may raise anything
+        reason = first_line(error)
+        if isinstance(error, UnidentifiedImageError):
+            reason = f"it is none of {', '.join(formats)}"
+        name = f"the image {path}, which" if path else "an image that"
+        paths = [path] if path else []
+        raise InvalidImage(f"has {name} cannot be decoded ({reason})", *paths) from None
+
+
+def check_pixels(file: ImageFile) -> None:
+    """Raises an InvalidImage if a file is cut short or damaged behind its header."""
+    path = Path(file.path)
+    with opened(read_file(path), path) as image:
+        image.draft(None, (1, 1))  # JPEG then decodes to an eighth of the size
+        image.load()
+
+
+# From a file to pixels
+
+
+def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
+    """An image in RGB as a viewer shows it: upright, in sRGB, on white, and its first frame.
+
+    Trainer, engines, rewards and the report all get their pixels here.
+
+    Raises:
+        UserError: the file is gone, or is not the one that the data had at the start.
+    """
+    path = Path(file.path)
+    try:
+        content = read_file(path)
+        if xxhash.xxh3_128_hexdigest(content) != file.digest:
+            raise InvalidImage(f"has the image {path}, which has changed since the data was read")
+        with opened(content, path) as stored:
+            image = as_shown(stored)
+    except InvalidImage as problem:
+        raise UserError(f"A prompt {problem}. Restore the file.") from None
+    size = scaled_size(file, max_pixels)
+    return image if size == image.size else image.resize(size, Image.Resampling.LANCZOS)
+
+
+def scaled_size(file: ImageFile, max_pixels: int | None) -> tuple[int, int]:
+    """Width and height of the result of `decode`."""
+    if max_pixels is None or file.width * file.height <= max_pixels:
+        return file.width, file.height
+    width = math.isqrt(max_pixels * file.width // file.height)
+    height = math.isqrt(max_pixels * file.height // file.width)
+    return max(1, width), max(1, height)
+
+
+def as_shown(image: Image.Image) -> Image.Image:
+    """A new image as a viewer shows this one, without metadata that a processor would apply."""
+    turn = UPRIGHT.get(orientation(image))
+    image = to_rgb(image)
+    return image if turn is None else image.transpose(turn)
+
+
+def orientation(image: Image.Image) -> int:
+    """That of EXIF; 1 is upright. Pillow turns a TIFF itself, and would decode a whole PNG to look
+    for EXIF behind its pixels, where viewers ignore it."""
+    if image.format == "TIFF":
+        return 1
+    exif = Image.Exif()
+    exif.load(image.info.get("exif") or b"")
+    value = exif.get(ExifTags.Base.Orientation)
+    return value if value in UPRIGHT else 1
+
+
+def to_rgb(image: Image.Image) -> Image.Image:
+    """A new image of 8 bits in sRGB, with white where it is transparent."""
+    profile = image.info.get("icc_profile")
+    if image.mode.startswith(("I", "F")):  # `convert` would clip these at 255
+        values = np.nan_to_num(np.asarray(image, np.float32)).clip(0)
+        largest = 2**16 - 1 if image.mode.startswith("I;16") else max(1.0, float(values.max()))
+        image = Image.fromarray((values * (255 / largest)).round().astype(np.uint8))
+    alpha = None
+    if image.has_transparency_data:
+        image = image.convert("RGBA")
+        alpha = image.getchannel("A")
+    colors = image if image.mode in ("L", "CMYK") else image.convert("RGB")
+    if profile:
+        with suppress(ImageCms.PyCMSError):  # viewers ignore a damaged profile too
+            srgb = ImageCms.createProfile("sRGB")
+            converted = ImageCms.profileToProfile(
+                colors, io.BytesIO(profile), srgb, outputMode="RGB"
+            )
+            colors = converted or colors
+    result = Image.new("RGB", image.size, "white")
+    result.paste(colors.convert("RGB"), mask=alpha)
+    return result
+
+
+# From pixels to bytes
+
+
+def to_bytes(image: Image.Image) -> bytes:
+    """A PNG file that `decode` reads as a viewer would show the image."""
+    buffer = io.BytesIO()
+    as_shown(image).save(buffer, "PNG", compress_level=1)
+    return buffer.getvalue()
+
+
+def data_url(content: bytes, kind: str = "png") -> str:
+    return f"data:image/{kind};base64,{base64.b64encode(content).decode()}"
+
+
+def preview(file: ImageFile) -> str | None:
+    """A small copy as a data URL, for a web page; None if the file is gone or has changed."""
+    buffer = io.BytesIO()
+    with suppress(UserError):
+        decode(file, PREVIEW_PIXELS).save(buffer, "JPEG", quality=75)
+        return data_url(buffer.getvalue(), "jpeg")
+    return None
