@@ -32,7 +32,7 @@ LINK = re.compile(r"(!?)\[([^\]]*)\]\(([^)\s]+)\)")
 SECTIONS = {
     "Guide": "start glossary data rewards choosing samplers extending report scale python",
     "Running": "troubleshooting settings coming_from lightning output evaluation resuming",
-    "Data and models": "mixtures templates tasks curation models sft",
+    "Data and models": "mixtures templates vision tasks curation models sft",
     "Rewards": "why verifier code_rewards tools",
     "Algorithms": "algo sampler formulas distillation tutorial",
     "Engines and machines": "engines long_responses launching",
