@@ -33,6 +33,7 @@ from rlzoo.types.fields import (
 )
 from rlzoo.types.images import Images
 from rlzoo.types.rollouts import FIELDS, Episode
+from rlzoo.types.turns import Turn, turns_fit
 
 REQUIRED = (  # columns that a replay needs
     "prompt_ids",
@@ -252,6 +253,8 @@ def read_rollouts(
     is_judged = (row.get(SOURCE) not in without_verdicts for row in rows)
     if tokenizer is not None:
         check_tokens(path, table, tokenizer)
+    if "turns" in names:
+        check_turns(path, table)
     group_of = {prompt_id: group for group, prompt_id in enumerate(prompts)}
     values = {"policy_version": 0} | read_fields(table) | {"rollout_step": rollout_step}
     return Rollouts(
@@ -338,6 +341,24 @@ def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenize
                 f"{path} was written with another tokenizer than that of model.path: the tokens of"
                 f" {row['response'][:40]!r} decode to {text[:40]!r}. Use rollouts of the same"
                 " model."
+            )
+
+
+def check_turns(path: Path, table: pyarrow.Table) -> None:
+    """Raises a UserError if the turns of an episode are not those of its tokens."""
+    for i, text in enumerate(table["turns"].to_pylist()):
+        if text is None:
+            continue
+        cell = table["generated"][i].as_py() if "generated" in table.column_names else None
+        generated = [True] * len(table["response_ids"][i]) if cell is None else cell
+        try:
+            is_valid = turns_fit([Turn(**turn) for turn in json.loads(text)], generated)
+        except (TypeError, ValueError):
+            is_valid = False
+        if not is_valid:
+            raise UserError(
+                f"{path} cannot be replayed: column turns of row {i} is {text!r:.80}, which does"
+                " not describe the tokens that the row has generated. Leave it as the run wrote it."
             )
 
 

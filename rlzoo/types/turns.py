@@ -14,6 +14,7 @@ third read only `s s s`, such as a summary, and begins a sequence of its own.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -60,6 +61,20 @@ def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
     stops = [*contexts[1:], size]
     spans = [Span(x, starts[x], stop) for x, stop in zip(contexts, stops, strict=True)]
     return (Span(None, 0, contexts[0]), *spans) if contexts[0] else tuple(spans)
+
+
+def turns_fit(turns: Sequence[Turn], generated: Sequence[bool]) -> bool:
+    """Whether turns sample each generated token of a response once, and have finite rewards.
+
+    Raises:
+        TypeError: a position or a reward is no number.
+    """
+    sampled = sorted(i for turn in turns for i in range(turn.start, turn.stop))
+    return (
+        sampled == [i for i, is_generated in enumerate(generated) if is_generated]
+        and all(turn.context is None or turn.context in range(turn.start) for turn in turns)
+        and all(turn.reward is None or math.isfinite(turn.reward) for turn in turns)
+    )
 
 
 def turn_tokens(

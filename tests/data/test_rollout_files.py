@@ -1,5 +1,6 @@
 import dataclasses
 import errno
+import json
 import time
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from rlzoo.supervised.data import correct_responses
 from rlzoo.types import Rollouts
 from tests import warm
 from tests.recorded import recorded_rollouts
+from tests.recorded_episodes import recorded_episodes
 
 TOKENIZER = load_tokenizer("tiny")
 
@@ -194,3 +196,37 @@ def test_an_empty_response_keeps_its_type(tmp_path: Path):
     write_rollouts(tmp_path / "step.parquet", written, TOKENIZER)
     read = read_rollouts(tmp_path / "step.parquet", 0)
     assert read.responses[2].dtype == torch.long and read.lengths[2] == 0
+
+
+def with_first_turn(**values):
+    return lambda cells: json.dumps([json.loads(cells[0])[0] | values, *json.loads(cells[0])[1:]])
+
+
+DAMAGED_TURNS = {
+    "cut off": lambda cells: cells[0][:-3],
+    "of another row": lambda cells: cells[1],
+    "none": lambda cells: "[]",
+    "no list": lambda cells: "7",
+    "text for a position": with_first_turn(start="0"),
+    "null for a position": with_first_turn(stop=None),
+    "beyond the response": with_first_turn(stop=1000),
+    "context after the start": with_first_turn(context=1000),
+    "text for a reward": with_first_turn(reward="1"),
+    "NaN for a reward": with_first_turn(reward=float("nan")),
+    "unknown key": with_first_turn(end=1),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGED_TURNS)
+def test_turns_that_do_not_fit_their_response_are_refused(damage: str, tmp_path: Path):
+    path = tmp_path / "step_000000.parquet"
+    written = recorded_episodes()
+    write_rollouts(path, written, TOKENIZER)
+    assert read_rollouts(path, 0).turns == written.turns
+    table = pyarrow.parquet.read_table(path)
+    cells = table["turns"].to_pylist()
+    column = pyarrow.array([DAMAGED_TURNS[damage](cells), *cells[1:]])
+    table = table.set_column(table.column_names.index("turns"), "turns", column)
+    pyarrow.parquet.write_table(table, path)
+    with pytest.raises(UserError, match="column turns of row 0"):
+        read_rollouts(path, 0)

@@ -126,6 +126,10 @@ def random_rollouts(seed, count=7):
         for f in fields(Rollouts)
     }
     values = {name: made_up(x, defaults[name], sizes, rng) for name, x in FIELDS.items()}
+    values["turns"] = [
+        turns and tuple(turn for turn in turns if generated[turn.start])
+        for turns, generated in zip(values["turns"], values["generated"], strict=True)
+    ]
     return Rollouts(**values | {"prompts": PROMPTS})
 
 
