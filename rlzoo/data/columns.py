@@ -72,6 +72,9 @@ TOOLS = "tools"  # columns for the chat template, named as in TRL
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 IMAGES = ("images", "image", "image_paths", "image_path", "image_url", "file_names", "file_name")
 IMAGE_NAME = re.compile(r"""^data:image|\.(png|jpe?g|webp|gif|bmp|tiff?|avif)($|[?"'])""", re.I)
+BASE64_IMAGE = re.compile(  # the first bytes of PNG, JPEG, WebP, GIF, BMP, TIFF twice, and AVIF
+    r"(iVBORw0KGg|/9j/|UklGR|R0lGOD|Qk.{6}AAAAA|SUkqA|TU0AK|AAAA..Z0eXBhdm)[A-Za-z0-9+/\s]{24}"
+)
 MEDIA = (*IMAGES[:5], "video", "videos", "audio", "audios")  # columns that are rarely for a reward
 LATER = (  # patterns of columns that a mixture of data sets may have in some rows only
     *PARTS,
@@ -552,7 +555,9 @@ def detect_image(rows: Sequence[Row]) -> str | None:
     def is_image(cell: Any) -> bool:
         if isinstance(cell, list | dict):
             return any(map(is_image, cell.values() if isinstance(cell, dict) else cell))
-        return isinstance(cell, bytes) or (isinstance(cell, str) and bool(IMAGE_NAME.search(cell)))
+        if isinstance(cell, str):
+            return bool(BASE64_IMAGE.match(cell) or IMAGE_NAME.search(cell))
+        return isinstance(cell, bytes)
 
     names = filled_columns(IMAGES, rows)
     return next((x for x in names if any(is_image(get_cell(row, x)) for row in rows)), None)

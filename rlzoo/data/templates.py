@@ -359,7 +359,7 @@ class PromptTemplate:
             ) from error
         if part is not None:
             raise missing_part_error(part, prompt, tokenizer)
-        return text if image_prompt is None else str(image_prompt.expand(text))
+        return text if image_prompt is None else str(image_prompt.expand(text, messages))
 
     def adapt_calls(self, messages: list[Message], apply: Render) -> list[Message]:
         """Messages with objects as the arguments of their calls, if they have JSON text that the

@@ -10,6 +10,7 @@ import math
 import os
 import tempfile
 import warnings
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -19,8 +20,9 @@ from urllib.parse import unquote, urlsplit
 
 import numpy as np
 import xxhash
-from PIL import ExifTags, Image, ImageCms, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageCms, PngImagePlugin, UnidentifiedImageError
 
+from rlzoo.data.columns import BASE64_IMAGE
 from rlzoo.data.files import cache_file, cache_folder
 from rlzoo.data.tables import InvalidRow
 from rlzoo.errors import UserError, first_line
@@ -32,7 +34,10 @@ MAX_BYTES = 256 * 2**20  # of its file
 MAX_ASPECT_RATIO = 200  # Qwen's processors refuse more
 FETCH_SECONDS = 30
 PREVIEW_PIXELS = 384**2
-CELL_KEYS = ("bytes", "path", "image", "image_url", "url")  # of an object, the first that is filled
+# Of an object, the first that is filled holds its image
+CELL_KEYS = ("bytes", "path", "image", "image_url", "url", "base64", "source", "data")
+PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
+PNG_TEXTS = (b"tEXt", b"zTXt", b"iTXt")  # types of chunks
 UPRIGHT = {  # by the orientation in EXIF; from 5 on, width and height change places
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
@@ -60,7 +65,7 @@ class InvalidImage(InvalidRow):
 
 
 def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) -> ImageFile:
-    """The file of a path, bytes, a data URL, a web address, a PIL image, or an object with one.
+    """The file of a path, bytes, base64, a URL, a PIL image, or an object with one of them.
 
     Args:
         folders: where a relative path may begin; else at the working directory.
@@ -79,8 +84,8 @@ def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) 
         return store(cell)
     if not isinstance(cell, str) or not cell.strip():
         raise InvalidImage(f"has {cell!r:.80} as an image, which is no path, URL or bytes")
-    if cell.startswith("data:"):
-        return store(read_data_url(cell))
+    if cell.startswith("data:") or BASE64_IMAGE.match(cell):
+        return store(read_base64(cell))
     if cell.lower().startswith(("http://", "https://")):
         path = fetch(cell, may_fetch)
     else:
@@ -119,12 +124,13 @@ def read_file(path: Path) -> bytes:
         raise InvalidImage(f"has the image {path}, which cannot be read ({error})", path) from None
 
 
-def read_data_url(url: str) -> bytes:
-    header, _, content = url.partition(",")
+def read_base64(text: str) -> bytes:
+    """The bytes of a data URL, or of one without its header."""
+    header, _, content = text.rpartition(",")
     with suppress(ValueError):
-        if header.endswith(";base64"):
+        if not header or header.endswith(";base64"):
             return base64.b64decode(content)
-    raise InvalidImage(f"has an image whose data URL is not base64: {url:.60}")
+    raise InvalidImage(f"has an image whose data is not base64: {text:.60}")
 
 
 def fetch(url: str, may_fetch: bool) -> Path:
@@ -188,6 +194,8 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
     """Context with an image; errors of decoding it become an InvalidImage."""
     Image.init()
     formats = [name for name in FORMATS if name in Image.OPEN]
+    if content.startswith(PNG_SIGNATURE):
+        content = b"".join(needed_chunks(content))
     try:
         with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
             image = Image.open(io.BytesIO(content), formats=formats)
@@ -199,6 +207,31 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
         name = f"the image {path}, which" if path else "an image that"
         paths = [path] if path else []
         raise InvalidImage(f"has {name} cannot be decoded ({reason})", *paths) from None
+
+
+def needed_chunks(png: bytes) -> Iterator[memoryview]:
+    """The parts of a PNG file without its texts, and without a color profile over Pillow's limit.
+    Pillow refuses the whole image if one of these is large."""
+    view = memoryview(png)
+    start = len(PNG_SIGNATURE)
+    yield view[:start]
+    while start < len(png):
+        size = int.from_bytes(view[start : start + 4])
+        kind = png[start + 4 : start + 8]
+        chunk = view[start : start + size + 12]  # with size, type and checksum
+        if kind not in PNG_TEXTS and not (kind == b"iCCP" and is_large_profile(chunk[8:-4])):
+            yield chunk
+        if kind == b"IEND" or not kind.isalpha():  # the end, or a damaged file
+            return
+        start += len(chunk)
+
+
+def is_large_profile(content: memoryview) -> bool:
+    """Whether Pillow would refuse the content of a chunk iCCP: a name, a method, and a profile."""
+    stream = zlib.decompressobj()
+    with suppress(zlib.error):
+        stream.decompress(bytes(content).partition(b"\0")[2][1:], PngImagePlugin.MAX_TEXT_CHUNK)
+    return len(stream.unconsumed_tail) > 0
 
 
 def check_pixels(file: ImageFile) -> None:
@@ -237,9 +270,11 @@ def scaled_size(file: ImageFile, max_pixels: int | None) -> tuple[int, int]:
     """Width and height of the result of `decode`."""
     if max_pixels is None or file.width * file.height <= max_pixels:
         return file.width, file.height
-    width = math.isqrt(max_pixels * file.width // file.height)
-    height = math.isqrt(max_pixels * file.height // file.width)
-    return max(1, width), max(1, height)
+    short, long = sorted((file.width, file.height))
+    new_short = max(1, math.isqrt(max_pixels * short // long))
+    new_long = math.isqrt(max_pixels * long // short)
+    new_long = min(new_long, MAX_ASPECT_RATIO * new_short, max_pixels)  # rounding makes it thinner
+    return (new_long, new_short) if file.width > file.height else (new_short, new_long)
 
 
 def as_shown(image: Image.Image) -> Image.Image:
@@ -254,10 +289,12 @@ def orientation(image: Image.Image) -> int:
     for EXIF behind its pixels, where viewers ignore it."""
     if image.format == "TIFF":
         return 1
-    exif = Image.Exif()
-    exif.load(image.info.get("exif") or b"")
-    value = exif.get(ExifTags.Base.Orientation)
-    return value if value in UPRIGHT else 1
+    value: Any = None
+    with suppress(Exception):  # viewers ignore damaged EXIF, for which Pillow may raise anything
+        exif = Image.Exif()
+        exif.load(image.info.get("exif") or b"")
+        value = exif.get(ExifTags.Base.Orientation)
+    return int(value) if value in UPRIGHT else 1
 
 
 def to_rgb(image: Image.Image) -> Image.Image:

@@ -148,12 +148,18 @@ class ImagePrompt:
         text of the user."""
         chat = [*chat]
         users = [i for i, message in enumerate(chat) if message["role"] == "user"]
-        if users and not any(IMAGE in chat[i]["content"] for i in users):
+        if users and not any(map(self.has_marks, chat)):
             first = chat[users[0]]
             chat[users[0]] = first | {"content": IMAGE * len(self.images.files) + first["content"]}
         for i in users:
             chat[i] = chat[i] | {"content": self.content(chat[i]["content"])}
         return chat
+
+    def has_marks(self, message: Message) -> bool:
+        """Whether a message has places for images. Plain text may have gone through the chat
+        template before, and then has the model's placeholder."""
+        marks = (IMAGE, self.processor.placeholder) if self.is_plain else (IMAGE,)
+        return message["role"] == "user" and any(mark in message["content"] for mark in marks)
 
     def content(self, text: str) -> str | list[dict[str, str]]:
         """The content of a message whose text has marks."""
@@ -168,16 +174,27 @@ class ImagePrompt:
     def expansions(self) -> list[str]:
         return [self.processor.expansion_of(x, self.images.max_pixels) for x in self.images.files]
 
-    def expand(self, text: str) -> str:
-        """A rendered chat with all tokens of each image in place of its placeholder."""
+    def num_in_answers(self, chat: Sequence[Message]) -> int:
+        """Placeholders in the answers behind a chat's last image. They are ordinary tokens, like
+        those that the policy samples."""
+        first = next((i for i, x in enumerate(chat) if x["role"] == "user"), len(chat))
+        last = max((i for i, x in enumerate(chat) if self.has_marks(x)), default=first)
+        answers = [x["content"] for x in chat[last:] if x["role"] == "assistant"]
+        return sum(str(answer).count(self.processor.placeholder) for answer in answers)
+
+    def expand(self, text: str, chat: Sequence[Message]) -> str:
+        """The rendered text of a chat with all tokens of each image in place of its placeholder."""
         placeholder = self.processor.placeholder
-        first, *pieces = text.split(placeholder)
-        if len(pieces) != len(self.images.files):
+        num_images = len(self.images.files)
+        count = text.count(placeholder)
+        if not num_images <= count <= num_images + self.num_in_answers(chat):
             raise UserError(
-                f"Prompt {self.id!r} has {len(self.images.files)} images, but {len(pieces)}"
-                f" {placeholder} once it is rendered. Remove that token from its text and from the"
-                " template's, or use a tokenizer= whose chat template writes images."
+                f"Prompt {self.id!r} has {num_images} images, but {count} {placeholder} once it is"
+                " rendered. Remove that token from its text and from the template's, or use a"
+                " tokenizer= whose chat template writes images. A text that has gone through the"
+                " chat template needs data/template=raw."
             )
+        first, *pieces = text.split(placeholder, num_images)
         return first + "".join(map(str.__add__, self.expansions(), pieces))
 
     def encoded(self, text: str, num_tokens: int) -> Images:

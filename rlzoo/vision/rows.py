@@ -1,6 +1,7 @@
 """Takes the images out of a row of data, and gives them to its prompt."""
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -8,12 +9,21 @@ from typing import Any
 import xxhash
 from PIL import Image
 
-from rlzoo.data.answers import IMAGE_PARTS, is_chat, is_filled, parse_text
+from rlzoo.data.answers import (
+    IMAGE_PARTS,
+    has_image_parts,
+    is_answer,
+    is_chat,
+    is_filled,
+    parse_text,
+)
 from rlzoo.data.tables import InvalidRow, Row
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import IMAGE, ImageFile, Images
 from rlzoo.vision.files import CELL_KEYS, check_pixels, data_url, find_image, to_bytes
+
+LIST = re.compile(r"\s*\[.*\]\s*", re.DOTALL)  # as text, in a CSV file
 
 
 def with_images(prompt: Prompt, images: Sequence[Any]) -> Prompt:
@@ -63,7 +73,7 @@ def take_images(
         InvalidRow: an image cannot be read, or the text has another number of them.
     """
     cell = None if column is None else get_cell(row, column)
-    if isinstance(cell, str) and cell.lstrip().startswith("["):  # a list in a CSV file
+    if isinstance(cell, str) and LIST.fullmatch(cell):
         cell = parse_text(cell, "list of images")
     listed = [x for x in (cell if isinstance(cell, list) else [cell]) if is_image(x)]
     row = row if column is None else without_cell(row, column)
@@ -73,7 +83,9 @@ def take_images(
         chat = parse_text(chat, "chat")
     cells: list[Any] = []  # for each mark of a chat its image, or None
     if isinstance(chat, list):
-        row = row | {name: [with_marks(message, cells) for message in chat]}
+        row = with_cell(row, name, [with_marks(message, cells) for message in chat])
+        if listed and not cells and any(is_answer(x) and IMAGE in str(x) for x in chat):
+            raise misplaced_image("assistant")
     if any(cells):
         if len(listed) != cells.count(None):
             raise InvalidRow(
@@ -89,6 +101,14 @@ def is_image(cell: Any) -> bool:
     return any(map(is_filled, cell.values())) if isinstance(cell, dict) else is_filled(cell)
 
 
+def with_cell(row: Row, name: str, cell: Any) -> Row:
+    """A row with another value in a column, which may be the field of an object."""
+    outer, _, inner = name.partition(".")
+    if name not in row and isinstance(row.get(outer), dict):
+        return row | {outer: with_cell(row[outer], inner, cell)}
+    return row | {name: cell}
+
+
 def without_cell(row: Row, name: str) -> Row:
     """A row without a column, which may be the field of an object."""
     outer, _, inner = name.partition(".")
@@ -98,12 +118,19 @@ def without_cell(row: Row, name: str) -> Row:
 
 
 def with_marks(message: Any, cells: list[Any]) -> Any:
-    """A message with `<image>` in place of its image parts.
+    """A message with `<image>` in place of its image parts. In an answer, `<image>` is text.
 
     Args:
         cells: gets an entry for each mark: its image, or None if the message does not have it.
+
+    Raises:
+        InvalidRow: an answer has an image part.
     """
     if not isinstance(message, dict):
+        return message
+    if is_answer(message):
+        if has_image_parts([message]):
+            raise misplaced_image("assistant")
         return message
     key = "content" if "content" in message else "value"  # the latter of ShareGPT
     content = message.get(key)
@@ -121,12 +148,16 @@ def with_marks(message: Any, cells: list[Any]) -> Any:
     return message | {key: parts}
 
 
+def misplaced_image(role: str) -> InvalidRow:
+    return InvalidRow(f"has an image in a message of {role}; only users have any")
+
+
 def check_images(prompt: Prompt) -> None:
     """Raises an InvalidRow unless a prompt's images can be decoded, and only users have them."""
     assert prompt.images is not None
     for message in prompt.turns or ():
         if message["role"] != "user" and IMAGE in message["content"]:
-            raise InvalidRow(f"has an image in a message of {message['role']}; only users have any")
+            raise misplaced_image(message["role"])
     for file in prompt.images.files:
         check_pixels(file)
 

@@ -7,13 +7,14 @@ import io
 import json
 import pickle
 import threading
+import zlib
 from pathlib import Path
 
 import numpy as np
 import pyarrow
 import pyarrow.parquet
 import pytest
-from PIL import Image, ImageOps
+from PIL import Image, ImageCms, ImageOps
 
 from rlzoo.cli.curate.stage import to_row
 from rlzoo.data import prompts as file_prompts
@@ -36,12 +37,20 @@ def to_bytes(image, kind="PNG", **options):
     return buffer.getvalue()
 
 
+def in_base64(image, kind="PNG"):
+    return base64.b64encode(to_bytes(image, kind)).decode()
+
+
 def url(image):
-    return "data:image/png;base64," + base64.b64encode(to_bytes(image)).decode()
+    return "data:image/png;base64," + in_base64(image)
 
 
 def chat(*parts):
     return [{"role": "user", "content": [*parts, {"type": "text", "text": "What?"}]}]
+
+
+def reply(content):
+    return {"role": "assistant", "content": content}
 
 
 def write(path, rows):
@@ -81,6 +90,16 @@ ROWS = {  # file type, and the row of a picture and its file's name
     ),
     "trl": ("parquet", lambda x, name: {"prompt": chat({"type": "image"}), "image": to_bytes(x)}),
     "part": ("jsonl", lambda x, name: {"prompt": chat({"type": "image", "image": name})}),
+    "base64_part": (
+        "jsonl",
+        lambda x, name: {"prompt": chat({"type": "image", "base64": in_base64(x)})},
+    ),
+    "anthropic": (
+        "parquet",
+        lambda x, name: {
+            "prompt": chat({"type": "image", "source": {"type": "base64", "data": in_base64(x)}})
+        },
+    ),
     "chat_as_text": (
         "jsonl",
         lambda x, name: {"prompt": json.dumps(chat({"type": "image", "url": name}))},
@@ -99,6 +118,39 @@ def test_one_question_about_two_images_is_two_prompts(form, tmp_path):
     assert prompts[0].id != prompts[1].id
     assert prompts[0].question.removeprefix("<image>") == "What?"
     assert "base64" not in json.dumps(dict(prompts[0].row))  # which refuses bytes
+
+
+@pytest.mark.parametrize("kind", files.FORMATS)
+def test_base64_without_a_header_is_an_image(kind, tmp_path):
+    """modelscope/ms-swift#5273."""
+    row = {"question": "<image>What?", "images": [in_base64(PICTURES[0], kind)], "answer": 1}
+    (prompt,) = load(write(tmp_path / "rows.jsonl", [row]))
+    assert Path(prompt.images.files[0].path).read_bytes() == to_bytes(PICTURES[0], kind)
+
+
+@pytest.mark.parametrize("name", ["[1] figure.png", "UklGR.png", "Qk1"])
+def test_path_is_not_taken_for_a_list_or_for_base64(name, tmp_path):
+    PICTURES[0].save(tmp_path / name, "PNG")
+    path = write(tmp_path / "rows.jsonl", [{"question": "a", "image": name, "answer": 1}])
+    assert pixels(load(path, image_column="image")[0]) == [PICTURES[0].tobytes()]
+
+
+@pytest.mark.parametrize("column", ["task.chat", "task.chat.:-1"])
+def test_nested_chat_keeps_no_pixels(column, tmp_path):
+    messages = chat({"type": "image", "image": url(PICTURES[0])})
+    messages += [reply("1")] * column.endswith(":-1")
+    path = write(tmp_path / "rows.jsonl", [{"task": {"chat": messages}, "answer": 1}])
+    (prompt,) = load(path, question_column=column)
+    assert pixels(prompt) == [PICTURES[0].tobytes()]
+    assert "base64" not in json.dumps(dict(prompt.row))
+
+
+def test_mark_in_a_solution_is_text(tmp_path):
+    """hiyouga/LlamaFactory#8440."""
+    messages = [*chat({"type": "image", "image": url(PICTURES[0])}), reply("![a](<image>)")]
+    (prompt,) = load(write(tmp_path / "rows.jsonl", [{"messages": messages, "answer": 1}]))
+    assert pixels(prompt) == [PICTURES[0].tobytes()]
+    assert prompt.solution == "![a](<image>)"
 
 
 def test_rows_of_a_program_may_hold_pil_images(tmp_path):
@@ -206,8 +258,16 @@ def test_bad_image_names_file_and_row_until_it_is_fixed(fault, tmp_path, monkeyp
             },
             "in a message of tool",
         ),
+        (
+            {"messages": [*chat(), reply([{"type": "image", "image": url(PICTURES[0])}])]},
+            "in a message of assistant",
+        ),
+        (
+            {"messages": [*chat(), reply("<image>")], "image": url(PICTURES[0])},
+            "in a message of assistant",
+        ),
     ],
-    ids=["marks", "part", "video", "audio", "url", "tool"],
+    ids=["marks", "part", "video", "audio", "url", "tool", "answer_part", "answer_mark"],
 )
 def test_row_that_does_not_fit_its_images_is_refused(row, problem, tmp_path):
     with pytest.raises(UserError, match=f"line 1: .*{problem}"):
@@ -272,6 +332,32 @@ def test_image_is_upright(kind):
         assert shown(content).tobytes() == expected.convert("RGB").tobytes()
 
 
+@pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
+def test_damaged_exif_is_ignored(kind):
+    """huggingface/datasets#7668."""
+    expected = shown(to_bytes(PICTURES[0], kind)).tobytes()
+    for exif in (b"no header", b"II*\0", b"II*\0\x08\0\0\0\x09\0\x12\x01"):
+        assert shown(to_bytes(PICTURES[0], kind, exif=b"Exif\0\0" + exif)).tobytes() == expected
+
+
+@pytest.mark.parametrize("position", [33, -12], ids=["before_pixels", "behind_pixels"])
+@pytest.mark.parametrize("start", [b"zTXta\0\0", b"iTXta\0\1\0\0\0", b"iCCPa\0\0"])
+def test_large_metadata_of_a_png_is_ignored(start, position):
+    """hiyouga/LlamaFactory#6300."""
+    body = start + zlib.compress(b"a" * 2**21)
+    chunk = (len(body) - 4).to_bytes(4) + body + zlib.crc32(body).to_bytes(4)
+    content = to_bytes(PICTURES[0])
+    content = content[:position] + chunk + content[position:]
+    assert shown(content).tobytes() == PICTURES[0].tobytes()
+
+
+def test_color_profile_of_a_png_is_applied():
+    profile = ImageCms.ImageCmsProfile(ImageCms.createProfile("sRGB")).tobytes()
+    swapped = profile.replace(b"rXYZ", b"?XYZ").replace(b"bXYZ", b"rXYZ").replace(b"?XYZ", b"bXYZ")
+    content = to_bytes(Image.new("RGB", (2, 2), "red"), icc_profile=swapped)
+    assert shown(content).getpixel((0, 0)) == pytest.approx((0, 0, 255), abs=3)
+
+
 def test_colors_are_those_of_a_viewer():
     palette = Image.new("P", (2, 2))
     palette.putpalette([0, 0, 0])
@@ -289,6 +375,16 @@ def test_colors_are_those_of_a_viewer():
 def test_large_image_is_scaled_down_in_proportion():
     assert shown(to_bytes(PICTURES[0]), 24 * 16).size == (24, 16)
     assert shown(to_bytes(PICTURES[0]), 10**6).size == (48, 32)
+
+
+def test_scaling_keeps_to_both_limits():
+    """QwenLM/Qwen3-VL#1145."""
+    rng = np.random.default_rng(0)
+    for short, ratio, limit in rng.integers(1, [40, 201, 5000], (2000, 3)).tolist():
+        for size in ((short, short * ratio), (short * ratio, short)):
+            low, high = sorted(files.scaled_size(files.ImageFile("", "", *size), limit))
+            assert 0 < low * high <= limit
+            assert high <= files.MAX_ASPECT_RATIO * low
 
 
 def test_reward_gets_the_images_that_it_names():

@@ -20,12 +20,18 @@ from rlzoo.models.lora import adapted_names, merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.types import BatchRow, collate
-from rlzoo.vision import passes
+from rlzoo.types import BatchRow, Prompt, collate
+from rlzoo.vision import passes, with_images
 from rlzoo.vision.processor import ImagePrompt, processor_of
 from rlzoo.vision.tower import tower_of
 from rlzoo.vision.training import prepare_models
-from tests.vision.image_models import FAMILIES, importable_processors, mixed_prompts, save_model
+from tests.vision.image_models import (
+    FAMILIES,
+    importable_processors,
+    mixed_prompts,
+    noise,
+    save_model,
+)
 
 ROOT = Path(__file__).parents[2]
 CLOSE = {"atol": 1e-4, "rtol": 1e-4}
@@ -146,6 +152,56 @@ def test_sampled_placeholder_is_read_as_in_generation(family, saved):
         actual = response_scores(policy, collate([row_of(prompt, response)] * 2), 1.0).logprobs
     expected = logits.log_softmax(-1).gather(1, response[:, None]).T
     torch.testing.assert_close(actual, expected.expand(2, -1), **CLOSE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["idefics3", "qwen3_vl", "gemma3", "mistral3"])
+def test_raw_prompt_may_have_gone_through_the_chat_template(family, saved):
+    """The format of huggingface/trl#3072."""
+    path = saved(family)
+    tokenizer = load_tokenizer(path)
+    expected = encoded(path)[3]
+    chat = [{"role": "user", "content": expected.question}]
+    chat = ImagePrompt(expected, tokenizer, None, {}).messages(chat)
+    text = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
+    prompt = with_images(Prompt("0", text, "1"), expected.images.open())
+    (actual,) = PromptTemplate(apply_chat_template=False).encode([prompt], tokenizer, 512)
+    assert actual.token_ids == expected.token_ids
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["idefics3", "qwen3_vl"])
+def test_placeholder_is_a_token_only_in_answers_behind_the_images(family, saved):
+    """hiyouga/LlamaFactory#8440."""
+    path = saved(family)
+    tokenizer = load_tokenizer(path)
+    template = PromptTemplate()
+    prompt = mixed_prompts()[0]
+    question = {"role": "user", "content": "<image>What?"}
+    placeholder = processor_of(path).placeholder
+
+    def render(*chat):
+        return template.render_chat([*chat], prompt, tokenizer, {}, False)
+
+    answer = {"role": "assistant", "content": f"See {placeholder}."}
+    expected = render(question, answer | {"content": "See it."})
+    assert render(question, answer) == expected.replace("See it.", answer["content"])
+    for chat in ([answer, question], [answer | {"role": "system"}, question, answer]):
+        with pytest.raises(UserError, match="once it is rendered"):
+            render(*chat)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["idefics3", "qwen3_vl", "llava", "internvl"])
+def test_tiny_and_thin_images_have_features(family, saved):
+    """vllm-project/vllm#9141: a side of 1 or 3 pixels may be taken for the channels."""
+    path = saved(family)
+    tower = tower_of(prepared(path))
+    sizes = [(1, 1), (3, 3), (40, 3), (150, 1), (1, 150), (1000, 5)]
+    prompt = with_images(Prompt("0", "What?", "1"), [noise(0, *size) for size in sizes])
+    (prompt,) = PromptTemplate(max_image_pixels=1024).encode([prompt], load_tokenizer(path), 999)
+    num_tokens = sum(x.num_tokens for x in tower.features(prompt.images))
+    assert num_tokens == prompt.token_ids.count(tower.module.config.image_token_id)
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import csv
 import functools
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import lightning
@@ -14,6 +15,7 @@ from safetensors.torch import load_file
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 import rlzoo
+from rlzoo.engines import decoding
 from rlzoo.export import export
 from rlzoo.report.responses import ResponseReader
 from rlzoo.vision.tower import Tower, tower_of
@@ -141,6 +143,22 @@ def test_all_models_of_a_run_share_one_pass_for_an_image(
     train(tmp_path, saved(family), rows, ONE_STEP, *overrides)
     assert 4 < len(encoded) == len({*encoded})
     assert max(column(tmp_path, "logprob_gap/mean")) < (0.1 if family == "idefics3" else 1e-4)
+
+
+def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkeypatch):
+    """vllm-project/vllm#43617, planted in engine=transformers: only prompts with images differ."""
+    image_pass = decoding.image_pass
+
+    def without_deepstack(*arguments):
+        whole = image_pass(*arguments)
+        if whole is None:
+            return None
+        features = [x._replace(layers=[0 * layer for layer in x.layers]) for x in whole.features]
+        return replace(whole, features=features)
+
+    monkeypatch.setattr(decoding, "image_pass", without_deepstack)
+    arguments = (f"model={saved('qwen3_vl')}", f"data={rows}", *RUN, ONE_STEP)
+    assert "log-probs differ from the trainer's" in warm.refused(tmp_path, *arguments, small=False)
 
 
 def test_supervised_mixture_has_a_loadable_policy(saved, rows, tmp_path, encoded):
