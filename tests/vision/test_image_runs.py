@@ -145,6 +145,15 @@ def test_all_models_of_a_run_share_one_pass_for_an_image(
     assert max(column(tmp_path, "logprob_gap/mean")) < (0.1 if family == "idefics3" else 1e-4)
 
 
+def test_mark_in_a_hint_is_text(saved, rows, tmp_path):
+    table = [json.loads(line) for line in Path(rows).read_text().splitlines()]
+    hinted = Path(rows).with_name("hinted.jsonl")
+    solution = {"solution": "Compare <image> with <image>."}
+    hinted.write_text("\n".join(json.dumps(row | solution) for row in table))
+    train(tmp_path, saved("llava"), hinted, ONE_STEP, "algo=opsd")
+    assert max(column(tmp_path, "grad_norm")) > 0
+
+
 def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkeypatch):
     """vllm-project/vllm#43617, planted in engine=transformers: only prompts with images differ."""
     image_pass = decoding.image_pass
