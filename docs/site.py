@@ -33,7 +33,7 @@ SECTIONS = {
     "Guide": "start glossary data rewards choosing samplers extending report scale python",
     "Running": "troubleshooting settings coming_from lightning output evaluation resuming",
     "Data and models": "mixtures templates vision tasks curation models sft",
-    "Rewards": "why verifier code_rewards tools",
+    "Rewards": "why verifier code_rewards tools agents",
     "Algorithms": "algo sampler formulas distillation tutorial",
     "Engines and machines": "engines long_responses launching",
     "Background": "architecture classes translations trust changes",
