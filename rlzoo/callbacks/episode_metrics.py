@@ -18,7 +18,6 @@ def episode_metrics(rollouts: Rollouts) -> dict[str, float]:
         "tools/errors": [episode.tool_errors for episode in episodes],
         "tools/failed": [episode.failed is not None for episode in episodes],
         "tools/seconds": [episode.seconds for episode in episodes],
-        "tools/tokens": [num_read],
     }
     if any(episode.sequences is not None for episode in episodes):
         columns |= {
@@ -28,4 +27,5 @@ def episode_metrics(rollouts: Rollouts) -> dict[str, float]:
             "agent/refused_calls": [episode.refused_calls for episode in episodes],
             "agent/retries": [episode.retries for episode in episodes],
         }
-    return {name: sum(values) / len(episodes) for name, values in columns.items()}
+    means = {name: sum(values) / len(episodes) for name, values in columns.items()}
+    return means | {"tools/tokens": num_read / len(episodes)}

@@ -138,7 +138,8 @@ def changed_keys(old: Fingerprint, new: Fingerprint) -> list[str]:
             keys.append(key)
         elif key.startswith(FILE):
             is_named = key.removeprefix(FILE) in (old | new).values()  # a run may write it
-            keys += [key] if not is_named and has_neighbor(key, old.keys() & new.keys()) else []
+            if not is_named and has_neighbor(key, old.keys() & new.keys()):
+                keys.append(key)
         elif is_same_version or key.endswith("_target_"):
             keys.append(key)
     return sorted(keys, key=lambda key: (0 if key.startswith(FILE) else key.count("."), key))

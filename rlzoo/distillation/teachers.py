@@ -120,10 +120,11 @@ class Teachers:
 
     def load(self, dtype: torch.dtype, images: bool = False) -> dict[str, PreTrainedModel]:
         """The models in memory; `images` says whether prompts may have any."""
-        for address in filter(is_address, self.models.values() if images else ()):
+        addresses = [model for model in self.models.values() if is_address(model)]
+        if images and addresses:
             raise UserError(
-                f"algo.teacher={address}: a server scores only text, but prompts have images. Give"
-                " the teacher's directory or hub name."
+                f"algo.teacher={addresses[0]}: a server scores only text, but prompts have images."
+                " Give the teacher's directory or hub name."
             )
         return {
             name: model() if callable(model) else load_teacher(model, dtype, images)

@@ -213,8 +213,11 @@ class CachedDecoder:
         parts = tuple((decoder, rows) for decoder, rows in parts if len(rows))
         self.cache.join([(decoder.cache, decoder._select(rows)) for decoder, rows in parts], spare)
         if any(decoder.shifts is not None for decoder, _ in parts):
-            shifts = (0 * rows if x.shifts is None else x.shifts[rows] for x, rows in parts)
-            self.shifts = torch.cat([*shifts])
+            shifts = [
+                torch.zeros_like(rows) if decoder.shifts is None else decoder.shifts[rows]
+                for decoder, rows in parts
+            ]
+            self.shifts = torch.cat(shifts)
         else:
             self.shifts = None
         self.lengths = torch.cat([decoder.lengths[rows] for decoder, rows in parts])

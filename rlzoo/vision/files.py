@@ -177,7 +177,8 @@ def store(content: bytes) -> ImageFile:
 def describe(content: bytes, path: Path | None) -> ImageFile:
     """Digest and size of an image, from its header; `path` is None for one inside the data."""
     with opened(content, path) as image:
-        width, height = image.size[:: -1 if orientation(image) >= 5 else 1]
+        is_sideways = orientation(image) >= 5
+        width, height = reversed(image.size) if is_sideways else image.size
     name = f"the image {path}" if path else "an image"
     paths = [path] if path else []
     if width * height > MAX_PIXELS:

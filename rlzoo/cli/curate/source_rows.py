@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import re
 from collections.abc import Collection, Iterator, Sequence
 from decimal import Decimal
@@ -63,7 +64,8 @@ class SourceRows:
         self.has_more_than_text = False  # chats or options, for which `question` cannot stand
         self.sizes: list[int] = []  # rows of each chunk
         kinds: dict[str, set[type]] = {}
-        for number in range(len(self.batches) or -(-len(self.prompts) // BATCH)):
+        num_chunks = len(self.batches) or math.ceil(len(self.prompts) / BATCH)
+        for number in range(num_chunks):
             rows = self.read_chunk(number)
             self.sizes.append(len(rows))
             for columns in {columns for _, columns in rows.values()}:
