@@ -15,9 +15,9 @@ from unittest import mock
 import pytest
 from hypothesis import settings
 
-from tests.documented import OutputCheck
-from tests.memoized import memoize_hydra
-from tests.offline import guard_sockets, offline
+from tests.helpers.documented import OutputCheck
+from tests.helpers.memoized import memoize_hydra
+from tests.helpers.offline import guard_sockets, offline
 
 if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
     from transformers import Qwen2ForCausalLM
@@ -119,7 +119,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(OutputCheck())
         return
     with warnings.catch_warnings(action="ignore"):  # what libraries say of each other
-        from tests.forked import serve_from_here
+        from tests.helpers.forked import serve_from_here
 
         serve_from_here()
 
@@ -176,7 +176,7 @@ def one_thread() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def shared_verifier() -> Iterator[None]:
     """Starting a verifier's server takes seconds of imports: all tests share one."""
-    from tests import warm
+    from tests.helpers import warm
 
     with mock.patch("rlzoo.rewards.pool.WorkerServer", warm.kept_server):
         yield
@@ -185,7 +185,7 @@ def shared_verifier() -> Iterator[None]:
 @pytest.fixture
 def own_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that end a verifier's server or start it in a changed environment."""
-    from tests import warm
+    from tests.helpers import warm
 
     monkeypatch.setattr("rlzoo.rewards.pool.WorkerServer", warm.WorkerServer)
 

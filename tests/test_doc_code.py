@@ -15,11 +15,11 @@ from rlzoo.cli.curate.__main__ import configuration, curate
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.logs.loggers import read_rows
 from rlzoo.rewards.code.reward import CodeReward
-from tests import warm
-from tests.doc_pages import ROOT
-from tests.recorded import judged, recorded_rollouts
-from tests.recorded_episodes import Call, with_calls
-from tests.zoo import build
+from tests.helpers import warm
+from tests.helpers.doc_pages import ROOT
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.recorded_episodes import Call, with_calls
+from tests.helpers.zoo import build
 
 BLOCK = re.compile(r"^ *```(\w+)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 TRIED = {

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.doc_pages import HISTORY, PAGES, REPORTS, ROOT, rows_of
-from tests.layers import LAYERS
+from tests.helpers.doc_pages import HISTORY, PAGES, REPORTS, ROOT, rows_of
+from tests.helpers.layers import LAYERS
 
 SOURCES = [
     *((folder, "*.py") for folder in ("rlzoo", "rlzoo_bench", "tests", "examples", "experiments")),

@@ -22,8 +22,8 @@ import pytest
 
 import rlzoo
 from rlzoo.__main__ import main
-from tests import warm
-from tests.doc_pages import ROOT
+from tests.helpers import warm
+from tests.helpers.doc_pages import ROOT
 
 INDEX = (ROOT / "docs/README.md").read_text()
 GUIDE = [f"docs/{name}" for name in re.findall(r"^\d+\. \[.+?\]\((.+?)\)", INDEX, re.MULTILINE)]

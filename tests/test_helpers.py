@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from rlzoo.config.composition import compose_config, hydra_config
-from tests import documented, offline
+from tests.helpers import documented, offline
 
 
 def test_a_quick_test_is_refused_the_hub_and_fails_for_asking():

@@ -16,7 +16,7 @@ import pytest
 
 import rlzoo
 from rlzoo_bench.readability import OPTIONAL
-from tests.layers import LAYERS
+from tests.helpers.layers import LAYERS
 
 ROOT = Path(rlzoo.__file__).parent
 

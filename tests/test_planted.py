@@ -1,17 +1,18 @@
-"""Every planted fault still finds its code, so that `python tests/planted.py` can plant it."""
+"""Every planted fault still finds its code, so that tests/helpers/planted.py can plant it."""
 
 from pathlib import Path
 
 import yaml
 
-from tests.faults import Package
+from tests.helpers.faults import Package
 
 ROOT = Path(__file__).parents[1]
+FAULTS = ROOT / "tests/helpers/planted.yaml"
 
 
 def test_planted_faults_find_their_code():
     package, lost = Package(ROOT), []
-    for what, target, old, new, _ in yaml.safe_load((ROOT / "tests/planted.yaml").read_text()):
+    for what, target, old, new, _ in yaml.safe_load(FAULTS.read_text()):
         try:
             package.check(target, old, new)
         except ValueError as error:

@@ -20,7 +20,7 @@ from rlzoo.evaluation.responses import CONDITIONS, open_folder
 from rlzoo.models.lora import adapters_off, lora_layers
 from rlzoo.models.policy import load_policy
 from rlzoo.models.probe import repeatable
-from tests import forked
+from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
 PACKAGE = Path(__file__).parents[1] / "rlzoo"

@@ -10,7 +10,7 @@ from transformers import AutoConfig
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.rewards.math.verdicts import verdict
-from tests import warm
+from tests.helpers import warm
 
 
 @pytest.fixture

@@ -1,5 +1,5 @@
-# The columns of metrics.csv that rlzoo writes. `python -m tests.documented` writes the tables of
-# docs/output.md from this file. In a name, `...` and words in capitals stand for any text.
+# The columns of metrics.csv that rlzoo writes. `python -m tests.helpers.documented` writes the
+# tables of docs/output.md from this file. In a name, `...` and words in capitals stand for any text.
 
 # The charts, in the order in which one reads them. Values times `scale` have the unit.
 panels:

@@ -16,9 +16,9 @@ import rlzoo
 import rlzoo.cli.evaluate
 from rlzoo.agents.episodes import AgentEpisodes
 from rlzoo.rollouts.generate import RolloutGenerator
-from tests import forked, warm
 from tests.agents.scripted import ask, say
 from tests.environments.calling import assert_same_weights, rollouts
+from tests.helpers import forked, warm
 
 pytestmark = pytest.mark.slow
 

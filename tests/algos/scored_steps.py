@@ -3,7 +3,7 @@
 import torch
 
 from rlzoo.types import Rollouts
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers.recorded import judged, recorded_rollouts
 
 
 def step(*groups: list[float], seed: int = 0) -> Rollouts:

@@ -9,9 +9,9 @@ import torch
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.types import Rollouts, Update
-from tests import warm
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import NAMES, build, gradient, options_of, prepared
+from tests.helpers import warm
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import NAMES, build, gradient, options_of, prepared
 
 OTHER = {  # a valid value other than the default
     "updates": 2,

@@ -11,9 +11,9 @@ from rlzoo.loop.updates import training_groups
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import RolloutBatch
 from tests.algos.scored_steps import step
-from tests.overrides import refusal
-from tests.recorded import recorded_rollouts
-from tests.zoo import build, gradient, prepared, train_all
+from tests.helpers.overrides import refusal
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, gradient, prepared, train_all
 
 OUT = None  # does not train
 TENSORS = (*RolloutBatch.ALWAYS, "old_logprobs")

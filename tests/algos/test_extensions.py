@@ -16,10 +16,10 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
 from rlzoo.loop.updates import compute_advantages, training_groups
 from rlzoo.types import Credit, NoSuchScore, Update
-from tests import warm
 from tests.conftest import make_tiny_model
-from tests.recorded import recorded_rollouts
-from tests.zoo import build, flat, planned, prepared, train_all
+from tests.helpers import warm
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, flat, planned, prepared, train_all
 
 OUTSIDE = Path(__file__).parents[1] / "outside"
 NAMES = ("taught", "unsure", "extremes")

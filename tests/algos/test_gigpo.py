@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 import torch
 
-from tests.recorded import judged, recorded_rollouts
-from tests.recorded_episodes import Call, recorded_episodes, with_calls
-from tests.zoo import build, gradient
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.recorded_episodes import Call, recorded_episodes, with_calls
+from tests.helpers.zoo import build, gradient
 
 
 def advantages_of(episodes, rewards, sizes=None, **options):

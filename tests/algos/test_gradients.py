@@ -15,10 +15,10 @@ from rlzoo.loop import prepare_updates
 from rlzoo.loop.updates import compute_advantages, make_updates, training_groups
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import RolloutBatch, Rollouts, Update
-from tests import zoo
 from tests.conftest import make_tiny_model
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import flat, planned, train_all
+from tests.helpers import zoo
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import flat, planned, train_all
 
 
 def algorithm(kind: type[PolicyAlgorithm] = GRPO, **options: object) -> PolicyAlgorithm:

@@ -4,8 +4,8 @@ import torch
 
 from examples import grpo_in_one_file as example
 from rlzoo.types import Update
-from tests import zoo
-from tests.recorded import recorded_rollouts
+from tests.helpers import zoo
+from tests.helpers.recorded import recorded_rollouts
 
 
 def test_its_gradient_equals_that_of_the_algorithm():

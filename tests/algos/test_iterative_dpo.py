@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from rlzoo.types import RolloutBatch, Rollouts
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, prepared
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, prepared
 
 
 def step(*groups: list[float]) -> Rollouts:

@@ -14,9 +14,9 @@ from rlzoo.algos.passes import LogprobPasses
 from rlzoo.learning.losses import clipped_surrogate_loss, engine_old_logprobs
 from rlzoo.loop.updates import compute_advantages
 from rlzoo.types import RolloutBatch
-from tests import warm
-from tests.recorded import recorded_rollouts
-from tests.zoo import build, prepared
+from tests.helpers import warm
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, prepared
 
 
 def a_microbatch(name: str, **options: object) -> tuple[object, RolloutBatch, torch.Tensor]:

@@ -11,8 +11,8 @@ from rlzoo.loop import prepare_updates
 from rlzoo.models.lora import engine_weights
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
-from tests.recorded import recorded_rollouts
-from tests.zoo import build, flat, gradient, prepared
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, flat, gradient, prepared
 
 
 def two_tokens(rewards: list[float]) -> Rollouts:

@@ -18,7 +18,7 @@ from rlzoo.export import export
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
-from tests import forked
+from tests.helpers import forked
 from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 from tests.models.saved_policies import (
     SIZES,

@@ -17,10 +17,10 @@ from rlzoo.loop import prepare_updates, stored_responses
 from rlzoo.loop.updates import missing_signal
 from rlzoo.samplers import PODS
 from rlzoo.types import Episode
-from tests import warm
+from tests.helpers import warm
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, each_kind, gradient, prepared
 from tests.loop.whole_runs import assert_same_run, run, summary_of
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, each_kind, gradient, prepared
 
 
 def replaying(name, responses, **options):

@@ -24,8 +24,8 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts import datamodule
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
-from tests import warm
 from tests.api.plain_trainers import SIZES, plain_trainer
+from tests.helpers import warm
 
 ROWS = [{"question": f"What is {i} + 1?", "answer": str(i + 1)} for i in range(12)]
 

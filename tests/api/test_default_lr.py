@@ -19,9 +19,9 @@ from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.models.defaults import default_lr
 from rlzoo.supervised import SFT
-from tests import warm
 from tests.api.plain_trainers import plain_trainer
-from tests.other_model import declare, make_other_model
+from tests.helpers import warm
+from tests.helpers.other_model import declare, make_other_model
 
 LORA = {"r": 2}
 DATA = {"num_train": 8, "num_val": 2, "max_response_tokens": 8, "engine": "transformers"}

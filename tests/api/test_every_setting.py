@@ -1,7 +1,8 @@
 """No setting is ignored. On each way into a run, another valid value reaches the object that reads
 it or is refused by its name, and an invalid value is refused by its name.
 
-`tests.every_setting` finds the settings. Nothing trains: a run ends when its parts are built.
+`tests.helpers.every_setting` finds the settings. Nothing trains: a run ends when its parts are
+built.
 """
 
 import contextlib
@@ -30,9 +31,9 @@ from rlzoo.models import policy
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer, read_tokenizer
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
-from tests import warm
-from tests.every_setting import GROUPS, RUN, TEXT, owner, settings_of, value_in
-from tests.offline import offline
+from tests.helpers import warm
+from tests.helpers.every_setting import GROUPS, RUN, TEXT, owner, settings_of, value_in
+from tests.helpers.offline import offline
 
 NOT_BUILT = ("rlzoo.logs.trackers", "rlzoo.strategies.deepspeed")  # need optional packages
 OTHER_NAMES = {"environment.target": ["environment"], "datamodule.prefetch": ["pipeline"]}

@@ -22,7 +22,7 @@ from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_rows
 from tests.api.plain_trainers import SIZES, plain_trainer
-from tests.forked_popen import run_launcher
+from tests.helpers.forked_popen import run_launcher
 
 EXAMPLE = Path(__file__).parents[2] / "examples/lightning_trainer.py"
 

@@ -14,8 +14,8 @@ from rlzoo.logs.loggers import read_csv
 from rlzoo.models.trained_template import trained_template
 from rlzoo.report.html import page_data
 from rlzoo.report.runs import read_run
-from tests import warm
 from tests.data.source_files import sums, write
+from tests.helpers import warm
 from tests.loop.whole_runs import killed_after, run
 
 HOSTILE = "=1+1, <script>/$x_$"

@@ -24,9 +24,9 @@ from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.supervised import SFTDataModule
 from rlzoo.supervised import data as supervised_data
-from tests import warm
 from tests.evaluation.evaluations import passed
-from tests.other_model import make_other_model, make_random_smollm, on_date
+from tests.helpers import warm
+from tests.helpers.other_model import make_other_model, make_random_smollm, on_date
 
 QUESTION = "What is 12 + 30?"
 ROWS = [

@@ -11,7 +11,7 @@ from lightning.pytorch.cli import LightningCLI
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlzoo import GRPO, RolloutDataModule
-from tests import warm
+from tests.helpers import warm
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TEXT = "What is 12 + 30? The answer is 42."

@@ -8,7 +8,7 @@ import rlzoo
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
-from tests import warm
+from tests.helpers import warm
 
 CASES = [  # key, value, and the setting that the message names
     ("datamodule.prefetch", True, "pipeline=one_step"),

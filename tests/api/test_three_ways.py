@@ -20,8 +20,8 @@ from rlzoo.config.program import configured_by
 from rlzoo.launch import training
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from tests import warm
 from tests.api.plain_trainers import plain_trainer
+from tests.helpers import warm
 
 
 def classes_of_conf():

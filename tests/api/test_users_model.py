@@ -15,9 +15,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import rlzoo
 from rlzoo.export import export
-from tests import warm
 from tests.api.users_data import COMMON, LENGTH, ROWS, SIZES, checksum, reinforce, train, write_rows
-from tests.other_model import GPT2, SMOLLM, make_other_model, on_date
+from tests.helpers import warm
+from tests.helpers.other_model import GPT2, SMOLLM, make_other_model, on_date
 
 DATE = datetime.date(2024, 7, 26)
 SFT = {

@@ -4,7 +4,7 @@ import json
 import zlib
 
 import rlzoo
-from tests import warm
+from tests.helpers import warm
 
 ROWS = [
     {"question": f"What is {a} + 30?", "answer": str(a + 30), "solution": f"\\boxed{{{a + 30}}}"}

@@ -13,7 +13,7 @@ from rlzoo.models import cpu
 from rlzoo.models.paths import SETTINGS
 from tests.api.users_data import reinforce, write_rows
 from tests.config.composed import compose
-from tests.other_model import make_other_model
+from tests.helpers.other_model import make_other_model
 
 
 @pytest.fixture(autouse=True)

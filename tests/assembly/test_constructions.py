@@ -11,8 +11,8 @@ from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.samplers import Uniform
-from tests import warm
 from tests.api.plain_trainers import plain_trainer
+from tests.helpers import warm
 
 DATA = {
     "num_train": 12,

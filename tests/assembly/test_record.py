@@ -18,7 +18,7 @@ from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.introspection import constructor_signature
 from rlzoo.targets import build
-from tests import warm
+from tests.helpers import warm
 
 DATA = {
     "num_train": 12,

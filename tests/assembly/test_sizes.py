@@ -21,8 +21,8 @@ from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop
 from rlzoo.loop.costs import describe_costs
-from tests import warm
 from tests.config.composed import compose
+from tests.helpers import warm
 
 HF = ("model=hf", "model.path=somewhere")
 

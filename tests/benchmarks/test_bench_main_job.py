@@ -4,7 +4,7 @@ import pytest
 
 from rlzoo.errors import UserError
 from rlzoo_bench.main_job import job_settings
-from tests.warm import ROOT
+from tests.helpers.warm import ROOT
 
 
 def test_main_job_is_grpo_with_gvm():

@@ -15,7 +15,7 @@ from rlzoo.launch.process_state import LIBRARIES
 from rlzoo.loop import RolloutLoop
 from rlzoo_bench import __main__ as command
 from rlzoo_bench import _runs, gold, main_job, mfu, old_logprobs
-from tests import forked, warm
+from tests.helpers import forked, warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 

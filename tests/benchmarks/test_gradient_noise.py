@@ -16,8 +16,8 @@ from rlzoo_bench._gradient_noise import (
 )
 from rlzoo_bench._gradient_pool import Pool
 from rlzoo_bench.gradient_variance import lost, partial_spearman
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, flat, prepared
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, flat, prepared
 
 
 def made_up(prompts: int = 6, size: int = 400) -> Pool:

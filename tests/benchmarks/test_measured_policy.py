@@ -10,7 +10,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo_bench import gradient_variance, selection
 from rlzoo_bench._gradient_pool import load_pool
-from tests import number_run
+from tests.helpers import number_run
 
 SUFFIX = " Go."
 

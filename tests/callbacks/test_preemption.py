@@ -10,8 +10,8 @@ from lightning import Callback
 
 import rlzoo
 from rlzoo.callbacks import preemption
-from tests import warm
-from tests.forked import Ranks
+from tests.helpers import warm
+from tests.helpers.forked import Ranks
 from tests.launch.two_ranks import TWO_RANKS
 from tests.loop.whole_runs import assert_same_run, finish, start, wait_for
 

@@ -15,7 +15,7 @@ from rlzoo.cli import doctor, usage
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
-from tests.doc_pages import rows_of
+from tests.helpers.doc_pages import rows_of
 
 
 def test_the_overview_fits_a_screen_and_names_what_there_is():

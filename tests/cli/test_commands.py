@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from tests.cli.command_checks import HYDRA, check_overrides, parse_options
-from tests.doc_pages import PAGES, REPORTS
+from tests.helpers.doc_pages import PAGES, REPORTS
 
 BLOCK = re.compile(r"```bash\n(.*?)```", re.DOTALL)
 INLINE = re.compile(r"`((?:python -m rlzoo[. ]|rlzoo )[a-z_]+[^`]*)`")

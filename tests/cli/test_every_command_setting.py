@@ -15,7 +15,7 @@ from rlzoo.errors import UserError
 from rlzoo.introspection import constructor_arguments
 from rlzoo.targets import build
 from rlzoo.values import leaves
-from tests.every_setting import Setting
+from tests.helpers.every_setting import Setting
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from rlzoo.cli import plan
 from rlzoo.cli.partial_gain import Gain, steady_groups, trial_advice, trial_note
 from rlzoo.errors import UserError
 from tests.config.composed import compose
-from tests.recorded import recorded_rollouts
+from tests.helpers.recorded import recorded_rollouts
 
 GPUS = ("model=qwen25_math_15b", "trainer=gpu8", "plan=h100", "sampler=uniform")
 SET = "datamodule.partial_rollout_tokens=768"

@@ -22,8 +22,8 @@ from rlzoo.config.schema import GPU_NAMES
 from rlzoo.engines.base import empty_model
 from rlzoo.memory.formulas import shape_of
 from rlzoo.models.flops import GPUS, Gpu
-from tests import warm
 from tests.config.composed import compose
+from tests.helpers import warm
 
 ROOT = Path(__file__).parents[2]
 PARAMETERS = {  # of the model's safetensors, as its page on the hub counts them

@@ -25,9 +25,9 @@ from rlzoo.report.comparison.formats import format_comparison
 from rlzoo.report.comparison.results import Design
 from rlzoo.report.comparison.study_files import read_index, read_results, write_results
 from rlzoo.report.comparison.table import compare_results
-from tests import number_run, warm
 from tests.evaluation import evaluations
-from tests.forked import Program
+from tests.helpers import number_run, warm
+from tests.helpers.forked import Program
 
 GRID = """
 title: Both

@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 import rlzoo
 from rlzoo.cli.trial import Signal, Trial, advice, duration
 from rlzoo.launch.run_dir import claim
-from tests import warm
+from tests.helpers import warm
 
 WELL = Signal(64, 8, 6, 0.4, 1.0, 20.0, 31)
 POOR = Signal(64, 8, 0, 0.0, 1.0, 200.0, 0)

@@ -32,8 +32,8 @@ from rlzoo.cluster.processes import (
 )
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
-from tests import warm
-from tests.forked import Program, Ranks
+from tests.helpers import warm
+from tests.helpers.forked import Program, Ranks
 
 LAUNCHERS = ("SLURM_", "TORCHELASTIC_", "MASTER_", "RLZOO_RUN_NAME", "NODE_RANK", "GROUP_RANK")
 LAUNCHERS += ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "WORLD_SIZE")

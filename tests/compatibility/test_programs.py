@@ -13,9 +13,9 @@ from rlzoo.allocators import Allocator
 import rlzoo
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.models.policy import load_policy
-from tests import warm
 from tests.compatibility.releases import RELEASED
 from tests.compatibility.trainer_checkpoints import SETTINGS
+from tests.helpers import warm
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 TINY = {

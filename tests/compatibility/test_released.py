@@ -29,12 +29,12 @@ from rlzoo.logs.loggers import CSVLogger
 from rlzoo.report import html
 from rlzoo.report.runs import read_run
 from rlzoo.samplers import GVM, Sampler
-from tests import warm
 from tests.algos.scored_steps import step
 from tests.compatibility import trainer_checkpoints
 from tests.conftest import make_tiny_model
 from tests.evaluation.evaluations import passed
-from tests.released import FIXTURES, fill
+from tests.helpers import warm
+from tests.helpers.released import FIXTURES, fill
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from rlzoo.compatibility import find_data_state
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.errors import UserError
 from rlzoo.samplers import Neyman
-from tests import warm
 from tests.api.plain_trainers import plain_trainer
+from tests.helpers import warm
 
 pytestmark = pytest.mark.slow
 LORA = {"r": 2}

@@ -21,7 +21,7 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.checkpoints import data_state, read_state, run_state
 from rlzoo.models.paths import training_settings
 from rlzoo.types import Prompt
-from tests.released import FIXTURES
+from tests.helpers.released import FIXTURES
 
 FORMATS = [f"format_{number}" for number in range(1, 7)]
 

@@ -14,7 +14,7 @@ from torch.optim import AdamW
 
 from rlzoo import GRPO, GVM, RolloutDataModule
 from rlzoo.models.policy import load_policy
-from tests.released import FIXTURES, fill, shrink
+from tests.helpers.released import FIXTURES, fill, shrink
 
 COMMITS = ("d7a761c8", "6e5b424b", "f6038186")
 KINDS = ("full", "lora")

@@ -17,7 +17,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.learning.optimization import learning_rates
 from rlzoo.supervised import SFT
 from tests.conftest import make_tiny_model
-from tests.zoo import options_of
+from tests.helpers.zoo import options_of
 
 PRESETS = {  # settings in which a file differs from its class on purpose
     "callbacks/sft": {"monitor"},  # algo=sft measures no accuracy

@@ -20,7 +20,7 @@ from rlzoo.loop import RolloutLoop
 from rlzoo.samplers.base import Uniform
 from rlzoo.supervised.data import SFTDataModule
 from rlzoo.targets import target_of
-from tests.overrides import compose
+from tests.helpers.overrides import compose
 
 
 class OwnEngine(TransformersEngine):

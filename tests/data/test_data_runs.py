@@ -8,7 +8,7 @@ import pyarrow.parquet
 import pytest
 
 from rlzoo.models.tokenizer import load_tokenizer
-from tests import warm
+from tests.helpers import warm
 
 FILE = (
     *(setting for setting in warm.SMALL if not setting.startswith("data.")),

@@ -18,7 +18,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt
-from tests.overrides import compose
+from tests.helpers.overrides import compose
 
 QUESTION = [Prompt("a", "1+1?", "2")]
 START = "<|user|>1+1?<|assistant|>"

@@ -12,7 +12,7 @@ from hydra.utils import instantiate
 from rlzoo.cli.evaluate import configuration
 from rlzoo.config.folder import conf_dir
 from tests.data.shared_data import DATA, needs_data
-from tests.overrides import compose
+from tests.helpers.overrides import compose
 
 # By preset and split: rows of our own, under the column names and types of the hub's files. The
 # first asks for 1 + 1. A later one is like those that made a preset fail or is to be skipped.

@@ -31,7 +31,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.segments import Group, PartialResponse, next_requests
 from rlzoo.tasks.splits import distinct_prompts, split_of
 from rlzoo.types import Prompt, collate
-from tests.recorded import recorded_rollouts
+from tests.helpers.recorded import recorded_rollouts
 from tests.rollouts.generators import drawer_of
 
 TOKENIZER = load_tokenizer("tiny")

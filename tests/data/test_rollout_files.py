@@ -23,9 +23,9 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Verdict
 from rlzoo.supervised.data import correct_responses
 from rlzoo.types import Rollouts
-from tests import warm
-from tests.recorded import recorded_rollouts
-from tests.recorded_episodes import recorded_episodes
+from tests.helpers import warm
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.recorded_episodes import recorded_episodes
 
 TOKENIZER = load_tokenizer("tiny")
 

@@ -14,7 +14,7 @@ from rlzoo.data.templates import PromptTemplate, template_variables
 from rlzoo.errors import UserError
 from rlzoo.introspection import constructor_arguments
 from rlzoo.types import Prompt
-from tests.overrides import compose
+from tests.helpers.overrides import compose
 
 CHATML = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n"

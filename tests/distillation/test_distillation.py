@@ -22,12 +22,12 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
 from rlzoo.types import BatchRow, Prompt, collate
-from tests import warm
 from tests.api.plain_trainers import plain_trainer
 from tests.conftest import VOCABULARY, make_tiny_model
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers import warm
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, calm_model, gradient, prepared
 from tests.servers.recording_server import recorder
-from tests.zoo import build, calm_model, gradient, prepared
 
 
 def all_answers(algo):

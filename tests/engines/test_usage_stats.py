@@ -6,7 +6,7 @@ import runpy
 import pytest
 
 from rlzoo.engines.vllm_base import import_vllm, isolated
-from tests import forked
+from tests.helpers import forked
 
 
 def check_choices(rank, folder):

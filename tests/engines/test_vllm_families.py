@@ -19,7 +19,7 @@ from rlzoo.servers.vllm_server import VLLMServerEngine
 from tests.engines.gpu_engines import make_engine, one_gpu
 from tests.engines.vllm_families import make_policy
 from tests.engines.vllm_policies import CUDA, GAP
-from tests.forked import forks_for_spawn
+from tests.helpers.forked import forks_for_spawn
 
 pytestmark = pytest.mark.vllm
 

@@ -17,7 +17,7 @@ from rlzoo.models.allocator import use_expandable_segments
 from rlzoo.models.policy import load_policy
 from tests.engines.gpu_engines import SHARE, make_engine, one_gpu
 from tests.engines.vllm_policies import GAP, PARAMS, gaps, make_policy, requests
-from tests.forked import forks_for_spawn
+from tests.helpers.forked import forks_for_spawn
 from tests.servers.running_servers import NCCL, drawn_tokens, make, served
 from tests.servers.running_servers import requests as server_requests
 

@@ -6,7 +6,7 @@ from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
-from tests import warm
+from tests.helpers import warm
 
 LENGTHS = {"max_prompt_tokens": 8, "max_response_tokens": 8}
 

@@ -7,8 +7,8 @@ import torch
 import torch.distributed as dist
 
 from rlzoo.engines.vllm import VLLMEngine
-from tests import forked
 from tests.engines.vllm_policies import EOS, PARAMS, gaps, make_policy, requests
+from tests.helpers import forked
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 

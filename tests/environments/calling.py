@@ -10,7 +10,7 @@ import torch
 
 from rlzoo.environments import Environment
 from rlzoo.environments.chat import Call
-from tests.warm import SMALL
+from tests.helpers.warm import SMALL
 
 
 class Counter:

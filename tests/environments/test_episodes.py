@@ -35,7 +35,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Verdict
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts, collate
-from tests.zoo import build
+from tests.helpers.zoo import build
 
 TOKENIZER = load_tokenizer("tiny")
 STOP = TOKENIZER.eos_token_id

@@ -8,7 +8,7 @@ from unittest import mock
 
 import rlzoo.cli.evaluate
 from rlzoo.evaluation.responses import generate_missing
-from tests import warm
+from tests.helpers import warm
 
 ASKED = (  # 12 questions, 4 responses to each
     "model=tiny",

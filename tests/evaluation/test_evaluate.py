@@ -13,8 +13,8 @@ from rlzoo.evaluation.report import group_metrics
 from rlzoo.evaluation.responses import SuiteResponses, pass_rates
 from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
-from tests import forked, warm
 from tests.evaluation.evaluations import ASKED, passed, run
+from tests.helpers import forked, warm
 
 
 def refused(*arguments: str) -> str:

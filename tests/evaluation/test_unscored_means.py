@@ -26,7 +26,7 @@ from rlzoo.report.comparison.folders import Folder, compare_folders
 from rlzoo.report.comparison.metrics import make_benchmark
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Episode
-from tests.recorded import recorded_rollouts
+from tests.helpers.recorded import recorded_rollouts
 
 UNSCORED = torch.tensor([False, True, False, False, True, True])  # three prompts, two responses
 REWARDS = 0.75 * ~UNSCORED

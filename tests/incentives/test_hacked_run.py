@@ -9,7 +9,7 @@ from rlzoo.incentives.watch import IncentiveWatch
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.html import run_data
 from rlzoo.report.runs import read_run
-from tests import warm
+from tests.helpers import warm
 
 pytestmark = pytest.mark.slow
 FINDING = "`tidy` favours responses that begin with `\\boxed`. They are less often correct."

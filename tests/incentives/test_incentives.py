@@ -25,8 +25,8 @@ from rlzoo.incentives.watch import IncentiveWatch, look_level
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.runs import Run
 from rlzoo.rewards.agent_outcomes import AGENT
+from tests.helpers.released import FIXTURES
 from tests.incentives.made_up import SHORTCUT, has_shortcut, make_groups, write_run
-from tests.released import FIXTURES
 
 
 def bonus_incentives(groups: list[list[Response]], weight: float = 1.0):

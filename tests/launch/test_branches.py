@@ -10,7 +10,7 @@ import rlzoo
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, first_comparable_row, read_rows
 from rlzoo.report.runs import Fork, read_run
-from tests import warm
+from tests.helpers import warm
 from tests.loop.run_files import contents
 
 REWARD = {

@@ -8,8 +8,8 @@ import pytest
 from rlzoo.cli.plan import count_work, plan_run
 from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
-from tests import warm
 from tests.config.composed import compose
+from tests.helpers import warm
 
 TINY = (  # one rollout step of the tiny policy, which answers in a box
     "model=tiny",

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from rlzoo.logs.loggers import read_rows
-from tests.forked import Program, Ranks
+from tests.helpers.forked import Program, Ranks
 from tests.launch.two_ranks import TWO_RANKS
 from tests.loop.whole_runs import assert_same_run, finish, run, start, wait_for
 

@@ -17,8 +17,8 @@ from rlzoo.config.schema import check_settings
 from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.values import leaves
-from tests import warm
 from tests.config.composed import compose
+from tests.helpers import warm
 
 ROOT = Path(__file__).parents[2]
 PAPERS = ("minimalist", "gvm", "open_rs")

@@ -32,7 +32,7 @@ from rlzoo_bench.resume import (
     save_state,
     weights,
 )
-from tests.forked import SERVER, Ranks
+from tests.helpers.forked import SERVER, Ranks
 from tests.loop.whole_runs import run
 
 STEPS = 3  # the second ends an epoch

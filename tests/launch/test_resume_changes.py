@@ -21,7 +21,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.models.loading import TINY
 from rlzoo.supervised.data import hash_corpus
 from rlzoo.types import Prompt
-from tests import warm
+from tests.helpers import warm
 from tests.loop.run_files import contents
 
 

@@ -10,7 +10,7 @@ from rlzoo.export import run_config
 from rlzoo.logs.loggers import read_metrics
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.runs import read_run
-from tests import warm
+from tests.helpers import warm
 
 pytestmark = pytest.mark.slow
 RESUME = ("ckpt_path=last", "resume=weights", "val_every=1", "limits.max_responses=64")

@@ -9,7 +9,7 @@ import pytest
 
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.transformers import TransformersEngine
-from tests import warm
+from tests.helpers import warm
 from tests.loop.small_loop import loop_of
 
 # Epochs of two steps, with a validation after each

@@ -24,9 +24,15 @@ from rlzoo.servers.scoring import ScoringServer
 from rlzoo.supervised.data import correct_responses
 from rlzoo.types import collate
 from tests.conftest import make_tiny_model
-from tests.recorded import judged, recorded_rollouts
-from tests.recorded_episodes import Call, call_tokens, recorded_episodes, unmerged, with_calls
-from tests.zoo import NAMES, build, gradient, prepared
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.recorded_episodes import (
+    Call,
+    call_tokens,
+    recorded_episodes,
+    unmerged,
+    with_calls,
+)
+from tests.helpers.zoo import NAMES, build, gradient, prepared
 
 ATTENTIONS = ("packed_shared_prompts", "packed", "sdpa")
 OWN_LOSSES = ("raft", "cispo", "sapo", "dppo", "ppo", "opd")  # which are sums over tokens

@@ -17,9 +17,9 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, NoSuchScore, Rollouts, Update
-from tests import warm
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, each_kind, flat, prepared
+from tests.helpers import warm
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, each_kind, flat, prepared
 
 
 def nothing_drawn() -> Rollouts:
@@ -225,7 +225,7 @@ def test_a_score_that_nothing_computed_is_an_error_to_read():
 
 # --- whole runs -----------------------------------------------------------------------------
 
-WRONG = ("reward.parts.accuracy._target_=tests.constant_reward.Constant",)
+WRONG = ("reward.parts.accuracy._target_=tests.helpers.constant_reward.Constant",)
 RIGHT = (*WRONG, "+reward.parts.accuracy.value=1.0")
 
 
@@ -270,7 +270,7 @@ def test_steps_without_responses_are_logged_and_resumed(tmp_path):
     options += ("sampler=gvm_paper", "sampler.pilots=1")
     options += ("datamodule.responses_per_step=4", "datamodule.responses_per_prompt=2")
     options += (
-        "reward.parts.accuracy._target_=tests.constant_reward.OneRight",
+        "reward.parts.accuracy._target_=tests.helpers.constant_reward.OneRight",
         "limits.max_responses=null",
     )
     warm.passed(tmp_path, *options, "limits.max_updates=1")

@@ -8,8 +8,8 @@ from rlzoo.loop import prepare_updates
 from rlzoo.rewards.base import Verdict
 from rlzoo.samplers import GRESO, GVM, Dynamic, Neyman, Observation
 from rlzoo.types import Rollouts
-from tests import zoo
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers import zoo
+from tests.helpers.recorded import judged, recorded_rollouts
 
 REWARDS = [1.0, 1.0, 1.0, 0.0, 0.0, 1.0, 0.0, 0.0]
 EXCLUDED = [3, 4, 5, 6]  # of groups of 4 and 4: one response of the first, three of the second

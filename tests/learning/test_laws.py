@@ -13,8 +13,8 @@ from rlzoo.learning.losses import LossOutput, zero_without_advantage
 from rlzoo.loop.updates import training_groups
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import EVERY, NAMES, build, each_kind, gradient, planned, prepared, train_all
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import EVERY, NAMES, build, each_kind, gradient, planned, prepared, train_all
 
 RAGGED = st.lists(st.integers(1, 5), min_size=2, max_size=5).map(tuple)
 

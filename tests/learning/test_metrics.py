@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from rlzoo.callbacks.validation import held_out_metrics, pass_at_k
 from rlzoo.learning.optimization import WeightedMeans
-from tests import forked
+from tests.helpers import forked
 
 
 @pytest.mark.parametrize("num_correct", range(7))

@@ -13,7 +13,7 @@ from rlzoo.learning.microbatching import (
     token_weights,
 )
 from rlzoo.learning.scoring import count_tokens, scoring_batches
-from tests.recorded import recorded_rollouts
+from tests.helpers.recorded import recorded_rollouts
 
 VALUES = [torch.tensor([1.0, 2.0, 3.0]), torch.tensor([10.0])]  # one loss per token
 LENGTHS = torch.tensor([3, 1])

@@ -11,7 +11,7 @@ from lightning import Callback
 import rlzoo
 from rlzoo import GRPO
 from rlzoo.errors import UserError
-from tests.forked import forks_for_spawn, free_port, on_ranks
+from tests.helpers.forked import forks_for_spawn, free_port, on_ranks
 from tests.lightning_table.programs import (
     SMALL_MICROBATCHES,
     fit,

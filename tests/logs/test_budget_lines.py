@@ -9,7 +9,7 @@ from lightning import Trainer
 import rlzoo
 from rlzoo.report.html import page_data
 from rlzoo.report.runs import read_run
-from tests import warm
+from tests.helpers import warm
 
 LINE = re.compile(r"^budgets (\d+) to (\d+)(?:; (\d+) of (\d+) prompts got none)?", re.MULTILINE)
 

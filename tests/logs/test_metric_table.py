@@ -4,12 +4,12 @@ import re
 
 from rlzoo.logs.metric_table import metric_table, name_pattern
 from rlzoo.logs.panels import filled_panels
-from tests.documented import OUTPUT, with_generated_tables
+from tests.helpers.documented import OUTPUT, with_generated_tables
 
 
 def test_the_manual_has_the_rows_of_the_table():
     page = OUTPUT.read_text()
-    assert page == with_generated_tables(page), "run `python -m tests.documented`"
+    assert page == with_generated_tables(page), "run `python -m tests.helpers.documented`"
 
 
 def test_a_row_that_was_changed_by_hand_is_restored():

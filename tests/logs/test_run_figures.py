@@ -18,8 +18,8 @@ from rlzoo.report.at_end import RunReport
 from rlzoo.rollouts import generate as draw
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate
 from rlzoo.types import Prompt
-from tests import warm
-from tests.released import FIXTURES
+from tests.helpers import warm
+from tests.helpers.released import FIXTURES
 
 GVM = (  # one rollout step of 16 responses after 16 pilots, validated twice with 3 responses
     "sampler=gvm_paper",

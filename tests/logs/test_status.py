@@ -15,7 +15,7 @@ from rlzoo.callbacks.status import StatusFile
 from rlzoo.logs.limits import Limits, Spent, StepCosts
 from rlzoo.logs.pace import Pace
 from rlzoo.logs.status import SILENT_SECONDS, RunStatus, read_status, start_time, write_status
-from tests import warm
+from tests.helpers import warm
 
 RUNNING = RunStatus("running", 4, 6, 130.0)
 

@@ -11,7 +11,7 @@ import pytest
 import rlzoo.logs.trackers
 from rlzoo.errors import UserError
 from rlzoo.logs.trackers import MLflow, Tracker, WandB
-from tests import warm
+from tests.helpers import warm
 
 
 class FakeTracker(Tracker):

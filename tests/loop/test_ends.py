@@ -21,7 +21,7 @@ from rlzoo.models.gather import not_finite
 from rlzoo.models.loading import TINY
 from rlzoo.report.at_end import RunReport
 from rlzoo_bench._equal import equal_but_time
-from tests import warm
+from tests.helpers import warm
 from tests.loop.run_files import contents
 
 ONE_STEP = "limits.max_responses=16"

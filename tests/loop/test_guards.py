@@ -24,8 +24,8 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.offload import NoOffload
 from rlzoo.samplers.gvm import GVM
 from rlzoo.types import Prompt
-from tests import warm
 from tests.conftest import make_tiny_model
+from tests.helpers import warm
 
 ONE_STEP = ("limits.max_responses=16", "data.num_val=1", "datamodule.val_responses=1")
 

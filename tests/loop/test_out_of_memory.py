@@ -12,8 +12,8 @@ from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.loop.rehearsal import pending_state_bytes, random_microbatch, run_pass
 from rlzoo.memory.reductions import FILE, Leeway, Reductions, read_reductions, write_reductions
-from tests import warm
-from tests.forked import Ranks
+from tests.helpers import warm
+from tests.helpers.forked import Ranks
 from tests.loop import whole_runs
 from tests.loop.out_of_memory import (
     SGD,

@@ -14,7 +14,7 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models.policy import load_policy
 from rlzoo.servers.process import EngineProcess
-from tests import warm
+from tests.helpers import warm
 
 EPOCHS = (  # two epochs of three rollout steps
     "datamodule.prompts_per_epoch=12",

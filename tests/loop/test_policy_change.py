@@ -10,10 +10,10 @@ import torch
 from rlzoo import GRPO, PPO
 from rlzoo.learning.auto_lr import START_LR, AutoLR
 from rlzoo.loop.policy_change import is_measured, measured_indices
-from tests import warm
+from tests.helpers import warm
+from tests.helpers.recorded import recorded_rollouts
 from tests.lightning_table.programs import fit, make_algo, make_data, weights
 from tests.loop.whole_runs import run
-from tests.recorded import recorded_rollouts
 
 pytestmark = pytest.mark.slow
 

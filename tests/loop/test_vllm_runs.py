@@ -13,7 +13,7 @@ import pytest
 import torch.distributed as dist
 
 from rlzoo.logs.loggers import read_rows
-from tests.forked import Program, Ranks
+from tests.helpers.forked import Program, Ranks
 from tests.loop.whole_runs import UNIFORM, finish, run, start, summary_of, wait_for
 
 pytestmark = pytest.mark.vllm

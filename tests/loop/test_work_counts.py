@@ -19,7 +19,7 @@ from rlzoo.types import BatchRow, collate
 from rlzoo_bench._live import Live
 from rlzoo_bench._random_policies import make_policy
 from rlzoo_bench._slots import slots_counted
-from tests import warm
+from tests.helpers import warm
 
 STEP = ("limits.max_responses=16", "callbacks.logprob_check=null", "callbacks.validation=null")
 ALL_TRAIN = "algo=reinforce"  # every response has an advantage, 1 or -1

@@ -12,8 +12,8 @@ from pathlib import Path
 import torch
 
 from rlzoo_bench._equal import equal_but_time
-from tests import warm
-from tests.forked import Program, Ranks
+from tests.helpers import warm
+from tests.helpers.forked import Program, Ranks
 
 ROOT = Path(__file__).parents[2]
 SMALL = (

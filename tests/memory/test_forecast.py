@@ -32,8 +32,8 @@ from rlzoo.models.policy import load_policy
 from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate
 from rlzoo_bench._live import Live
-from tests import warm
 from tests.config.composed import compose
+from tests.helpers import warm
 from tests.memory.forecasts import GPU, LARGE, foreseen
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from rlzoo import RolloutDataModule
 from rlzoo.models.loading import TINY
 from rlzoo.types import BatchRow, collate
-from tests import warm
+from tests.helpers import warm
 from tests.models.loaded_models import TOKENS, logits
 
 SIZES = {

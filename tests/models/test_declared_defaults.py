@@ -15,9 +15,9 @@ from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.models.defaults import ModelDefaults, model_defaults
 from rlzoo.models.paths import TINY
-from tests import warm
-from tests.other_model import declare, make_other_model
-from tests.released import FIXTURES
+from tests.helpers import warm
+from tests.helpers.other_model import declare, make_other_model
+from tests.helpers.released import FIXTURES
 
 OWN = {"lr": 3e-5, "max_response_tokens": 40}
 

@@ -10,15 +10,15 @@ from rlzoo.models import logprobs
 from rlzoo.models.logprobs import is_packed, shares_prompts, token_scores, use_tiles
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform
-from tests import forked
 from tests.conftest import make_tiny_model
+from tests.helpers import forked
+from tests.helpers.torchrun import variables_of_rank
 from tests.models.families import saved
 from tests.models.faults import KINDS, PLACES, planted, recorded_warnings, switched_off
 from tests.models.packed_batches import scores_and_gradient
 from tests.models.path_choices import AUTOCAST, ON_A_CPU, choose
 from tests.strategies.steps import STRATEGIES, Case, one_step
 from tests.strategies.weight_changes import moved
-from tests.torchrun import variables_of_rank
 
 
 @pytest.mark.parametrize("kind", KINDS)

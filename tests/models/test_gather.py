@@ -12,9 +12,9 @@ from transformers import PreTrainedModel
 from rlzoo.engines.base import weights_checksum
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.models.lora import merged_weights
-from tests import forked
 from tests.conftest import make_tiny_model
 from tests.engines.vllm_families import make_policy as make_family
+from tests.helpers import forked
 
 
 def make_policy(family: str, folder: Path | str) -> PreTrainedModel:

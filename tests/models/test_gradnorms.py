@@ -13,8 +13,8 @@ from rlzoo.models.vocabulary import TILE_ELEMENTS
 from rlzoo.samplers import GVM
 from rlzoo.types import collate
 from tests.conftest import make_tiny_model
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, prepared
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, prepared
 
 
 @pytest.mark.parametrize("num_tokens", [1, 5, 16, 40])  # the Gram form up to 32, then the matrix

@@ -18,7 +18,7 @@ from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt, Rollouts, collate
-from tests.devices import on_each_device
+from tests.helpers.devices import on_each_device
 
 TEMPERATURE = 0.9
 COUNT, GROUP = 64, 8  # responses in all, of a prompt

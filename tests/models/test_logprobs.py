@@ -8,7 +8,7 @@ from rlzoo.models.logprobs import response_scores, token_scores
 from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, LogitTransform
 from rlzoo.types import collate
 from rlzoo_bench._live import Live
-from tests.recorded import recorded_rollouts
+from tests.helpers.recorded import recorded_rollouts
 
 
 def test_scores_are_those_of_a_plain_forward_pass(tiny_model):

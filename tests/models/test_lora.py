@@ -42,11 +42,11 @@ from rlzoo.models.lora import (
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.conftest import VOCABULARY, make_tiny_model
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, gradient
 from tests.loop.whole_runs import UNIFORM, run, summary_of, weights
 from tests.models.families import saved
 from tests.models.family_runs import by_chance, directory
-from tests.recorded import recorded_rollouts
-from tests.zoo import build, gradient
 
 CPU = torch.device("cpu")
 NAMED = {  # the shape of a square weight does not tell whether it is [in, out]

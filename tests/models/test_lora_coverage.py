@@ -6,7 +6,7 @@ import transformers
 from rlzoo.models.loading import TINY
 from rlzoo.models.lora import add_lora
 from rlzoo.models.lora_coverage import warn_of_frozen_parts
-from tests import warm
+from tests.helpers import warm
 
 SIZES = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "vocab_size": 352}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 2, "num_experts_per_tok": 1}

@@ -11,7 +11,7 @@ from rlzoo.models.logprobs import is_packed, packed_attention, response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
 from tests.conftest import make_tiny_model
-from tests.devices import on_each_device
+from tests.helpers.devices import on_each_device
 from tests.models.families import saved
 from tests.models.packed_batches import LENGTHS, SHARED, batch, scores_and_gradient
 

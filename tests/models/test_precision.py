@@ -9,7 +9,7 @@ import torch
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.models.gather import lost_update_fraction
 from rlzoo.models.policy import load_policy
-from tests import warm
+from tests.helpers import warm
 from tests.strategies.steps import Case, fit, policy_folder
 
 HALF, FULL = torch.bfloat16, torch.float32

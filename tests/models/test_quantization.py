@@ -20,8 +20,8 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.lora import engine_weights, merged_weights, model_name
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
-from tests import warm
-from tests.forked import forks_for_spawn
+from tests.helpers import warm
+from tests.helpers.forked import forks_for_spawn
 from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 from tests.models.saved_policies import (
     FEW,

@@ -20,8 +20,9 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.rounding import Tolerance, number_format
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench._tiny_models import tiny_model
-from tests import forked
 from tests.conftest import make_tiny_model
+from tests.helpers import forked
+from tests.helpers.torchrun import variables_of_rank
 from tests.models.families import saved
 from tests.models.family_runs import ROWS
 from tests.models.faults import PLACES, planted
@@ -29,7 +30,6 @@ from tests.models.path_choices import AUTOCAST, ON_A_CPU, choose
 from tests.simulated_gpu.products import gpu_rounding
 from tests.simulated_gpu.rounded_runs import alternating
 from tests.strategies.steps import STRATEGIES
-from tests.torchrun import variables_of_rank
 
 WAY_ROUND = "set the environment variable RLZOO_CHECKS=warn"
 

@@ -8,7 +8,7 @@ from transformers import AutoModelForCausalLM
 
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from tests import warm
+from tests.helpers import warm
 from tests.models.family_runs import ROWS, by_chance, directory
 
 SMALL = [override for override in warm.SMALL if not override.startswith("reward.")]

@@ -20,7 +20,7 @@ from rlzoo.export import export
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo_bench._tiny_models import tiny_model
-from tests import warm
+from tests.helpers import warm
 from tests.models.loaded_models import tiny, with_trained_adapters
 from tests.models.saved_policies import (
     FEW,

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests import forked
-from tests.forked import free_port
-from tests.forked_popen import ForkedPopen
+from tests.helpers import forked
+from tests.helpers.forked import free_port
+from tests.helpers.forked_popen import ForkedPopen
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 240  # seconds for a whole run

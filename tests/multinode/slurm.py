@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.forked import free_port
+from tests.helpers.forked import free_port
 from tests.multinode.hosts import environment
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "scontrol")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from rlzoo_bench._equal import equal_but_time
-from tests.forked import free_port
-from tests.forked_popen import ForkedLauncher
+from tests.helpers.forked import free_port
+from tests.helpers.forked_popen import ForkedLauncher
 from tests.multinode.conftest import SMALL
 from tests.multinode.hosts import (
     LOOPBACK,

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rlzoo_bench._equal import equal_but_time
-from tests.forked import free_port
+from tests.helpers.forked import free_port
 from tests.multinode.conftest import SMALL
 from tests.multinode.hosts import ROOT
 from tests.multinode.slurm import PROGRAMS, Cluster, cluster

@@ -41,8 +41,8 @@ from rlzoo.learning.losses import (
 )
 from rlzoo.learning.microbatching import AGGREGATIONS, token_weights
 from rlzoo.rewards.parts import soft_overlong_penalty
-from tests.recorded import recorded_rollouts
-from tests.recorded_episodes import Call, with_calls
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.recorded_episodes import Call, with_calls
 
 MAX_LENGTH = 20
 CLIP = {"clip_low": 0.2, "clip_high": 0.28}

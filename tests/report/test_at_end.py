@@ -8,7 +8,7 @@ import pytest
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.report.at_end import RunReport
-from tests import warm
+from tests.helpers import warm
 
 CALLS = []
 

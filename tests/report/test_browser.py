@@ -19,7 +19,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report import html
 from rlzoo.report.__main__ import page_server, write_page
 from rlzoo.report.comparison.folders import Folder
-from tests import number_run, warm
+from tests.helpers import number_run, warm
 from tests.incentives.made_up import has_shortcut, make_groups, write_run
 from tests.report.generated import Call, write_episodes
 

@@ -19,8 +19,8 @@ from rlzoo.report.objective import (
     plot_objective,
 )
 from rlzoo.samplers import PODS
-from tests import zoo
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers import zoo
+from tests.helpers.recorded import judged, recorded_rollouts
 
 N = 6
 EXPECTED = {  # with N responses to every prompt, by hand

@@ -5,7 +5,7 @@ import re
 from rlzoo.logs.metric_table import is_built_in
 from rlzoo.logs.panels import filled_panels
 from rlzoo.report.plots import plot_panels, save_figure
-from tests.warm import ROOT
+from tests.helpers.warm import ROOT
 
 NAMES = ["mine/accuracy", "baseline", "val/mine", "loss/nll", "_cost in $\\x$ (a+b", "<b>x</b>"]
 

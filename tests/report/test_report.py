@@ -30,7 +30,7 @@ from rlzoo.report.runs import (
     read_run,
     run_labels,
 )
-from tests import number_run, warm
+from tests.helpers import number_run, warm
 from tests.report.generated import page_data
 
 OPTIONS = ("val_every=1", "logger=csv")

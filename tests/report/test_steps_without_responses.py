@@ -5,7 +5,7 @@ import pytest
 
 from rlzoo.cli.study_drift import read_drift
 from rlzoo.report import html
-from tests import number_run
+from tests.helpers import number_run
 
 
 @pytest.mark.slow

@@ -18,9 +18,9 @@ from rlzoo.rewards.base import Scores, is_correct
 from rlzoo.samplers import GVM, Dynamic, Observation
 from rlzoo.supervised.data import correct_responses
 from rlzoo.types import Prompt
-from tests import warm
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build
+from tests.helpers import warm
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build
 
 PROMPTS = [Prompt(id=f"p{i}", question="?", answer="5") for i in range(3)]
 

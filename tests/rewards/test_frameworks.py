@@ -20,7 +20,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.checks import check_parts
 from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
-from tests import warm
+from tests.helpers import warm
 
 QUESTIONS = ("2 + 2?", "a function that returns a sum")
 ROWS = ({"ground_truth": "4", "task": "math"}, {"ground_truth": "5", "task": "code"})

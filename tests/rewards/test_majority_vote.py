@@ -11,7 +11,7 @@ import pytest
 from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import Prompt
-from tests import warm
+from tests.helpers import warm
 
 
 @pytest.fixture(scope="module")

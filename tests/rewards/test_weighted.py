@@ -23,9 +23,9 @@ from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
-from tests import warm
-from tests.recorded import recorded_rollouts
-from tests.zoo import build
+from tests.helpers import warm
+from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build
 
 PROMPTS = [Prompt(f"p{i}", "?", str(i), row={"level": i}) for i in range(4)]
 TEXTS = ["0", "1 or so", "7", "3"]

@@ -11,7 +11,7 @@ from rlzoo.rollouts.generate import RolloutGenerator, generate_in_rounds
 from rlzoo.samplers import GVM, Dynamic, Observation, Sampler, TwoRounds, Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import Rollouts
-from tests.recorded import judged
+from tests.helpers.recorded import judged
 from tests.rollouts.epochs import begin_epoch
 
 TOKENIZER = load_tokenizer("tiny")

@@ -38,7 +38,7 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.rollouts import FIELDS
-from tests import warm
+from tests.helpers import warm
 from tests.loop.whole_runs import run
 
 PROMPTS = [Prompt(f"p{i}", f"{i}?", str(i), token_ids=(3, 4 + i)) for i in range(3)]

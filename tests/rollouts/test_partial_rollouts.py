@@ -26,9 +26,9 @@ from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.samplers import Dynamic, Uniform
 from rlzoo.samplers.base import Observation
 from rlzoo_bench.resume import compare
-from tests import forked, warm, zoo
-from tests.other_model import make_other_model
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers import forked, warm, zoo
+from tests.helpers.other_model import make_other_model
+from tests.helpers.recorded import judged, recorded_rollouts
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
 TOKENS = 5  # of a segment; responses of `drawer_of` have up to 24

@@ -14,10 +14,10 @@ from rlzoo.report.objective import load_groups
 from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
 from rlzoo.types import Episode
 from rlzoo_bench._equal import equal_but_time
-from tests import warm
-from tests.forked import forks_for_spawn
+from tests.helpers import warm
+from tests.helpers.forked import forks_for_spawn
+from tests.helpers.recorded import recorded_rollouts
 from tests.lightning_table.programs import fit, make_data, weights
-from tests.recorded import recorded_rollouts
 
 NOISE = "+reward.parts.noise._target_=tests.lightning_table.programs.checksum"
 EPOCH = ("sampler=gvm", "datamodule.prompts_per_epoch=12", "datamodule.temperature=1.5", NOISE)

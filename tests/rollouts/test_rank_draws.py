@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from rlzoo.callbacks.state import Prefetcher
 from rlzoo.engines.base import ServerError
-from tests import forked
+from tests.helpers import forked
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
 STREAMS = ("pilot", "train")  # the second is shared out by the mean length of the first

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests import forked
+from tests.helpers import forked
 from tests.rollouts.voting import SAMPLERS, cases, run_steps
 
 CASES = cases()

@@ -10,8 +10,8 @@ from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
 from rlzoo.samplers.base import Observation, Uniform, round_to_total
 from rlzoo.samplers.gvm import GVM, gvm_weights, rates_and_norms, response_weights
-from tests.recorded import judged, recorded_rollouts
-from tests.zoo import build, flat, prepared
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, flat, prepared
 
 published = partial(GVM, n_min=0, unsolved="floor", power=1.0, shrink=0.0, cost="responses")
 EIGHTHS = [i / 8 for i in range(1, 9)]

@@ -9,7 +9,7 @@ from rlzoo.callbacks.weight_sync import WeightSync
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.loop import pilots as gvm
 from rlzoo_bench._equal import equal_but_time
-from tests import warm
+from tests.helpers import warm
 
 TWO_PLANS = (
     "sampler=gvm",

@@ -10,7 +10,7 @@ from hydra.utils import get_class
 import rlzoo.callbacks
 import rlzoo.samplers
 from rlzoo.samplers import GRESO
-from tests.warm import ROOT
+from tests.helpers.warm import ROOT
 
 FILES = {path.stem: yaml.safe_load(path.read_text()) for path in ROOT.glob("conf/sampler/*.yaml")}
 

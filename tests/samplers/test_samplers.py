@@ -19,8 +19,8 @@ from rlzoo.rollouts.generate import RolloutGenerator, concatenate
 from rlzoo.samplers import PODS, Sampler
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo_bench._equal import equal_but_time
-from tests import warm, zoo
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers import warm, zoo
+from tests.helpers.recorded import judged, recorded_rollouts
 
 STEPS = ("limits.max_responses=48", "datamodule.prompts_per_epoch=4")  # three, an epoch each
 RUNS = {  # sampler: an algorithm, and what fits so small a run

@@ -26,7 +26,7 @@ from rlzoo.samplers.pods import max_variance_subset
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
 from rlzoo.samplers.rounds import balanced_subset
 from rlzoo.types import Prompt
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers.recorded import judged, recorded_rollouts
 
 
 class FixedRates(AcceptRateEstimates):

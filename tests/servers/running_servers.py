@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.servers.vllm_server import VLLMServerEngine, serve_command
-from tests.forked import Program, free_port
+from tests.helpers.forked import Program, free_port
 
 LENGTHS = {"max_prompt_tokens": 64, "max_response_tokens": 64}
 OPTIONS = ("--dtype", "float32", "--enforce-eager", "--no-enable-chunked-prefill")

@@ -11,7 +11,7 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.scoring import ScoringServer
-from tests.forked import Program, free_port
+from tests.helpers.forked import Program, free_port
 from tests.servers.running_servers import OPTIONS, QUICK_START, kill, wait_for
 
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]

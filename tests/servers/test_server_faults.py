@@ -17,7 +17,7 @@ from rlzoo.models.policy import load_policy
 from rlzoo.servers import http
 from rlzoo.servers.http import Replicas
 from rlzoo.servers.vllm_server import VLLMServerEngine
-from tests.forked import free_port
+from tests.helpers.forked import free_port
 from tests.servers.recording_server import LENGTHS, recorder
 
 REQUESTS = [Request((3, 4, 5), tuple(range(8 * i, 8 * i + 8))) for i in range(4)]

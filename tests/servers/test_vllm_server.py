@@ -17,7 +17,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers.weight_transfer import Replica, sync_client
 from tests.engines.conversations import converse
 from tests.engines.stops import check_requests_that_join, check_stop_strings
-from tests.forked import free_port
+from tests.helpers.forked import free_port
 from tests.servers.running_servers import (
     NCCL,
     OPTIONS,

@@ -19,7 +19,7 @@ from rlzoo.servers.weight_transfer import (
     sync_client,
     trainer_info,
 )
-from tests import forked
+from tests.helpers import forked
 from tests.servers.recording_server import LENGTHS, recorder
 
 pytestmark = pytest.mark.vllm

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests import forked
+from tests.helpers import forked
 from tests.simulated_gpu.device_guard import compile_device_guard
 
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 
 from rlzoo.models.probe import LONG_ROW
 from rlzoo_bench._equal import equal_but_time
-from tests import warm
+from tests.helpers import warm
 
 STEP = (  # of 8 responses, which 4 tokens end
     "trainer=gpu",

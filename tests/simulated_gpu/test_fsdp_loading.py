@@ -3,10 +3,10 @@
 import os
 from pathlib import Path
 
-from tests import forked
+from tests.helpers import forked
+from tests.helpers.torchrun import variables_of_rank
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.strategies.loading import check_loading, write_policy
-from tests.torchrun import variables_of_rank
 
 
 def test_rank_holds_its_half_and_at_most_one_block(tmp_path):

@@ -30,11 +30,11 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench._gpu_items import memory_returns, offloaded_trainer, precisions
 from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, random_rollouts, save_policy
-from tests import forked
 from tests.conftest import make_tiny_model
+from tests.helpers import forked
+from tests.helpers.torchrun import variables_of_rank
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import QUICK, assert_same_run, by_parity, learn
-from tests.torchrun import variables_of_rank
 
 
 def state_bytes(algo: Any) -> int:

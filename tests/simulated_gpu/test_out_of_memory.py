@@ -20,11 +20,11 @@ from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models import probe, vocabulary
 from rlzoo_bench._gpu_items import occupied_gpu
 from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
-from tests import forked, warm
+from tests.helpers import forked, warm
+from tests.helpers.torchrun import variables_of_rank
 from tests.loop.out_of_memory import assert_close_runs, column, initial_weights, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import LEARNS, QUICK, STEP, assert_same_run, learn
-from tests.torchrun import variables_of_rank
 
 pytestmark = pytest.mark.slow
 

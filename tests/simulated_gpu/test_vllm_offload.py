@@ -9,7 +9,7 @@ import torch
 from lightning import Callback
 
 from rlzoo.logs.loggers import read_metrics
-from tests import warm
+from tests.helpers import warm
 from tests.simulated_gpu import run_on_simulated_gpu, sleeping_vllm
 from tests.simulated_gpu.memory import memory
 from tests.simulated_gpu.short_runs import QUICK, STEP, assert_same_run, learn

@@ -17,8 +17,8 @@ from transformers import Qwen2Config, Qwen2ForCausalLM
 
 from rlzoo.models.policy import load_policy
 from rlzoo.strategies import FSDP
+from tests.helpers.zoo import build
 from tests.strategies.steps import Case, OneStep
-from tests.zoo import build
 
 CONFIG = Qwen2Config(  # embedding and head are each larger than a block, as in Qwen2.5-7B
     vocab_size=4096,

@@ -30,9 +30,9 @@ from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
-from tests.recorded import judged, recorded_rollouts
-from tests.recorded_episodes import recorded_episodes, unmerged
-from tests.zoo import build, split, train_all
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.recorded_episodes import recorded_episodes, unmerged
+from tests.helpers.zoo import build, split, train_all
 
 STRATEGIES = {
     "ddp": ddp,

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from rlzoo.models.policy import load_policy
 from tests.conftest import make_tiny_model
-from tests.devices import CUDA, TWO_GPUS
-from tests.forked import free_port
-from tests.forked_popen import ForkedPopen
+from tests.helpers.devices import CUDA, TWO_GPUS
+from tests.helpers.forked import free_port
+from tests.helpers.forked_popen import ForkedPopen
 from tests.loop.whole_runs import ROOT, finish, start, start_anew, summary_of
 from tests.strategies.loading import write_policy
 from tests.strategies.on_device import CASE, EXCHANGED, TRIED

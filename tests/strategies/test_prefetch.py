@@ -7,7 +7,7 @@ from lightning import Trainer
 
 from rlzoo import GRPO, GVM, DeepSpeed, RolloutDataModule
 from rlzoo.models.gather import full_state
-from tests import forked
+from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
 pytestmark = [pytest.mark.slow, pytest.mark.deepspeed]

@@ -7,7 +7,7 @@ import torch
 from lightning import Trainer
 
 from rlzoo import GRPO, DeepSpeed, RolloutDataModule
-from tests import forked
+from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
 

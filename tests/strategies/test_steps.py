@@ -10,7 +10,7 @@ import torch
 from _pytest.mark.structures import ParameterSet
 from torch import Tensor
 
-from tests.forked import Ranks
+from tests.helpers.forked import Ranks
 from tests.strategies.steps import (
     ALL_CASES,
     CASES,

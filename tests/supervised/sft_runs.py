@@ -13,7 +13,7 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.ranks import world
 from rlzoo.supervised import SFT
 from rlzoo.supervised.data import SFTDataModule
-from tests.zoo import calm_model, flat
+from tests.helpers.zoo import calm_model, flat
 
 PAIRS = [  # token ids, so that lengths are known: 1 to 8 tokens of solution
     (tuple(range(2, 4 + i % 3)), tuple((5 + 7 * i + j) % 40 for j in range(i + 1)))

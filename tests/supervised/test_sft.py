@@ -13,7 +13,8 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.supervised import SFT
 from rlzoo.supervised.data import SFTDataModule
 from rlzoo.types import Prompt
-from tests import warm
+from tests.helpers import warm
+from tests.helpers.zoo import calm_model
 from tests.supervised.sft_runs import (
     PAIRS,
     SMALL,
@@ -21,7 +22,6 @@ from tests.supervised.sft_runs import (
     module,
     sft_gradient,
 )
-from tests.zoo import calm_model
 
 
 def apart(ours: torch.Tensor, theirs: torch.Tensor) -> float:

@@ -16,7 +16,7 @@ from rlzoo.samplers import Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.tasks.curriculum import Curriculum
 from rlzoo.types import Rollouts
-from tests import warm
+from tests.helpers import warm
 
 SETTINGS = (
     "+callbacks.curriculum={_target_: rlzoo.tasks.curriculum.Curriculum, threshold: 0.3}",

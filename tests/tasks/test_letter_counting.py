@@ -6,7 +6,7 @@ import pytest
 
 from rlzoo.errors import UserError
 from rlzoo.tasks.letter_counting import LetterCountingPrompts, Problem
-from tests import warm
+from tests.helpers import warm
 
 QUESTION = re.compile(r"How many ([a-z]) are there in word ((?:[a-z]-)*[a-z])\?")
 

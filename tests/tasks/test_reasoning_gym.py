@@ -14,7 +14,7 @@ from rlzoo.tasks import grading
 from rlzoo.tasks.grading import is_safe, read_answers
 from rlzoo.tasks.reasoning_gym import FIRST_SEEDS, SEEDS_PER_SET, ReasoningGymPrompts
 from rlzoo.types import Prompt
-from tests import warm
+from tests.helpers import warm
 
 pytest.importorskip("reasoning_gym", reason="the extra `tasks` is not installed")
 

@@ -19,7 +19,7 @@ from rlzoo.engines import decoding
 from rlzoo.export import export
 from rlzoo.report.responses import ResponseReader
 from rlzoo.vision.tower import Tower, tower_of
-from tests import forked, warm
+from tests.helpers import forked, warm
 from tests.vision.image_models import noise, odd_bytes, save_model, write_rows
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from rlzoo.cli.curate.__main__ import configuration, curate
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
-from tests.forked import Program
+from tests.helpers.forked import Program
 
 SUMS = [f"What is {i} + {i}?" for i in range(30)]
 ROWS = [{"question": q, "gold": 2.0 * i, "level": i % 3} for i, q in enumerate(SUMS)]

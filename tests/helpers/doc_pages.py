@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
 PATTERNS = ("*.md", "docs/*.md", "examples/*.md", "tests/*.md")
 PAGES = sorted({page for pattern in PATTERNS for page in ROOT.glob(pattern)} - {HISTORY})

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 
 from rlzoo.types import Rollouts, Turn, turn_tokens
-from tests.recorded import judged, recorded_rollouts
+from tests.helpers.recorded import judged, recorded_rollouts
 
 
 class Call(NamedTuple):

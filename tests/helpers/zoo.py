@@ -21,7 +21,7 @@ from rlzoo.ranks import world
 from rlzoo.types import RolloutBatch, Rollouts, Update
 from tests.conftest import make_tiny_model
 
-OUTSIDE = Path(__file__).parent / "outside" / "conf"
+OUTSIDE = Path(__file__).parents[1] / "outside" / "conf"
 SHARED_FILES = ("shared", "clipped", "sft")  # no policy-gradient algorithm of their own
 NAMES = sorted(p.stem for p in (conf_dir() / "algo").glob("*.yaml") if p.stem not in SHARED_FILES)
 

@@ -1,4 +1,4 @@
-# Faults that the tests must notice; `python tests/planted.py` plants each in a copy and runs its tests.
+# Faults that the tests must notice; `python tests/helpers/planted.py` plants each in a copy and runs its tests.
 # Each: [what is wrong, the end of the function's dotted name, the code to replace, the faulty code,
 # the tests]. The code is matched by its structure: names in it may differ from the source.
 

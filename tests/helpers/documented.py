@@ -1,8 +1,8 @@
 """Checks, once at the end of the session, that the manual explains all files and columns that the
 runs of the tests have written.
 
-`python -m tests.documented` writes the tables of columns in docs/output.md from the table of
-metrics.
+`python -m tests.helpers.documented` writes the tables of columns in docs/output.md from the table
+of metrics.
 """
 
 import csv
@@ -15,7 +15,7 @@ import pytest
 
 from rlzoo.logs.metric_table import metric_table
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 LIST = "RLZOO_TESTS_OUTPUTS"  # variable with the file that all processes add names to
 
 OUTPUT = DOCS / "output.md"

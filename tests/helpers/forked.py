@@ -22,17 +22,17 @@ from unittest import mock
 
 import torch.multiprocessing
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 SERVER = multiprocessing.get_context("forkserver")
-PRELOAD = ["tests.served"]
+PRELOAD = ["tests.helpers.served"]
 SERVER.set_forkserver_preload(PRELOAD)
 
 
 def serve_from_here() -> None:
     """Makes the server a fork of this process, which spares it the imports. To be called before
     any test has run: what this process is then, all that is forked begins as."""
-    gc.disable()  # the imports take a quarter less time, and `tests.imported` freezes their objects
-    import tests.imported  # noqa: F401
+    gc.disable()  # the imports take a quarter less time, and imported.py freezes their objects
+    import tests.helpers.imported  # noqa: F401
 
     gc.enable()
     spawn = util.spawnv_passfds

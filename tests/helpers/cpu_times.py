@@ -1,5 +1,5 @@
-"""`python -m pytest -p tests.cpu_times ...` writes cpu_times.txt: seconds of processor time of each
-test and of collecting each file, with all processes that they start, the largest first."""
+"""`python -m pytest -p tests.helpers.cpu_times ...` writes cpu_times.txt: seconds of processor time
+of each test and of collecting each file, with all processes that they start, the largest first."""
 
 from __future__ import annotations
 

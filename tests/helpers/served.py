@@ -15,15 +15,15 @@ from typing import Any
 import psutil
 from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
-import tests.imported  # noqa: F401
+import tests.helpers.imported  # noqa: F401
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import check_settings
 from rlzoo.logs.metric_table import metric_table
 from rlzoo.rewards import pool, worker
 from rlzoo.rewards.math import verdicts
-from tests.forked import keep_only_descriptors
-from tests.memoized import memoize_hydra
-from tests.offline import guard_sockets
+from tests.helpers.forked import keep_only_descriptors
+from tests.helpers.memoized import memoize_hydra
+from tests.helpers.offline import guard_sockets
 
 
 def start_worker_server(command: list[str], **options: Any) -> Popen | psutil.Process:

@@ -21,7 +21,7 @@ from hydra.core.global_hydra import GlobalHydra
 
 import rlzoo.run
 from rlzoo.rewards.pool import WorkerServer
-from tests.documented import note_outputs
+from tests.helpers.documented import note_outputs
 
 SMALL = (  # two rollout steps of 16 responses, from 8 prompts of 2
     "num_threads=1",
@@ -39,7 +39,7 @@ SMALL = (  # two rollout steps of 16 responses, from 8 prompts of 2
     "algo.updates=2",
     "reward.parts.accuracy.num_workers=1",
 )
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 
 

@@ -12,7 +12,7 @@ from unittest import mock
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
-from tests.forked import SERVER
+from tests.helpers.forked import SERVER
 
 IN_NAMESPACE = ["ip", "netns", "exec"]
 

@@ -1,6 +1,6 @@
 """Plants each fault of planted.yaml in a copy of the repository and runs what must notice.
 
-    python tests/planted.py [WORDS] [-j JOBS]     # only faults whose description has these words
+    python tests/helpers/planted.py [WORDS] [-j JOBS]  # only faults with these words
 
 Prints a line per fault and how many of them were noticed, and ends with exit code 1 if one was not.
 Each fault first meets the tests of `make test`, which notice most of them in some seconds. What is
@@ -27,7 +27,7 @@ import yaml
 from faults import Package
 from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa: F401
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 FAULTS = Path(__file__).with_name("planted.yaml")
 
 
@@ -45,7 +45,7 @@ def start(copy: Path, tests: str, marks: str) -> int:
         os.dup2(output, descriptor)
     os.chdir(copy)
     os.environ |= {"PYTHONPATH": str(copy), "OMP_NUM_THREADS": "1"}
-    ours = (str(ROOT), str(ROOT / "tests"))
+    ours = (str(ROOT), str(FAULTS.parent))
     sys.path[:] = [str(copy), *(place for place in sys.path if place not in ours)]
     torch.set_num_threads(1)
     code = pytest.main(["-xq", "-n", "0", "-m", marks, "-p", "no:cacheprovider", *tests.split()])

@@ -19,7 +19,7 @@ from transformers import AutoModelForCausalLM
 
 from rlzoo.models.loading import model_directory
 
-FIXTURES = Path(__file__).parent / "fixtures"
+FIXTURES = Path(__file__).parents[1] / "fixtures"
 LARGE = 64  # elements
 
 
