@@ -42,22 +42,26 @@ sections:
   Progress and validation:
     - names: [rollout_step, epoch]
       meaning: >-
-        number of the rollout step, from 1, and of its epoch; row 0 is the validation before
+        rollout steps count from 1, and epochs from 0. The row of step 0 has the validation before
         training
     - names: [val/avg_at_K]
       meaning: accuracy on validation questions, with K responses to each
       curves:
         val/avg_at_K: {panel: Accuracy, label: "validation, k = {}", position: 1}
     - names: [val/pass_at_K]
-      meaning: share of the questions with at least one correct response among K
+      meaning: >-
+        estimated share of the questions with a correct response among K, for K = 1, 2, 4, ... and
+        `datamodule.val_responses`
       curves:
         val/pass_at_K: {panel: pass@k, label: "validation, k = {}", omit: val/pass_at_1}
     - names: [val/stderr]
       meaning: >-
-        standard error of `val/avg_at_K`, or of `val/reward` if no response is called correct, over
-        questions
+        standard error of `val/avg_at_K` over questions, or of `val/reward` if the reward gives no
+        verdicts
     - names: [val/reward, val/reward/PART]
-      meaning: mean reward, and that of each part if there are several
+      meaning: >-
+        mean reward, and the unweighted mean of each [part](rewards.md#several-functions) if the
+        reward has several
       curves:
         val/reward: {panel: Reward, label: validation, position: 1}
         val/reward/PART: {panel: Parts of the reward in validation, label: "{}"}
@@ -65,55 +69,61 @@ sections:
       meaning: mean length of the responses, in tokens
       curves:
         val/length: {panel: Response length, label: validation, position: 1}
-    - names: [val/unverifiable, val/ungraded]
-      meaning: >-
-        share of the responses that `val/reward` leaves out, and of those that accuracies [leave
-        out](evaluation.md#responses-without-a-score)
+    - names: [val/unverifiable]
+      meaning: share of the responses without a reward, which `val/reward` leaves out
       curves:
         val/unverifiable: {panel: No score in validation, label: unverifiable, position: 1}
+    - names: [val/ungraded]
+      meaning: >-
+        share of the responses that accuracies [leave out](evaluation.md#responses-without-a-score)
+        because a judge, server or environment failed
+      curves:
         val/ungraded: {panel: No score in validation, label: ungraded, position: 2}
     - names: [val/task/TASK]
-      meaning: accuracy on each generated task
+      meaning: accuracy on each [generated task](tasks.md), if there are several
       curves:
         val/task/TASK: {panel: Validation by task, label: "{}"}
     - names: [val/source/NAME/...]
       meaning: >-
-        the same for each source of a [mixture](mixtures.md#metrics-and-the-best-checkpoint), with
-        its `response_share` and `token_share`
+        validation metrics of each source of a
+        [mixture](mixtures.md#metrics-and-the-best-checkpoint), with its `response_share` and
+        `token_share`
       curves:
         val/source/NAME/avg_at_K: {panel: Validation accuracy by source, label: "{}"}
         val/source/NAME/reward: {panel: Reward by source, label: "{}, validation", position: 2}
     - names: [val/SUITE/...]
       meaning: >-
-        the same for each benchmark of `eval=`
-        ([evaluation.md](evaluation.md#validation-during-training))
+        validation metrics of each [benchmark](evaluation.md#validation-during-training) in `eval=`
     - names: [val/restarted, val/reward_restarted]
       meaning: >-
-        1 in the first row after a resume that [changed what the scores
-        mean](resuming.md#scores-after-a-change): all of them, or only the reward. This row repeats
-        the `rollout_step` of the checkpoint
+        1 after a resume that [changed what scores mean](resuming.md#scores-after-a-change).
+        `val/restarted` concerns all scores, `val/reward_restarted` only the reward. The row repeats
+        the checkpoint's `rollout_step`
     - names: [val/loss]
       meaning: loss on held-out examples (`algo=sft`)
       curves:
         val/loss: {panel: Loss, label: validation, position: 2}
 
   Responses:
-    - names: [reward, reward/PART, reward/failed, reward/PART/failed]
-      meaning: >-
-        mean reward, and that of each part; share of the responses for which the function failed
+    - names: [reward, reward/PART]
+      meaning: mean reward without unverifiable responses, and the unweighted mean of each part
       curves:
         reward: {panel: Reward, label: training, position: 2}
         reward/PART: {panel: Parts of the reward, label: "{}", omit: reward/failed}
+    - names: [reward/failed, reward/PART/failed]
+      meaning: >-
+        share of the responses on which a reward function raised an error, timed out or returned an
+        invalid value
     - names: [accept_rate]
       meaning: share of correct responses
       curves:
         accept_rate: {panel: Accuracy, label: training, position: 2}
-    - names: [unverifiable, unverifiable/gold]
-      meaning: >-
-        share of the responses whose reward does not count, and of those whose reference answer
-        cannot be read
+    - names: [unverifiable]
+      meaning: share of the responses that could not be scored
       curves:
         unverifiable: {panel: No training signal, label: unverifiable responses, position: 4}
+    - names: [unverifiable/gold]
+      meaning: share of the responses whose reference answer cannot be parsed
     - names: [truncated]
       meaning: share of the responses that reached the length limit
       curves:
@@ -123,10 +133,10 @@ sections:
       curves:
         length/mean: {panel: Response length, label: training, position: 2}
         length/max: {panel: Longest response, label: Longest response}
-    - names: [num_rollouts, num_groups, budget/min, budget/mean, budget/max]
-      meaning: >-
-        number of responses; number of prompts that got a response; responses per such prompt.
-        Prompts that got none are in `budgets/`, and the terminal counts them
+    - names: [num_rollouts, num_groups]
+      meaning: number of responses, and number of prompts that got a response
+    - names: [budget/min, budget/mean, budget/max]
+      meaning: responses per prompt, without prompts that got none
       curves:
         budget/max: {panel: Responses per prompt, label: maximum, position: 1}
         budget/mean: {panel: Responses per prompt, label: mean, position: 2}
@@ -138,8 +148,8 @@ sections:
         - source/NAME/response_share
         - source/NAME/token_share
       meaning: >-
-        of each source of a [mixture](mixtures.md): mean reward, share of correct responses, mean
-        length; its share of the step's responses and tokens
+        for each source of a [mixture](mixtures.md): mean reward, accuracy, mean length, and the
+        source's share of the step's responses and tokens
       curves:
         source/NAME/accept_rate: {panel: Training accuracy by source, label: "{}"}
         source/NAME/reward: {panel: Reward by source, label: "{}", position: 1}
@@ -147,47 +157,50 @@ sections:
         source/NAME/response_share: {panel: Responses by source, label: "{}"}
         source/NAME/token_share: {panel: Tokens by source, label: "{}"}
     - names: [rounds]
-      meaning: generation rounds of the step
-    - names: [degenerate_groups, single_groups]
-      meaning: >-
-        share of the prompts whose responses all have the same reward, which train nothing under
-        GRPO; share with a single response
+      meaning: number of generation rounds in the step
+    - names: [degenerate_groups]
+      meaning: share of the groups whose rewards are all equal. GRPO learns nothing from them
       curves:
         degenerate_groups:
           {panel: No training signal, label: groups with equal rewards, position: 2}
+    - names: [single_groups]
+      meaning: share of the groups with a single response
     - names: [wasted_tokens]
       meaning: share of the tokens that did not train or had an advantage of 0
       curves:
         wasted_tokens: {panel: No training signal, label: tokens without advantage, position: 1}
     - names: [near_ties]
-      meaning: tokens that rounding may have decided (`engine=transformers`)
+      meaning: >-
+        number of tokens sampled so close to the boundary between two tokens that rounding could
+        change the choice (`engine=transformers`)
     - names: [pilot/accept_rate]
       meaning: share of correct pilots
       curves:
         pilot/accept_rate: {panel: Accuracy, label: pilots, position: 3}
     - names: [plan/rank_correlation]
       meaning: >-
-        rank correlation between the accept rates that the sampler predicted and those observed.
-        Near 0, budgets are outdated or their estimates are noise
+        rank correlation between the accept rates that the sampler predicted and the observed ones.
+        Near 0, the predictions are outdated or noise
     - names: [plan/gain]
       meaning: >-
-        with `sampler=auto`: how many times fewer tokens the same progress takes with the chosen
-        prompts than with all, estimated from about 20 steps ([formulas.md](formulas.md) 9.6)
+        the saving that `sampler=auto` estimates from about 20 steps. 2 means that its prompts need
+        half as many tokens for the same progress as all prompts would ([formulas.md](formulas.md)
+        9.6)
       curves:
         plan/gain: {panel: Gain from the choice of prompts, label: estimate}
     - names: [partial/unfinished, partial/waiting]
       meaning: >-
-        with [partial rollouts](long_responses.md): responses that go on in the next step; those
-        that have ended and wait for their group
-    - names: [partial/old_tokens, partial/mean_age, partial/max_age]
-      meaning: >-
-        share of the step's tokens that older weights have sampled; optimizer steps since a token
-        was sampled, mean and maximum
+        with [partial rollouts](long_responses.md): number of responses that continue in the next
+        step, and number of finished responses that wait for their group
+    - names: [partial/old_tokens]
+      meaning: share of the step's tokens that were sampled with older weights
+    - names: [partial/mean_age, partial/max_age]
+      meaning: optimizer steps since a token was sampled
     - names: [curriculum/level]
-      meaning: highest level that is trained on
+      meaning: highest [level of difficulty](tasks.md#rising-difficulty) that the run trains on
     - names: [tools/...]
       meaning: >-
-        [tools.md](tools.md#output)
+        [metrics of tools](tools.md#output)
       curves:
         tools/turns: {panel: Turns and calls, label: turns, position: 1}
         tools/calls: {panel: Turns and calls, label: calls, position: 2}
@@ -196,7 +209,7 @@ sections:
         tools/seconds: {panel: Time in tools, label: mean}
     - names: [agent/...]
       meaning: >-
-        [agents.md](agents.md#output)
+        [metrics of agents](agents.md#output)
       curves:
         agent/errors: {panel: Aborted episodes, label: errors, position: 1}
         agent/limit_reached: {panel: Aborted episodes, label: at a limit, position: 2}
@@ -209,8 +222,8 @@ sections:
         loss: {panel: Loss, label: training, position: 1}
     - names: [entropy]
       meaning: >-
-        entropy of the policy at the tokens that train; estimated for [responses without a
-        gradient](#responses-without-a-gradient)
+        entropy of the policy. For [responses without a gradient](#responses-without-a-gradient), it
+        is estimated from the engine's log-probs
       curves:
         entropy: {panel: Entropy, label: policy}
     - names: [approx_kl]
@@ -221,8 +234,9 @@ sections:
         approx_kl: {panel: KL, label: within a rollout step, position: 1}
     - names: [step_kl, step_entropy]
       meaning: >-
-        KL divergence between the policy before and after a rollout step, and its entropy before,
-        on a few responses; only in [measured steps](choosing.md#automatic-learning-rate)
+        KL divergence between the policy before and after a rollout step, and the entropy before the
+        step. rlzoo [measures](choosing.md#automatic-learning-rate) both on a few responses, in some
+        steps
       curves:
         step_kl: {panel: KL, label: of a whole rollout step, position: 3}
     - names: [ref_kl]
@@ -231,22 +245,26 @@ sections:
         ref_kl: {panel: KL, label: to the initial model, position: 2}
     - names: [clip_fraction, clip_fraction/low, clip_fraction/high]
       meaning: >-
-        share of the tokens with a gradient whose probability ratio is clipped, and of those at each
-        side
+        share of the tokens with a gradient whose probability ratio is clipped: in all, at the lower
+        bound, and at the upper bound
       curves:
         clip_fraction/high: {panel: Clipped, label: above, position: 1}
         clip_fraction/low: {panel: Clipped, label: below, position: 2}
         clip_fraction: {panel: Clipped, label: both, position: 3}
     - names: [divergence]
       meaning: divergence from the teacher (`algo.divergence`)
-    - names: [dpo/accuracy, dpo/margin, dpo/chosen_log_ratio, dpo/rejected_log_ratio]
+    - names: [dpo/chosen_log_ratio, dpo/rejected_log_ratio]
       meaning: >-
-        Iterative DPO: share of pairs with the better response ahead; difference of both log-ratios
-        to the reference; each of them
+        Iterative DPO: log-ratio of policy to reference, for the chosen and the rejected response
+    - names: [dpo/accuracy, dpo/margin]
+      meaning: >-
+        share of the pairs whose chosen log-ratio is higher, and the difference of the log-ratios
+        times `algo.beta`
     - names: [value/loss, value/mean, value/clip_fraction]
-      meaning: the critic of PPO
+      meaning: >-
+        PPO's critic: its loss, its mean prediction, and the share of tokens whose value is clipped
     - names: [grad_norm, grad_norm/critic]
-      meaning: gradient norm before clipping, mean over the updates
+      meaning: gradient norm before clipping, averaged over the updates that were not skipped
       curves:
         grad_norm: {panel: Gradient norm, label: policy, position: 1}
         grad_norm/critic: {panel: Gradient norm, label: critic, position: 2}
@@ -254,64 +272,68 @@ sections:
       meaning: learning rate of the last update
     - names: [policy_version]
       meaning: optimizer steps that the generating policy had been trained with
-    - names:
-        - logprob_gap/mean
-        - logprob_gap/p99
-        - logprob_gap/max
-        - logprob_gap/far
-        - logprob_gap/not_finite
+    - names: [logprob_gap/mean, logprob_gap/p99, logprob_gap/max]
       meaning: >-
-        [difference](engines.md#log-prob-mismatch-between-engine-and-trainer) between the log-probs
-        of trainer and engine: mean, 99th percentile, maximum, share above 0.1, number without a
-        finite one. After the first step, at tokens with a gradient
+        absolute [difference](engines.md#log-prob-mismatch-between-engine-and-trainer) between the
+        trainer's and the engine's log-prob of a token. After the first step, rlzoo compares only
+        log-probs that training needs anyway
       curves:
         logprob_gap/mean: {panel: Log-prob mismatch of engine and trainer, label: mean, position: 1}
         logprob_gap/p99: {panel: Log-prob mismatch of engine and trainer, label: p99, position: 2}
+    - names: [logprob_gap/far, logprob_gap/not_finite]
+      meaning: share of these differences above 0.1, and number of those that are NaN or infinite
     - names: [lag/...]
       meaning: >-
-        the same with `pipeline=one_step`, where the weights have changed since generation;
-        `lag/updates` is the number of updates between them
+        with `pipeline=one_step`: `lag/updates` counts the optimizer steps between generation and
+        training. If there were any, `lag/logprob_gap/...` replaces `logprob_gap/...`
 
   Time of the step, in seconds:
     - names: [time/sampling/STREAM]
       meaning: generation. A stream is `train`, `pilot` or `val`
     - names: [time/verifying/STREAM]
       meaning: >-
-        wait for the reward after the last response: responses are scored while others are generated
+        waiting for rewards after generation has ended. Scoring that overlaps with generation does
+        not count
     - names: [time/sampling, time/verifying]
-      meaning: the same two times, in runs that do not record them by stream
+      meaning: generation and rewards of all streams, in run directories of early versions
     - names: [time/gathering/STREAM]
-      meaning: exchange of responses between ranks, which includes waiting for the slowest
-    - names: [time/scoring, time/teacher]
-      meaning: log-probs of policy and reference; those of a teacher
+      meaning: exchanging responses between ranks, including the wait for the slowest rank
+    - names: [time/scoring]
+      meaning: computing advantages, and log-probs of the policy and the reference model
+    - names: [time/teacher]
+      meaning: computing a teacher's log-probs
     - names: [time/training]
       meaning: updates
     - names: [time/policy_change]
-      meaning: the passes for `step_kl`
+      meaning: measuring `step_kl`
     - names: [time/rehearsal]
-      meaning: on a GPU, the [rehearsal](scale.md#running-out-of-memory) of the largest update
+      meaning: >-
+        on a GPU, [testing](scale.md#running-out-of-memory) before the first step whether the
+        largest microbatch fits
     - names: [time/planning]
-      meaning: the sampler's choice of budgets, with GVM's gradient norms
+      meaning: setting budgets, including GVM's gradient norms
     - names: [time/weight_sync, time/engine_start]
       meaning: copying new weights to the engine; starting the engine
     - names: [time/offload]
       meaning: moving the trainer to [host memory](scale.md#the-trainer-in-host-memory) and back
     - names: [time/checkpointing, time/validating, time/other]
-      meaning: checkpoints; validation loss (`algo=sft`); everything else
+      meaning: saving checkpoints; computing `val/loss` (`algo=sft`); everything else
     - names: [time/waiting/ahead]
-      meaning: with `pipeline=one_step`, wait for responses that are generated during training
+      meaning: with `pipeline=one_step`, waiting for responses that are generated during training
     - names: [time/seconds]
       meaning: seconds since the start of the run, summed over resumes
     - names: [time/tokens_per_second]
-      meaning: training tokens over the generation time of the slowest rank
+      meaning: tokens of the step's responses, divided by the generation time of the slowest rank
       curves:
         time/tokens_per_second: {panel: Speed, label: sampling}
-    - names: [time/training_tflops, time/mfu]
+    - names: [time/training_tflops]
       meaning: >-
-        useful TFLOP/s of each device in training; their share of the GPU's peak in half precision,
-        or of `callbacks.rollout_log.peak_tflops`. Useful is one forward and one backward pass over
-        real tokens, with half of attention and the output layer only at response tokens. Unknown
-        for models with experts or sliding windows
+        TFLOP/s of each device during updates, without padding and recomputation. Missing for models
+        with experts or sliding-window layers
+    - names: [time/mfu]
+      meaning: >-
+        `time/training_tflops` divided by the GPU's peak in half precision, or by
+        `callbacks.rollout_log.peak_tflops`
 
   Cost:
     - names: [responses, tokens]
@@ -320,42 +342,48 @@ sections:
         train. `limits.max_responses` and `limits.max_tokens` apply to these counts
     - names: [responses/STREAM, tokens/STREAM]
       meaning: >-
-        for each stream: `train`, `pilot`, `val`, `ahead` for responses that are generated but
-        not yet used, and `stored` for those that an algorithm trains on again. A pilot moves to
-        `train` in the step that trains on it
+        responses and tokens of each stream: `train`, `pilot`, `val`, `ahead` (generated in advance,
+        not yet used), `stored` (trained on again by the algorithm) and `replay` (read with
+        `replay=`). Once a pilot trains, it counts under `train` instead
     - names: [decoding_steps]
       meaning: >-
-        sequential decoding steps of training and pilots: the most new tokens of a response, summed
-        over generation rounds. An engine that cannot decode all its responses at once needs more
+        sequential decoding steps for training and pilots. Each generation round adds the new tokens
+        of its longest response. An engine that cannot decode all responses at once needs more steps
     - names: [rescored_responses]
       meaning: >-
-        responses that a reward for whole groups scored again, because their group had changed
+        responses that a [reward of whole groups](rewards.md#groups) scored again because their
+        group had changed
     - names: [reread_tokens]
       meaning: >-
         with partial rollouts: tokens of prompts and unfinished responses that the engine read again
     - names: [read_tokens/STREAM]
       meaning: tokens that the policy read from tools
-    - names: [updates, skipped/REASON]
+    - names: [updates]
+      meaning: optimizer steps, without skipped ones
+    - names: [skipped/REASON]
       meaning: >-
-        optimizer steps, and those that were skipped: `empty` (no gradient) or `non_finite`
+        optimizer steps skipped because the gradient was 0 (`empty`), or NaN or infinite
+        (`non_finite`)
     - names: [fate/credit, fate/no_credit, fate/filtered]
       meaning: >-
-        training tokens with an advantage, with an advantage of 0, and those that did not train
+        generated tokens that trained with a nonzero advantage (`credit`), trained with an advantage
+        of 0 (`no_credit`), or were left out (`filtered`)
     - names: [fate/unfinished]
       meaning: >-
-        with partial rollouts: tokens of groups that have not ended. At the end of a run, these have
-        never trained
+        with partial rollouts: tokens of unfinished groups, which have not trained yet
     - names: [out_of_memory]
       meaning: >-
         how often the trainer [ran out of memory](scale.md#running-out-of-memory) and repeated its
-        work. The tokens of the dropped work count in full
+        work. The token counts include the dropped work in full
     - names: [hints/too_long]
-      meaning: responses that are too long to learn from a [hint](distillation.md)
+      meaning: >-
+        responses that got no teacher, because they exceed the model's context with the
+        [hint](distillation.md) in their prompt
     - names: [forward/PHASE, backward/PHASE]
       meaning: >-
         tokens in forward and backward passes of the trainer's models, prompts included. In
-        `training`, responses that share a prompt count it once
+        `training`, a prompt that several responses share in one pass counts once
     - names: [saved/training]
       meaning: >-
-        tokens that needed no pass, because their response had no advantage or their prompt was
-        shared
+        tokens that needed no forward pass, because their response had no advantage or their prompt
+        was shared
