@@ -6,7 +6,7 @@
 #   python  what a program with a Trainer sets; by default the argument that `to` names
 #   trl_trainer  arguments of GRPOTrainer, which only a program has
 Steps:
-  - {trl: num_generations, verl: rollout.n, to: datamodule.responses_per_prompt=VALUE, note: "the mean, if the sampler varies it"}
+  - {trl: num_generations, verl: rollout.n, to: datamodule.responses_per_prompt=VALUE, note: "the mean number, if the sampler gives prompts different budgets"}
   - {trl: generation_batch_size, to: datamodule.responses_per_step=VALUE, note: "responses of a rollout step, over all processes"}
   - trl: per_device_train_batch_size gradient_accumulation_steps
     verl: data.train_batch_size data.gen_batch_size
@@ -19,9 +19,9 @@ Steps:
   - {trl: num_iterations, verl: actor.ppo_epochs, to: algo.passes=VALUE}
   - verl: actor.ppo_micro_batch_size_per_gpu actor.ppo_micro_batch_size actor.ppo_max_token_len_per_gpu actor.use_dynamic_bsz rollout.log_prob_micro_batch_size_per_gpu rollout.log_prob_max_token_len_per_gpu rollout.log_prob_use_dynamic_bsz ref.log_prob_micro_batch_size_per_gpu ref.log_prob_max_token_len_per_gpu ref.log_prob_use_dynamic_bsz
     to: algo.tokens_per_microbatch
-    note: "tokens; by default what fits into memory. It does not change the gradient"
-  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'sizes.max_responses=${passes:VALUE}'", note: "`${passes:5}` for five passes over the data. An epoch of `trainer.max_epochs` has `datamodule.prompts_per_epoch` prompts", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
-  - {trl: max_steps, to: limits.max_updates=VALUE, note: "or `limits.max_responses`, `limits.max_tokens`, `limits.max_seconds`", python: 'Trainer(max_steps=...)'}
+    note: "counts tokens, not responses. The default is what fits into memory, and the value does not change the gradient"
+  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'sizes.max_responses=${passes:VALUE}'", note: "the value `${passes:5}` means five passes over the data. `trainer.max_epochs` counts epochs of `datamodule.prompts_per_epoch` prompts instead", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
+  - {trl: max_steps, to: limits.max_updates=VALUE, note: "counts optimizer steps. `limits.max_responses`, `limits.max_tokens` and `limits.max_seconds` also end a run", python: 'Trainer(max_steps=...)'}
   - {verl: trainer.total_training_steps, to: limits.max_responses, note: "verl's steps × `datamodule.responses_per_step`"}
 Loss:
   - trl: loss_type
