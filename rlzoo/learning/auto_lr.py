@@ -3,6 +3,10 @@
 The change is KL(policy before || policy after) per token, and its target a share of the entropy.
 The KL grows with the square of the rate. So the rate starts low, jumps by the square root of
 target / KL until it is near the target, and then follows it slowly, since each KL is noisy.
+
+That does not hold for a policy that is nearly deterministic. Its softmax is saturated, so it has
+hardly any gradient and shows hardly any KL, up to a rate that ruins it in one step. While a policy
+is in that state, the rate can only fall.
 """
 
 from __future__ import annotations
@@ -26,6 +30,8 @@ SEARCH_FACTORS = (0.2, 10.0)  # bounds of one change of the rate during the sear
 FOLLOW_FACTORS = (0.5, 1.3)  # and after it
 BLIND_FACTOR = 3.0  # of the search, while the KL is smaller than that of rounding
 FOLLOW_GAIN = 0.5  # share of a correction that is made after the search, on a log scale
+DETERMINISTIC_BELOW = 0.1  # nats of entropy of a whole response
+MIN_ENTROPY = 0.01  # nats per token that the target of a nearly deterministic policy assumes
 
 
 class PolicyChange(NamedTuple):
@@ -34,6 +40,17 @@ class PolicyChange(NamedTuple):
     kl: float  # without `rounding`
     entropy: float  # before the step
     rounding: float = 0.0  # the KL that rounding alone shows
+    is_deterministic: bool = False  # see `is_nearly_deterministic`
+
+
+def is_nearly_deterministic(response_entropy: float) -> bool:
+    """Whether a policy gives the same response to a prompt about nine times in ten, or more often.
+
+    Args:
+        response_entropy: summed over the tokens of a response, so that a long response with a
+            single uncertain token does not count as certain.
+    """
+    return response_entropy < DETERMINISTIC_BELOW
 
 
 def target_share(rollout_step: int, length: float) -> float:
@@ -67,10 +84,16 @@ class AutoLR:
 
     lr: float = START_LR
     is_searching: bool = True
+    deterministic_steps: int = 0  # in which the rate could not rise
 
     def update(self, change: PolicyChange, share: float, schedule: float) -> None:
         """Corrects the rate after a rollout step; see `lr_correction`."""
         if schedule == 0 or not math.isfinite(change.kl + change.entropy):
+            return
+        if change.is_deterministic:
+            self.deterministic_steps += 1
+            change = change._replace(entropy=max(change.entropy, MIN_ENTROPY))
+            self.lr *= clamp(lr_correction(change, share, schedule), SEARCH_FACTORS[0], 1.0)
             return
         correction = lr_correction(change, share, schedule)
         if change.kl < change.rounding:

@@ -4,6 +4,7 @@ A few responses of the step pass through the policy before and after its updates
 tokens the whole distributions are compared, which is far less noisy than the sampled tokens alone.
 """
 
+import logging
 import math
 
 import torch
@@ -11,7 +12,14 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.learning.auto_lr import AutoLR, PolicyChange, peak_lr, set_peak_lr, target_share
+from rlzoo.learning.auto_lr import (
+    AutoLR,
+    PolicyChange,
+    is_nearly_deterministic,
+    peak_lr,
+    set_peak_lr,
+    target_share,
+)
 from rlzoo.learning.pieces import Entry, entry_rows
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.learning.traits import updates_per_step
@@ -23,12 +31,15 @@ from rlzoo.models.vocabulary import full_precision, transform_of
 from rlzoo.ranks import all_gather, world
 from rlzoo.types import RolloutBatch, Rollouts, collate
 
+log = logging.getLogger(__name__)
+
 MAX_RESPONSES = 16
 MAX_POSITIONS = 512  # of all of them: 0.3 GB with 152,000 tokens in the vocabulary
 TOKENS_PER_MEASURED = 32  # that a run reads or generates for each one that it measures at
 MAX_INTERVAL = 16  # rollout steps between two measurements
 MEASUREMENTS_PER_DOUBLING = 4  # of the steps so far, at least, with an automatic rate
 HEAD_ROWS = 8192  # that are converted to float32 at once
+WARNING_STEPS = 4  # of a nearly deterministic policy, at which the search reports that it waits
 MEASURING = "the measurement of step_kl"
 
 
@@ -59,6 +70,15 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
     return step % power_of_two == 0
 
 
+def trained_entropy(rollouts: Rollouts) -> float:
+    """The entropy of a whole response, estimated from the log-probs of the responses that train."""
+    trained = rollouts.with_stored or rollouts
+    logprobs = trained.engine_logprobs
+    masks = trained.masks
+    surprisals = [-float(logprobs[i][masks[i]].sum()) for i in trained.forward_indices]
+    return sum(surprisals) / max(len(surprisals), 1)
+
+
 def apply_auto_lr(algo: PolicyAlgorithm) -> None:
     """Gives the optimizer the automatic rate, if there is one, before a rollout step."""
     if algo.auto_lr is not None:
@@ -78,8 +98,8 @@ class ChangeMeter:
         self.algo = algo
         self.rollouts = rollouts
         self.repeat = repeat
-        length = float(rollouts.lengths.double().mean())
-        self.share = target_share(rollouts.rollout_step + 1, length)
+        self.length = float(rollouts.lengths.double().mean())
+        self.share = target_share(rollouts.rollout_step + 1, self.length)
         indices = measured_indices(rollouts)
         by_rank = scoring_batches(
             rollouts, indices, algo.tokens_per_microbatch, algo.logprob_passes.pads
@@ -112,9 +132,24 @@ class ChangeMeter:
             return {}
         kl = max(self.repeat(MEASURING, self.divergence) - self.rounding, 0.0)
         if self.algo.auto_lr is not None:
-            change = PolicyChange(kl, self.entropy, self.rounding)
-            self.algo.auto_lr.update(change, self.share, self.schedule)
+            self.steer(self.algo.auto_lr, kl)
         return {"step_kl": kl, "step_entropy": self.entropy}
+
+    def steer(self, auto_lr: AutoLR, kl: float) -> None:
+        """Corrects the rate. A small KL means a small rate only if the policy is uncertain both of
+        the responses that give the gradient and of those that show the change."""
+        entropies = trained_entropy(self.rollouts), self.entropy * self.length
+        is_deterministic = any(map(is_nearly_deterministic, entropies))
+        change = PolicyChange(kl, self.entropy, self.rounding, is_deterministic)
+        auto_lr.update(change, self.share, self.schedule)
+        is_waiting = is_deterministic and auto_lr.is_searching
+        if is_waiting and auto_lr.deterministic_steps == WARNING_STEPS and world()[0] == 0:
+            log.warning(
+                f"lr=auto does not raise the learning rate above {auto_lr.lr:.1g}, since the policy"
+                " is nearly deterministic: it would show no change up to a rate that ruins it."
+                f" Raise temperature={self.algo.temperature:g}, use harder questions, or set lr to"
+                " a number."
+            )
 
     def measure_start(self) -> tuple[Tensor, float]:
         """The distributions in host memory, and their mean entropy."""

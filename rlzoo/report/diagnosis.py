@@ -10,7 +10,13 @@ from typing import Literal, NamedTuple
 import pyarrow.parquet as pq
 
 from rlzoo.incentives.analysis import CAUTION
-from rlzoo.learning.auto_lr import PolicyChange, clamp, lr_correction, target_share
+from rlzoo.learning.auto_lr import (
+    PolicyChange,
+    clamp,
+    is_nearly_deterministic,
+    lr_correction,
+    target_share,
+)
 from rlzoo.logs.panels import phase_columns
 from rlzoo.report.incentives import Z_95, explain, find_conflict
 from rlzoo.report.runs import Run, damage, numbered_files
@@ -222,10 +228,12 @@ def learning_rate(run: Run) -> Iterator[Finding]:
     names = "step_kl", "step_entropy", "rollout_step", "length/mean"
     shares = []
     targets = []
+    response_entropies = []
     for kl, entropy, step, length in zip(*(run.metrics.get(x, []) for x in names), strict=False):
         if kl is not None and entropy and step and length:
             shares.append(kl / entropy)
             targets.append(target_share(int(step), length))
+            response_entropies.append(entropy * length)
     rates = run.values("lr")
     if not shares or not rates or run.config.get("lr") == "auto":
         return
@@ -238,10 +246,11 @@ def learning_rate(run: Run) -> Iterator[Finding]:
     )
     fix = f"Try lr={median(rates) * clamp(correction, 0.1, 10):.1g}, or lr=auto."
     is_harmed = has_fallen(run) and not is_reward_at_fault(run)
+    is_deterministic = is_nearly_deterministic(median(response_entropies))
     if correction < (SUSPECT_CORRECTION if is_harmed else SOUND_CORRECTIONS[0]):
         level: Literal["bad", "watch"] = "bad" if is_harmed else "watch"
         yield Finding(level, "The learning rate may be too high", evidence, fix)
-    elif correction > SOUND_CORRECTIONS[1]:
+    elif correction > SOUND_CORRECTIONS[1] and not is_deterministic:
         yield Finding("watch", "The learning rate may be too low", evidence, fix)
 
 

@@ -64,6 +64,20 @@ def test_target_is_never_below_the_rounding():
     assert auto.lr == START_LR
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_rate_of_a_deterministic_policy_falls_only_for_a_real_change(seed):
+    rng = random.Random(seed)
+    for _ in range(100):
+        auto = AutoLR(is_searching=rng.random() < 0.5)
+        entropy = 10 ** rng.uniform(-14, -2)
+        noise = rng.choice([0.0, 10 ** rng.uniform(-17, -6)])
+        rounding = rng.choice([0.0, 1e-7])
+        auto.update(PolicyChange(noise, entropy, rounding, is_deterministic=True), TARGET, 1.0)
+        assert auto.lr == START_LR
+        auto.update(PolicyChange(0.1, entropy, rounding, is_deterministic=True), TARGET, 1.0)
+        assert auto.lr < START_LR
+
+
 def warm_up_then_cosine(optimizer):
     parts = [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, 9)]
     return lr_scheduler.SequentialLR(optimizer, parts, [5])

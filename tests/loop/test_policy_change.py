@@ -1,15 +1,17 @@
 """`step_kl`, and runs with `lr="auto"`."""
 
 import copy
+import json
 from dataclasses import replace
 
 import pandas as pd
 import pytest
 import torch
 
+import rlzoo
 from rlzoo import GRPO, PPO
 from rlzoo.learning.auto_lr import START_LR, AutoLR
-from rlzoo.loop.policy_change import is_measured, measured_indices
+from rlzoo.loop.policy_change import is_measured, measured_indices, trained_entropy
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
 from tests.lightning_table.programs import fit, make_algo, make_data, weights
@@ -81,6 +83,40 @@ def test_steps_that_leave_the_policy_unchanged_keep_the_rate(tmp_path):
     fit(tmp_path, algo=without_signal, data=make_data(temperature=1e-4))
     assert without_signal.ledger.updates == 0
     assert frozen.auto_lr == without_signal.auto_lr == AutoLR()
+
+
+def test_entropy_is_that_of_the_generated_tokens_of_the_responses_that_train():
+    rollouts = recorded_rollouts()  # each token has a log-prob of -1
+    rollouts.generated = [torch.arange(size) % 2 == 0 for size in rollouts.sizes]
+    rollouts.needs_forward = rollouts.correct
+    expected = rollouts.lengths[rollouts.correct].double().mean()
+    assert trained_entropy(rollouts) == pytest.approx(float(expected))
+
+
+@pytest.fixture(scope="module")
+def sure_policy(tmp_path_factory):
+    """Settings for a policy that has learnt 20 sums by heart."""
+    folder = tmp_path_factory.mktemp("sure")
+    rows = [{"question": f"What is {i} + 7?", "answer": str(i + 7)} for i in range(10, 30)]
+    solutions = [row | {"solution": rf"\boxed{{{row['answer']}}}"} for row in rows]
+    (folder / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    common = {"num_threads": 1, "logger": "csv", "report": False, "checkpoint_every": 1000}
+    sizes = {"max_updates": 150, "updates_per_step": 150, "batch_size": 8, "lr": 1e-3}
+    model = rlzoo.train(algo="sft", data=solutions, run_dir=folder / "sft", **common | sizes)
+    sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
+    sizes |= {"updates": 2, "max_response_tokens": 24, "max_responses": 112, "val_every": 0}
+    inputs = {"model": model, "data": rows, "data.val_path": str(folder / "rows.jsonl")}
+    return common | sizes | inputs | {"sampler": "uniform", "engine": "transformers"}
+
+
+@pytest.mark.parametrize("algo, temperature", [("raft", 0.5), ("raft_pp", 0.3), ("reinforce", 0.5)])
+def test_policy_that_is_sure_keeps_its_accuracy(algo, temperature, sure_policy, tmp_path):
+    settings = sure_policy | {"lr": "auto", "temperature": temperature, "val_responses": 1}
+    metrics = rlzoo.train(algo=algo, run_dir=tmp_path / "run", **settings).metrics
+    first, last = metrics["val/avg_at_1"].dropna()
+    assert last >= first > 0.8
+    assert metrics["lr"].max() <= 1e-4
+    assert (tmp_path / "run/log.txt").read_text().count("nearly deterministic") == 1
 
 
 def test_trainer_resumes_with_the_same_rates(tmp_path):

@@ -24,3 +24,9 @@ def test_twice_the_automatic_rate_is_too_high_only_if_the_score_falls(final, lev
     metrics |= {"val/avg_at_8": [0.3, final], "val/stderr": [0.02, 0.02], "updates": [0, 16]}
     findings = learning_rate(Run(Path("run"), {"lr": 1e-4}, {}, {}, metrics))
     assert [x.level for x in findings] == levels
+
+
+def test_a_deterministic_policy_is_not_told_to_raise_its_rate():
+    metrics = {"lr": [1e-4], "step_kl": [0.0], "step_entropy": [1e-4]}
+    metrics |= {"rollout_step": [4], "length/mean": [25]}
+    assert not [*learning_rate(Run(Path("run"), {"lr": 1e-4}, {}, {}, metrics))]
