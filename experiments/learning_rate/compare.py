@@ -16,6 +16,8 @@ import pandas as pd
 from lightning import LightningModule, Trainer
 
 import rlzoo
+from experiments.learning_rate.products import products_summed_in_float32
+from experiments.learning_rate.stories import stays_on_topic, story_rows
 from experiments.sums.parts import ExpectedAccuracy
 from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.validation import Validation
@@ -28,6 +30,7 @@ class Bed(NamedTuple):
     rates: tuple[str, ...]  # the fixed ones
     settings: dict[str, Any]
     overrides: tuple[str, ...] = ()
+    score: str | None = None  # a column of metrics.csv in place of the accuracy
 
 
 class SampledAccuracy(Validation):
@@ -90,6 +93,21 @@ SENTIMENT = {
     "val_responses": 2,
     "max_responses": 320,
 }
+STORIES = {
+    "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "data": story_rows(),
+    "data.val_fraction": 0.2,
+    "val_prompts": 64,
+    "reward": stays_on_topic,
+    "trainer.precision": "bf16-mixed",
+    "prompts_per_epoch": 64,
+    "responses_per_prompt": 4,
+    "responses_per_step": 16,
+    "max_response_tokens": 160,
+    "updates": 2,
+    "val_responses": 1,
+    "max_responses": 256,
+}
 THREE_DIGITS = {"data.levels": [3], "max_response_tokens": 5}
 LONG_SOLUTIONS = {
     "data.families": ["products", "order_of_operations", "sums"],
@@ -120,6 +138,7 @@ BEDS = {
     "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "ppo": Bed(TINY_RATES, {"algo": "ppo"}),
     "iterative_dpo": Bed(TINY_RATES, {"algo": "iterative_dpo"}),
+    "stories": Bed(("1e-5", "3e-5", "1e-4"), STORIES, score="val/reward"),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
     "sums_long_run": Bed((), SUMS | {"max_responses": 5 * 1024, "val_every": 16}),
 }
@@ -131,9 +150,10 @@ def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     shutil.rmtree(run_dir, ignore_errors=True)  # of a run that has no row
     settings = COMMON | BEDS[bed].settings
     overrides = [f"lr={lr}", *BEDS[bed].overrides]
-    metrics = rlzoo.train(*overrides, seed=seed, run_dir=run_dir, **settings).metrics
+    with products_summed_in_float32():
+        metrics = rlzoo.train(*overrides, seed=seed, run_dir=run_dir, **settings).metrics
     seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
-    accuracy = 100 * metrics[f"val/avg_at_{settings['val_responses']}"]
+    accuracy = 100 * metrics[BEDS[bed].score or f"val/avg_at_{settings['val_responses']}"]
     late = metrics[len(metrics) // 2 :].reindex(columns=["lr", "step_kl", "step_entropy"])
     in_steps = seconds.filter(regex="train|scoring|weight_sync|policy_change").sum()
     return {
