@@ -57,6 +57,7 @@ class CISPO(GRPO):
     @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
+        """Returns the policy-gradient loss, weighted by the clipped and detached ratio."""
         return clipped_weight_loss(
             logprobs,
             batch.old_logprobs,

@@ -25,6 +25,7 @@ class GDPO(GRPO):
     """
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+        """Returns [N] advantages, for which each part of the reward is standardized separately."""
         failures = {*map(failure_column, rollouts.parts)}
         weights = {x: self.part_weights.get(x, 1.0) for x in rollouts.parts if x not in failures}
         parts = {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}

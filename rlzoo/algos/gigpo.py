@@ -52,6 +52,7 @@ class GiGPO(GRPO):
         self.turn_coef = turn_coef
 
     def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:  # type: ignore[override]
+        """Returns N x [L] advantages: each token has its episode's plus its turn's."""
         episodes = [turns or () for turns in rollouts.turns]
         has_states = any(turn.state is not None for turns in episodes for turn in turns)
         if rollouts.is_first and not has_states:

@@ -57,6 +57,7 @@ class GSPO(GRPO):
 
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
+        """Returns the clipped surrogate with one importance ratio for each response."""
         return sequence_clipped_surrogate_loss(
             logprobs,
             batch.old_logprobs,

@@ -27,6 +27,6 @@ class MaxRL(PolicyAlgorithm):
     smallest_group = 2
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
-        """[N]; 0 in groups whose mean reward is not positive."""
+        """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
         mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
         return torch.where(mean > 0, (rollouts.rewards - mean) / mean.clamp(min=1e-6), 0.0)

@@ -33,4 +33,5 @@ class RAFT(RAFTPlusPlus):
     @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
+        """Returns the negative log-likelihood times the advantage, without ratio and clip."""
         return policy_gradient_loss(logprobs, batch.advantages, batch.weights)

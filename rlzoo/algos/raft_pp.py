@@ -49,7 +49,9 @@ class RAFTPlusPlus(PolicyAlgorithm):
         )
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+        """Gives every response the advantage 1."""
         return torch.ones(len(rollouts))
 
     def select(self, rollouts: Rollouts) -> Tensor:
+        """Selects the correct responses."""
         return rollouts.correct

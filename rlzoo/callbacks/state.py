@@ -43,6 +43,10 @@ class Run:
     """Holds the cost counters, the inference engine, the metrics row being filled and the stop
     conditions.
 
+    A callback gets this object if it has a method `on_boundary(run, algo)`. The loop calls that
+    method on every rank after the updates of each step, before it logs the step and saves a
+    checkpoint. In RL, a validation that `rlzoo.callbacks.Validation` has scheduled comes first.
+
     Args:
         limits: stop conditions.
         ledger: counts responses, tokens, updates and seconds.
@@ -54,13 +58,14 @@ class Run:
             (`pipeline=one_step`).
 
     Attributes:
-        rollouts: of the rollout step in training.
-        partial: the groups of partial rollouts that have not ended.
-        pilots: that later rollout steps train on.
+        rollouts: the responses of the current rollout step; None in supervised training.
+        partial: the groups of partial rollouts that are still being generated.
+        pilots: the pilots that wait to be trained on in a later rollout step.
         offload: moves the trainer off its GPU while the engine is awake (`offload_trainer`).
-        row: columns of the current step for metrics.csv; every component may add some.
-        last_row: the row written last; on rank 0.
-        progress: rollout steps so far and in all, and the time left.
+        row: columns for the current step's row of metrics.csv; a callback may add its own. Training
+            metrics, such as `reward` and `loss`, are added after `on_boundary`.
+        last_row: the latest row that was written; only rank 0 has it.
+        progress: the rollout steps done, and estimates of their total and of the time left.
         received_signal: the name of the signal that asked this rank to stop.
         stop_requested: whether a callback has set `trainer.should_stop`.
         ended_by: the limit that ended the run; None while it continues.

@@ -25,7 +25,7 @@ class SDPO(OPSD):
     smallest_group = 2
 
     def hints(self, rollouts: Rollouts) -> list[Tensor | None]:
-        """[N] the first correct response of the group, but never the response itself."""
+        """Returns for each response the first other correct response of its group, or None."""
         groups = rollouts.group_ids.tolist()
         solutions = [solution_ids(rollouts, i) for i in range(len(rollouts))]
         hints = []

@@ -121,17 +121,17 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         environment: a name of conf/environment, or a class whose public methods are tools or
             that has Gymnasium's `reset` and `step`.
         agent: a function `agent(client, **row)` that calls the policy (docs/agents.md).
-        model: whose tokenizer and engine to use; None: those of the algorithm's policy.
+        model: the directory or hub name to build tokenizer and engine from; None: the algorithm's.
         trust_remote_code: whether that model may run its own code.
         prompts_per_epoch: prompts whose budgets are set together.
         responses_per_prompt: the mean budget; TRL's `num_generations`.
         responses_per_step: responses that one version of the policy generates, in whole groups.
-        refresh_every: rollout steps between two times that budgets are set; None: an epoch.
-        max_prompt_tokens: of the longest prompt.
-        max_response_tokens: of the longest response.
+        refresh_every: the sampler sets budgets every so many rollout steps; None: once per epoch.
+        max_prompt_tokens: the length limit of a prompt.
+        max_response_tokens: the length limit of a response.
         on_too_long: whether a longer prompt is an "error", or is dropped ("drop").
         on_overlap: "warn", "drop" or "error" for training prompts that are also in validation.
-        temperature: of sampling.
+        temperature: the sampling temperature.
         top_p: nucleus sampling; 1 samples from all tokens.
         top_k: samples from so many of the most probable tokens; 0 from all.
         allow_truncated_sampling: required for `top_p` and `top_k`: the trainer's log-probs are
@@ -144,14 +144,14 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         offload_trainer: whether the trainer's models and optimizer states move to host memory while
             the engine generates; "auto": if the run fits its GPU only that way.
         replay: a file or folder of recorded rollouts to train on instead of generating.
-        seed: of the order of prompts and of sampling; None: that of `seed_everything`, else 0.
-        settings: keys of the files that `data`, `reward`, `engine` and `environment` name, such as
+        seed: seeds the order of prompts and the sampling; None: `seed_everything`'s seed, or 0.
+        settings: further settings of the chosen data, reward, engine or environment, such as
             `question_column="problem"` or `**{"engine.tensor_parallel": 2}`.
 
     Attributes:
         rollout_step: rollout steps sampled in the run.
         budgets: responses of each prompt, by its id; None before they are set.
-        order: of the training prompts, and the position in it.
+        order: the order of the training prompts, and the run's position in it.
         resolved: the settings that `setup` has built the parts from; None before.
 
     Raises:
@@ -310,7 +310,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     allocator = renamed_attribute("sampler")
 
     def restrict(self, select: Callable[[Array], Array]) -> None:
-        """Trains only on the prompts whose indices `select` returns, of those that it gets."""
+        """Trains on fewer prompts: `select` gets all indices and returns those to keep."""
         self.order.select = select
 
     def check_replay(self, sampler: Sampler) -> None:
@@ -344,7 +344,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # Building
 
     def setup(self, stage: str) -> None:
-        """Builds what is named, for the Trainer's algorithm, and reads the prompts."""
+        """Builds tokenizer, reward and engine for the Trainer's algorithm, and loads the prompts.
+
+        Lightning calls it at the start of `fit`, `validate` and `test`. Parts that you passed as
+        objects are used as they are. An override must call `super().setup(stage)`.
+        """
         if self.needs_algorithm():
             trainer = cast(lightning.Trainer, self.trainer)
             self.connect(cast(Algorithm, trainer.lightning_module))
@@ -543,15 +547,15 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return f"the end of replay={self.replay}" if ended else None
 
     def train_dataloader(self) -> Iterable[Update]:
-        """The updates of an epoch, which the training loop makes on request."""
+        """Returns the updates of an epoch, which the loop generates on demand."""
         return self.trainer.lightning_module.loop.loader  # type: ignore
 
     def val_dataloader(self) -> Iterable[str]:
-        """One placeholder batch, since the engine answers all validation prompts at once."""
+        """Returns one placeholder batch, since the engine answers all prompts at once."""
         return self.trainer.lightning_module.loop.val_loader  # type: ignore
 
     def test_dataloader(self) -> Iterable[str]:
-        """One placeholder batch for all test prompts."""
+        """Returns one placeholder batch for all test prompts."""
         return self.val_dataloader()
 
     def teardown(self, stage: str) -> None:
@@ -570,6 +574,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return self.epoch
 
     def state_dict(self) -> dict[str, Any]:
+        """Returns the position in the data, the budgets and the sampler's state, for a checkpoint.
+
+        An override must include the result of `super().state_dict()`.
+        """
         return {
             "rollout_step": self.rollout_step,
             "fingerprint": self.fingerprint(),
@@ -584,8 +592,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
-        """Continues from a `state_dict`. With `exact=False` the optimizer starts anew, and the
-        validation prompts may differ."""
+        """Restores a `state_dict`, and raises a UserError if the data or its sizes have changed.
+
+        With `exact=False` (`resume=weights`), the validation prompts may differ. An override must
+        call `super().load_state_dict`.
+        """
         if not self._has_prompts and self.resolved is None:  # `load_from_checkpoint`
             self._saved_state = state
             return

@@ -70,7 +70,7 @@ class Sequences(NamedTuple):
 
 
 class Credit(NamedTuple):
-    """Advantages of a rollout step, and further targets of the loss."""
+    """What `compute_advantages` returns to pass further values to the loss, as `batch.NAME`."""
 
     advantages: Tensor | Sequence[Tensor]  # [N] of each rollout, or N x [L] of each token
     # name -> [N] or N x [L], such as the critic's returns
@@ -92,18 +92,27 @@ class DeclaredScores(dict[str, list["Tensor"]]):
 
 
 class RolloutBatch:
-    """A microbatch: the rollouts of one forward pass.
+    """A microbatch: the B responses of one forward pass, padded to T tokens.
 
-    Beside the tensors in ALWAYS it has a [B, T] float32 for each name in `Rollouts.scores` and
-    `Credit.targets`. A missing one raises an error: a default of 0 would be a log-prob of 1.
-    The loss also gets `rewards` (float32, before `shape_rewards`) and `correct` (bool). Like
-    `advantages` they are [B, T]: the value of a response on each of its tokens, and 0 elsewhere.
+    A loss usually reads these tensors, each [B, T]. `ALWAYS` lists those for the forward pass too.
 
-    A row is a whole episode, however many sequences it has. Only a forward pass needs to know them:
-    see `read_sequences`.
+    Attributes:
+        weights: the weight of each token in the loss; 0 on padding and on the replies of tools.
+        advantages: the advantage of each token.
+        rewards: the response's reward before `shape_rewards`, repeated for each generated token.
+        correct: bool, whether the response is correct, repeated for each generated token.
+        response_ids: the token ids of the responses.
+        response_mask: bool, True on the tokens that the policy generated.
+        engine_logprobs: the log-probs of the tokens in the inference engine.
 
-    It is no dataclass, since precision plugins cast the tensors of a dataclass to half precision.
-    A microbatch without rollouts has one row of weight 0, so that its loss has a gradient of 0.
+    It also has a [B, T] float32 tensor for each name in the algorithm's `scores`, such as
+    `old_logprobs`, and in `Credit.targets`. Reading any other name raises an error, because a
+    default of 0 would pass for a probability of 1.
+
+    A row is a whole episode, even if the episode has several sequences; `read_sequences` finds them
+    for a forward pass. A microbatch without responses has one row of weight 0, so that its loss has
+    a gradient of 0. The class is not a dataclass, since Lightning's precision plugins cast the
+    tensors of a dataclass to half precision.
 
     Raises:
         NoSuchScore: from reading a score that was not computed.

@@ -75,14 +75,28 @@ class StoredResponse(TypedDict):
 @renamed_arguments(sampler_logprobs="engine_logprobs")
 @dataclass
 class Rollouts:
-    """All rollouts of one rollout step, one round of pilots or one validation.
+    """All responses of one rollout step, one round of pilots or one validation.
 
     The responses to one prompt are its group; groups may differ in size. After generation every
     rank holds the same Rollouts in the same order, so that all ranks make the same decisions.
 
-    Each field is declared as a value of the step, of each response or of each token
-    (`rlzoo.types.fields`). Slicing, joining, the exchange between ranks, checkpoints, `store`,
-    microbatches and the rollout files follow from that.
+    These are the fields that hooks usually read, for N responses of L tokens each:
+
+    Attributes:
+        prompts: the distinct prompts, each with `question`, `answer`, `id` and `row`.
+        group_ids: [N] int64, the index of each response's prompt in `prompts`.
+        responses: N x [L] token ids, without the prompt.
+        engine_logprobs: N x [L] log-probs of these tokens in the inference engine.
+        rewards: [N] float32, the weighted sum of the reward's parts.
+        parts: if the reward has several parts, the [N] unweighted scores of each, by name.
+        truncated: [N] bool, whether the length limit cut the response off.
+        selected: [N] bool, the responses that train; None until the algorithm's `select` has run.
+        scores: N x [L] outputs of the trainer's models by name, such as "old_logprobs".
+        turns: for each episode, the calls of the policy; None for a plain response.
+
+    See also the properties `correct`, `lengths` and `masks`. The annotation of a field says whether
+    it has a value per step, per response or per token. `rlzoo.types.fields` uses that to slice,
+    join, send and save the field.
     """
 
     prompts: Annotated[list[Prompt], PerStep()]  # P, distinct
@@ -110,7 +124,7 @@ class Rollouts:
     # False if the reward is only a number, so that no response is called correct or wrong; a reward
     # of 1 or more still counts as correct for algorithms that need it
     has_verdicts: Annotated[bool, PerStep(combine=all)] = True
-    # The same of single sources
+    # The sources of a mixture whose reward is only a number
     sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
     num_near_ties: Annotated[int, StepTotal()] = 0  # tokens whose choice rounding errors may change
     # reward part -> responses on which it raised, timed out or returned an invalid value; they get
@@ -118,7 +132,7 @@ class Rollouts:
     failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
     # Responses whose reference answer cannot be parsed
     num_unparsed_references: Annotated[int, StepTotal()] = 0
-    # Of the slowest rank; 0 if nothing was generated
+    # Generation time of the slowest rank; 0 if nothing was generated
     sampling_seconds: Annotated[float, StepTotal()] = 0.0
     rounds: Annotated[int, PerStep()] = 1  # generation rounds of the rollout step
     replayed: Annotated[bool, PerStep()] = False  # read from a file instead of generated
@@ -149,7 +163,7 @@ class Rollouts:
     sampler_mask: Annotated[Tensor | None, PerResponse("bool", fill=True, temporary=True)] = None
     # [N] rollouts that train; set by `training_groups`
     selected: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
-    # Of prompts that training passes share; set by `prepare_updates`
+    # Prompt tokens that the training passes share between responses; set by `prepare_updates`
     shared_tokens: Annotated[int, PerStep()] = 0
     # [N] see `response_advantages`
     advantages: Annotated[
@@ -165,7 +179,7 @@ class Rollouts:
     ] = field(default_factory=dict)
     # [N] see `is_stored`; None: no response is
     stored_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column=None)] = None
-    # What has trained, if the algorithm added stored responses; set by `prepare_updates`
+    # The new and the stored responses together, if any were stored; set by `prepare_updates`
     with_stored: Annotated[Rollouts | None, PerStep(temporary=True)] = None
     # [N] the calls of the policy in each episode, in their order; None for a plain response
     turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
@@ -211,12 +225,12 @@ class Rollouts:
 
     @property
     def sizes(self) -> list[int]:
-        """[N] tokens of each response, with those that the policy did not generate."""
+        """[N] the length of each response, including the replies of tools."""
         return [response.numel() for response in self.responses]
 
     @property
     def lengths(self) -> Tensor:
-        """[N] int64, generated tokens of each response."""
+        """[N] int64, the number of tokens that the policy generated in each response."""
         import torch
 
         if self.generated is None:
@@ -225,7 +239,7 @@ class Rollouts:
 
     @property
     def masks(self) -> list[Tensor]:
-        """N x [L] bool, the tokens that the policy generated."""
+        """N x [L] bool, True on generated tokens and False on others, such as replies of tools."""
         import torch
 
         if self.generated is not None:
@@ -244,7 +258,7 @@ class Rollouts:
 
     @property
     def sources(self) -> list[str | None]:
-        """[N] the source of each response's prompt."""
+        """[N] the data set of a mixture that each response's prompt is from; None without one."""
         return [self.prompts[group].source for group in self.group_ids.tolist()]
 
     @property
@@ -269,7 +283,7 @@ class Rollouts:
 
     @property
     def comparable(self) -> bool:
-        """Whether the engine's log-probs are of the weights that the rollouts train first."""
+        """Whether the responses are on-policy: neither read from a file nor generated ahead."""
         return not self.replayed and self.lag == 0
 
     @property
@@ -294,7 +308,7 @@ class Rollouts:
         return len(self.prompt_ids(i)) + len(self.responses[i])
 
     def prompt_ids(self, i: int) -> Sequence[int]:
-        """The tokens of rollout i before its response; none if no turn of an episode read them."""
+        """The prompt tokens of rollout i; empty if it is an episode whose calls never read them."""
         turns = self.turns[i]
         if turns is not None and all(turn.context is not None for turn in turns):
             return ()
@@ -311,8 +325,11 @@ class Rollouts:
         return lengths or [self.num_tokens(i)]
 
     def store(self, i: int) -> StoredResponse:
-        """Response i for a later rollout step. Its tensors are copies, since a view would keep the
-        tokens of the whole step in memory and in checkpoints."""
+        """Returns response i as a dictionary, which `stored_responses` can return in a later step.
+
+        Its tensors are copies, since a view would keep the tokens of the whole step in memory and
+        in checkpoints.
+        """
         stored: dict[str, Any] = {"prompt_id": self.prompts[int(self.group_ids[i])].id}
         for name, declared in FIELDS.items():
             if declared.key:
