@@ -43,9 +43,13 @@ SAMPLING = ("temperature", "top_p", "top_k", "seed")  # parameters that the run 
 class Agent:
     """Runs a function for each episode, and records its calls of the policy.
 
-    Args: see conf/environment/agent.yaml.
-        target: `target(client, **row)`, which returns the final answer as text, or the reward as a
-            number. `client` is an `openai.OpenAI`, or an `openai.AsyncOpenAI` for an `async def`.
+    conf/environment/agent.yaml describes the arguments that are not listed here.
+
+    Args:
+        target: your function `target(client, **row)`. `client` is an `openai.OpenAI`, or an
+            `openai.AsyncOpenAI` for an `async def`. Return the final answer as text, or the reward
+            as a number. If it returns None, the reward is the sum of the rewards from
+            `set_reward`, or else the score of the policy's last answer.
     """
 
     tools: Mapping[str, Any] = {}  # an agent brings its own with each request

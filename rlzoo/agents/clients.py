@@ -52,10 +52,10 @@ def set_reward(
     """Gives one call of the policy a reward, a state, or both. Await it with `AsyncOpenAI`.
 
     Args:
-        client: that the agent has got.
-        reward: what the call has earned.
-        state: the situation in which the call began. `algo=gigpo` compares calls with equal states.
-        reply: the chat completion of the call, or its id; None for the latest call.
+        client: the client that rlzoo passed to your agent.
+        reward: the reward of the call.
+        state: the state of the task before the call. `algo=gigpo` compares calls with equal states.
+        reply: the chat completion that the call returned, or its id; None for the latest call.
     """
     body = {
         "id": getattr(reply, "id", reply),

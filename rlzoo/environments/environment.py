@@ -21,7 +21,11 @@ log = logging.getLogger(__name__)
 
 
 class Environment(ToolRunner):
-    """The tools of a policy, and its conversations with them; see `ToolRunner`."""
+    """Offers tools to the policy and runs its conversations with them.
+
+    Your own environment class needs no base class: `environment=MODULE.CLASS` passes it to this
+    class as `target`. `ToolRunner` describes the arguments.
+    """
 
     has_called = False  # whether a response has called a tool
     has_warned = False
@@ -30,14 +34,14 @@ class Environment(ToolRunner):
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
     ) -> None:
-        """Adds the tools to the prompts.
+        """Adds the descriptions of the tools to the prompts of a template.
 
         Args:
-            stop_ids: tokens that end an answer.
+            stop_ids: the tokens that end an answer.
 
         Raises:
-            UserError: the chat template has other arguments than in an earlier call, with which it
-                continues an answer differently.
+            UserError: this template would write tool results differently from a template that was
+                prepared earlier, because its chat template has other arguments.
         """
         options = template.options(tokenizer)
         if self.is_game:
@@ -83,7 +87,7 @@ class Environment(ToolRunner):
         """Ends processes that tools need."""
 
     def observe(self, prompt: Prompt) -> str | None:
-        """What `reset` adds to the question of a prompt, unless the prompt has it."""
+        """The text that `reset` adds to the question; calls `reset` if it is not yet known."""
         if prompt.observation is not None:
             return prompt.observation
         try:

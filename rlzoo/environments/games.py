@@ -36,7 +36,10 @@ class Game:
         self.rewards: list[float] = []
 
     def reset(self, **row: Any) -> str:
-        """Passes the column `seed`, or a seed that follows from the row, and the row as options."""
+        """Resets the game, and returns its first observation as text to append to the question.
+
+        The game gets the row as `options`, and the column `seed` or a hash of the row as `seed`.
+        """
         seed = row.get("seed")
         if seed is None:
             seed = derive_seed(repr(sorted(row.items()))) % SEED_RANGE

@@ -52,15 +52,17 @@ class ToolResult(NamedTuple):
 
 @checked
 class ToolRunner:
-    """Runs tools that a policy can call, several times in one response.
+    """Runs the tools that a policy calls, possibly several times in one response.
 
-    Args: see conf/environment/tools.yaml.
-        target: a class as TRL's trainers take it: `reset(**row)`, which may return text that is
-            added to the question; public methods are tools; `get_reward()` is optional. Each
-            response has its own instance; see `Instances`. Or a class with Gymnasium's `reset` and
-            `step`; see `Game`.
-        tools: functions with type annotations and a docstring with `Args:`; also a `partial` of
-            one, or a callable object.
+    conf/environment/tools.yaml describes the arguments that are not listed here.
+
+    Args:
+        target: an environment class as in TRL. Each response gets its own instance (`Instances`).
+            `reset(**row)` starts an episode, and may return text to append to the question.
+            `get_reward()` and `close()` are optional. All other public methods are tools.
+            A class with Gymnasium's `reset` and `step` is played as a `Game` instead.
+        tools: functions with type annotations and a docstring with `Args:`. A `partial` of such a
+            function and a callable object work too.
     """
 
     def __init__(

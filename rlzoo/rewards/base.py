@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Verdict(IntEnum):
-    """Correctness of a response. UNVERIFIABLE earns nothing and is not counted as wrong."""
+    """Whether a response is correct. An UNVERIFIABLE response is excluded from training."""
 
     WRONG = 0
     RIGHT = 1
@@ -28,7 +28,11 @@ NO_VERDICT = -1  # among the verdicts that a reward returns: `is_correct` decide
 
 
 class Scores(NamedTuple):
-    """Scores of N responses."""
+    """What a reward returns for N responses if it has more to say than a number for each.
+
+    `verdicts` says which responses are correct, `answers` goes into the rollout files, and each
+    entry of `parts` is logged as a metric.
+    """
 
     rewards: Tensor  # [N] float32, finite; NaN: does not apply
     verdicts: Tensor  # [N] int8, values of Verdict; a reward may return None: `is_correct(rewards)`
@@ -37,56 +41,61 @@ class Scores(NamedTuple):
 
 
 class Reward(Protocol):
-    """Any callable with this signature: a function, or an object with `__call__` (docs/rewards.md).
+    """A function, or an object with `__call__`, that scores responses (docs/rewards.md).
 
-    It gets whole groups: all responses to a prompt, side by side. It is called again for a group
-    that gets further responses, and only its last scores train.
+    By default a call gets whole groups: all responses to a prompt are adjacent in the lists. If a
+    group gets more responses later, rlzoo scores the group again and trains on the last scores.
 
-    A parameter with one of these names receives::
+    To get more information, add a parameter with one of these names::
 
-        token_ids: list of N tensors [L], the tokens of each response.
-        lengths: list of [N] int, tokens of each response.
-        global_step: optimizer steps taken by the weights that generated the responses.
-        group_ids: list of [N] int, which count the groups of the call from 0.
+        token_ids: [N] tensors, the tokens of each response.
+        lengths: [N] the number of tokens of each response.
+        global_step: the number of optimizer steps before these responses were generated.
+        group_ids: [N] the group of each response, counted from 0, such as [0, 0, 1, 1, 1].
         is_training: False in a validation or an evaluation.
-        verdicts: list of [N] Verdict from the part that decides correctness.
-        on_progress: a function to call with the number of responses scored so far.
-        messages: with tools, what follows the prompt of each response; the last one is its text.
-        environments: with an environment, the instance of each response after its end. Such a
-            reward gets each response once, on the rank of its episode, and so no whole groups.
+        verdicts: [N] the `Verdict` on each response, from the part that decides correctness.
+        on_progress: a function for the progress bar. Call it with the number of responses that
+            you have scored so far.
+        messages: [N] with tools or an agent, the messages after the prompt. `texts` has the
+            content of the last message.
+        environments: [N] the instance of the environment class in which each episode ran. An
+            instance cannot leave its rank, so a reward with this parameter gets each response
+            once, and does not get whole groups.
 
-    Optional attributes::
+    To change how rlzoo calls the reward, give it any of these attributes::
 
-        close(): called once at the end of the run.
-        check_prompts(prompts): called before training; returns those whose reference answer cannot
-            grade any response.
-        by_response: True if each response is scored independently of the others. Such a reward is
-            called with a few responses at a time while others are still being generated. A subclass
-            with its own `__call__` must set it again.
-        after_generation: True if a reward `by_response` is to wait until the engine has finished.
-        by_group: True if it is to get one group a call.
-        is_relative: True if its scores compare responses, so that none is called correct or wrong.
-        wrong: reward of a wrong response, if every correct one gets 1.
-        excludes: True if responses that it gives no reward are excluded from training, also if
-            another part decides correctness.
-        limits_itself: True if the reward limits its own time. It is called without a time limit,
-            and an exception in it ends the run.
+        by_response: True if the score of a response does not depend on other responses. rlzoo then
+            passes a few responses at a time, while others are still being generated. A subclass
+            that overrides `__call__` does not inherit this attribute or the next two.
+        after_generation: True to delay a `by_response` reward until the engine has finished, for
+            example because the reward needs the GPU.
+        by_group: True to get exactly one group in each call.
+        is_relative: True if the scores only rank the responses of a group. rlzoo then calls no
+            response correct or wrong.
+        wrong: the score of a truncated response under `reward.truncated=wrong`; 0 by default.
+        excludes: True to exclude a response from training if this reward returns None or NaN for
+            it, even if another part decides correctness.
+        limits_itself: True if the reward enforces its own time limit. rlzoo then sets none, does
+            not try the reward before training, and ends the run if it raises an exception.
+        check_prompts(prompts): called on the deciding part before training, with a sample of the
+            prompts. It returns the prompts whose reference answer is unusable.
+        close(): called at the end of the run.
     """
 
     def __call__(
         self, prompts: list[Prompt], texts: list[str], truncated: list[bool], /
     ) -> Scores | Tensor | ndarray | Sequence[float]:
-        """Score N responses, N > 0.
+        """Scores N responses, N > 0.
 
         Args:
-            prompts: [N] the prompt of each response; `answer` is the reference answer and `row` has
-                the columns of the data.
-            texts: [N] responses without padding and the tokens that end them.
-            truncated: [N] whether the response was cut off at the length limit.
+            prompts: [N] the prompt of each response. `prompt.answer` is the reference answer, and
+                `prompt.row` has the columns of the data.
+            texts: [N] the text of each response, without padding and end tokens.
+            truncated: [N] whether each response was cut off at the length limit.
 
         Returns:
-            [N] finite numbers, or `Scores` to say which responses are correct; None or NaN where
-            the reward does not apply.
+            [N] finite numbers, with None or NaN for responses that the reward does not apply to.
+            Return `Scores` instead to say which responses are correct.
         """
 
 
@@ -94,22 +103,24 @@ ROUNDING = 1e-6  # of float32
 
 
 def is_correct(rewards: Tensor, above: float | None = None) -> Tensor:
-    """[N] bool, for rewards without verdicts; other code reads `Rollouts.correct`.
+    """[N] bool, which responses count as correct if a reward returns only numbers.
+
+    Algorithms and samplers read the result from `Rollouts.correct`.
 
     Args:
-        rewards: [N], where NaN is not correct.
-        above: the reward that a correct response exceeds; None: it has the full reward of 1, as in
-            RAFT (arXiv:2504.11343 section 3).
+        rewards: [N] the numbers. NaN is never correct.
+        above: a response is correct if its reward exceeds this value. With None, it needs at least
+            the full reward of 1, as in RAFT (arXiv:2504.11343 section 3).
     """
     return rewards > (1 - ROUNDING if above is None else above)
 
 
 def is_graded(rewards: Tensor, compares: bool = False) -> Tensor:
-    """[N] bool, whether a reward is 1, 0 or -1, and so says whether a response is correct.
+    """[N] bool, whether each reward looks like a grade for correct or wrong: 1, 0, -1 or NaN.
 
     Args:
-        compares: whether it compares with the reference answer. Points such as 2 and 0.5 then say
-            so too.
+        compares: whether the reward function reads the reference answer. Every multiple of 0.5,
+            such as 2, then counts as a grade.
     """
     if compares:
         return rewards.isnan() | ((2 * rewards - (2 * rewards).round()).abs() < ROUNDING)

@@ -30,7 +30,7 @@ class Classifier:
 
     Args:
         model: a directory or hub name of a model for sequence classification.
-        label: whose probability is the reward; a reward model needs none.
+        label: the label whose probability is the reward. A reward model needs none.
         only_response: whether the model reads the response without its prompt.
         batch_size: texts that are scored at once; fewer if they are long.
         device: "auto" is the GPU if there is one.
@@ -167,7 +167,7 @@ class LoadedClassifier(Classifier):
     """A `Classifier` of a model that the program has loaded; `reward=model` creates one.
 
     Args:
-        model: for sequence classification. It stays on its device and in its precision.
+        model: a model for sequence classification. It keeps its device and its precision.
         tokenizer: None loads the one in the directory or repository of the model, as TRL does.
     """
 

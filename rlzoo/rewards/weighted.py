@@ -46,25 +46,26 @@ log = logging.getLogger(__name__)
 class WeightedReward:
     """Calls the parts of a reward and adds up their scores times their weights; NaN adds nothing.
 
-    If a part raises, exceeds its time limit or returns invalid scores, the responses of that call
-    get no score from it, and count with its worst (`counted_scores`). After an outage they are
-    unverifiable. The first message of each kind is logged, and the run continues until
-    `reason_to_stop` gives a reason.
+    A part fails if it raises, exceeds its time limit or returns invalid scores. The affected
+    responses then get the part's worst score (`counted_scores`). After an outage they are
+    unverifiable instead. The first error of each kind is logged, and the run continues until
+    `reason_to_stop` returns a reason.
 
     Args:
-        parts: by name: a node with `_target_`, its arguments and the fields of `Part`; or a `Part`.
-            Null is left out.
-        verdict: the part that decides correctness. It is called before parts that take `verdicts`.
-            Of several, the first that applies to a response decides.
+        parts: each part by its name: a `Part`, or a node with `_target_`, the target's arguments
+            and the fields of `Part`. A part that is None is left out.
+        verdict: the name of the part that decides correctness. This part is called before parts
+            that take `verdicts`. In a list of names, the first part that scores a response decides.
         truncated: how to treat a response that was cut off at the length limit: "score" grades it
-            like any other, "wrong" counts it as wrong without reading it, "drop" grades it and
+            like any other, "wrong" counts it as wrong whatever it contains, "drop" grades it and
             excludes it from training.
-        correct_above: a response is correct if the reward of the part `verdict` is larger. None: if
-            it is at least 1. Without effect on parts that return verdicts.
-        whole_text: functions of verl read the prompt too, as those of its older copies expect.
-        max_unverifiable: largest share of the responses of a rollout step, or of the reference
-            answers, that may get no reward. More stop the run.
-        on_verifier_trouble: "ignore" never stops it.
+        correct_above: a response is correct if the deciding part gives it more than this value.
+            With None, it needs at least 1. Verdicts that the part returns take precedence.
+        whole_text: whether functions of verl get the prompt before the response in `solution_str`,
+            as in older copies of verl.
+        max_unverifiable: the run stops if a larger share of a rollout step's responses gets no
+            reward, or if a larger share of the reference answers is unusable.
+        on_verifier_trouble: "ignore" lets the run continue beyond `max_unverifiable`.
 
     Attributes:
         streamed, deferred, grouped: the parts of each `Stage`, in the order of their calls.
