@@ -484,7 +484,7 @@
 - [merged adapters are rounded towards 0, round_stochastically, size - 1, "0", tests/models/test_stochastic_rounding.py]
 - [lr=auto ignores the schedule, lr_correction, schedule * math.sqrt(target / change.kl), math.sqrt(target / change.kl), tests/learning/test_auto_lr.py]
 - [lr=auto takes a hidden change for none, AutoLR.update, change.kl < change.rounding, "False", tests/learning/test_auto_lr.py]
-- [lr=auto rises for a deterministic policy, AutoLR.update, change.is_deterministic, "False", tests/learning/test_auto_lr.py]
+- [lr=auto rises for a deterministic policy, AutoLR.update, "clamp(lr_correction(change, share, schedule), SEARCH_FACTORS[0], 1.0)", "clamp(lr_correction(change, share, schedule), *SEARCH_FACTORS)", tests/learning/test_auto_lr.py]
 - [step_kl ignores the temperature, ChangeMeter.distributions, logits / algo.temperature, logits, tests/loop/test_policy_change.py]
 - [a trainer in bfloat16 loses small adapters, adapted_forward, not rounds_once(layer), "True", tests/models/test_stochastic_rounding.py]
 - [a constructor gets its arguments unconverted, convert_call, "call.arguments.update(check_arguments(type(instance), constructor, call.arguments))", "check_arguments(type(instance), constructor, call.arguments)", tests/test_checked_constructors.py]
