@@ -17,6 +17,7 @@ SCORE_SETTINGS = (  # prefixes of the settings that a score depends on
     "datamodule.temperature",
     "datamodule.top_p",
     "datamodule.top_k",
+    "datamodule.stop",
 )
 SUITE_SCHEDULE = (".every", ".k")  # settings of a suite that leave its expected score as it is
 AMOUNTS = ("weight", "wrong")  # settings of a part that say what it pays, not what is correct

@@ -8,6 +8,7 @@ import pytest
 
 import rlzoo
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
+from rlzoo.engines.base import SamplingParams
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, first_comparable_row, read_rows
 from rlzoo.report.runs import Fork, read_run
 from tests.helpers import warm
@@ -54,6 +55,12 @@ def test_gravest_change_of_a_reward_decides_what_restarts(place):
         marks = {mark for _, _, mark in edits}
         expected = [mark for mark in (RESTARTED, REWARD_RESTARTED) if mark in marks][:1]
         assert [*score_changes(basis(REWARD), basis(reward), "val/avg_at_8")] == expected, edits
+
+
+@pytest.mark.parametrize("name", SamplingParams._fields)
+def test_every_sampling_setting_restarts_the_score(name):
+    before, now = (ScoreBasis(None, {"datamodule": {name: value}}) for value in (None, 1))
+    assert score_changes(before, now, "val/avg_at_8") == {RESTARTED: [f"datamodule.{name}"]}
 
 
 def test_new_reward_restarts_the_score_only_without_accuracies():
