@@ -449,7 +449,8 @@ def overrides_of(command: str) -> list[str]:
     return [word for word in words if word not in ("...", "data=...") and "=" in word]
 
 
-ON_GPUS = [line for line in commands("docs/launching.md") if "model.path=" in line]
+ON_GPUS = [line for line in commands("docs/launching.md") if " model=" in line]
+assert ON_GPUS, "the page has no command with a model"
 
 
 @pytest.mark.parametrize("line", ON_GPUS, ids=range(len(ON_GPUS)))
@@ -457,8 +458,7 @@ def test_every_command_of_the_pages_fits_gpus_of_80_gb(line, large):
     overrides = overrides_of(line)
     nodes = [word for word in overrides if "num_nodes=8" in word]
     name = "70B" if nodes else "7B" if "gpu8" in line else "1.5B"
-    is_path = re.compile(r"(model|data)(\.path)?=.*[/.]").match
-    overrides = [word for word in overrides if not is_path(word)]
+    overrides = [word for word in overrides if not word.startswith(("model=", "data.path="))]
     forecast = foreseen(large[name], *overrides)
     forecasts.check_memory(forecast)
 
