@@ -60,7 +60,8 @@ def run_stages(
         The remaining rows with the columns that stages added, and the result of each stage.
 
     Raises:
-        UserError: a stage removes all rows, or the folder contains results of other stages.
+        UserError: a stage removes all rows or adds a column that exists, or the folder contains
+            results of other stages.
     """
     settings = settings or {}
     files = {name: folder / f"{i:02d}_{name}.parquet" for i, name in enumerate(stages, start=1)}
@@ -78,6 +79,11 @@ def run_stages(
                 raise UserError(
                     f"The stage {name!r} removed all {len(indices):,} rows: {counts}. Check the"
                     f" settings under data and curate.{name}, or remove the stage: ~curate.{name}."
+                )
+            if existing := sorted(result.columns.keys() & rows.column_names):
+                raise UserError(
+                    f"The stage {name!r} adds the column {existing[0]!r}, which the rows already"
+                    f" have. Give the new column another name in the settings of curate.{name}."
                 )
             seconds = time.perf_counter() - started
             write_result(path, indices, result, settings.get(name, {}), seconds)

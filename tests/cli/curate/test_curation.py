@@ -73,6 +73,12 @@ def test_stage_that_removes_all_rows_is_an_error(tmp_path):
     assert len(run_stages(ROWS, STAGES, tmp_path)[0]) == 10
 
 
+def test_stage_that_adds_an_existing_column_is_an_error(tmp_path):
+    with pytest.raises(UserError, match="The stage 'again' adds the column 'size'"):
+        run_stages(ROWS, {"measured": measured, "again": measured}, tmp_path)
+    assert len(run_stages(ROWS, {"measured": measured}, tmp_path)[0]) == 40
+
+
 @pytest.mark.parametrize(
     "returned",
     [[None], Sifted([None] * 40, {"size": [1]}), Sifted([None] * 40, {"prompt_id": [1] * 40})],
