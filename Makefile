@@ -17,6 +17,7 @@ CUDA := $(filter %cuda.txt,$(REQUIREMENTS))
 # One stamp for the packages of `make run`, and one for those of every other target.
 RUN_STAMP := .venv/.installed$(if $(CUDA),-cuda,-run)
 STAMP := .venv/.installed$(if $(CUDA),-cuda)
+METADATA := setup.py setup.cfg pyproject.toml rlzoo/__init__.py  # the last has the version
 TORCH := $(shell grep '^torch==' $(REQUIREMENTS))
 
 # Modules are kept compiled, also where this variable forbids it: .venv is made here, and imports
@@ -69,7 +70,7 @@ venv: $(STAMP)
 
 # The small CPU build of torch, from where pip is configured to look or else from PyTorch's index,
 # which uv knows. Where neither has it: PyPI's CUDA build with its libraries, 3 GB, works as well.
-.venv/.installed-run: .venv/.created requirements/cpu.txt setup.py setup.cfg pyproject.toml
+.venv/.installed-run: .venv/.created requirements/cpu.txt $(METADATA)
 	$(PIP) --quiet --no-deps '$(TORCH)+cpu' $(PIP_ARGS) 2>/dev/null || \
 		$(UV) --torch-backend=cpu --constraints requirements/cpu.txt '$(TORCH)' $(PIP_ARGS) || \
 		$(call install,--constraint requirements/cuda.txt '$(TORCH)')
@@ -82,7 +83,7 @@ venv: $(STAMP)
 	@rm -f .venv/.installed-cuda && touch $@
 
 .venv/.installed-cuda: .venv/.created requirements/cuda.txt requirements/check.py \
-		setup.py setup.cfg pyproject.toml
+		$(METADATA)
 	$(call install,--constraint requirements/cuda.txt '$(TORCH)')
 	$(call install,--no-deps -r requirements/cuda.txt)
 	$(call install,--no-deps -e .)
