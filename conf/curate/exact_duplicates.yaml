@@ -1,4 +1,4 @@
 # @package curate.exact_duplicates
-# Removes questions that equal an earlier one except for case and white space.
+# Removes questions that equal an earlier one; case and white space count only if the answers differ.
 _target_: rlzoo.cli.curate.duplicates.exact_duplicates
 _partial_: true

@@ -10,10 +10,10 @@ import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import islice, repeat
+from itertools import compress, islice, repeat
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +23,16 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_matrix, csr_matrix
 from scipy.sparse.csgraph import connected_components
 
-from rlzoo.cli.curate.shared_text import FIGURE, Question, shared_sentences, split_question
+from rlzoo.cli.curate.shared_text import (
+    FIGURE,
+    SENTENCE_END,
+    Question,
+    distinctive_mask,
+    sentence_hash,
+    shared_phrases,
+    shared_sentences,
+    split_question,
+)
 from rlzoo.cli.curate.stage import cells, short
 from rlzoo.data.lazy import first_occurrences
 from rlzoo.data.templates import PromptSource
@@ -38,6 +47,7 @@ Array = NDArray[Any]
 
 NUM_PERMUTATIONS = 128  # of a MinHash sketch; its Jaccard estimates have an error of about 0.04
 PAIRS_AT_ONCE = 1 << 16
+OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}  # equal in near duplicates, like numbers
 
 NGRAM = 5  # words
 COPIED = 0.5  # share of an evaluation question's n-grams that a copy has
@@ -47,7 +57,8 @@ SAME_NUMBERS = 0.75  # or this share of the numbers of both,
 SAME_WEIGHT = 0.2  # this share of the word weight of the longer one,
 MIN_WEIGHT = 15.0  # and common words of this weight, which has a chance of e^-15
 
-NUM_BACKGROUND = 20_000  # rows that the weights of words are estimated from
+NUM_BACKGROUND = 20_000  # rows that shared phrases and the weights of words are estimated from
+MAX_SHORT_CHARS = 80  # of a sentence that may have fewer words than an n-gram
 QUESTIONS_AT_ONCE = 512
 
 # The words of a question
@@ -59,7 +70,8 @@ _LAYOUT = re.compile(  # LaTeX commands for looks and grouping
 _THOUSANDS = re.compile(r"(?<=\d)(?:,|\{,\}|\\,|,\\!)(?=\d{3}(?!\d))")
 _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHORT_FRACTION = re.compile(r"(frac)\s*(\d)\s*(\d)(?!\d)")
-_TOKEN = re.compile(r"\d+(?:\.\d+)?|[^\W\d_]+|[-+*/=<>^!|,;]")
+_UNSPACED = r"\u0e01-\u0e4e\u3040-\u30ff\u3400-\u9fff"  # Thai, Japanese, Chinese: each is a word
+_TOKEN = re.compile(rf"\d+(?:\.\d+)?|[^\W\d_{_UNSPACED}]+|[-+*/=<>^!|,;{_UNSPACED}]")
 _SPELLINGS = {"dfrac": "frac", "tfrac": "frac", "cfrac": "frac", "times": "*", "cdot": "*"}
 _SPELLINGS |= {"leq": "le", "leqslant": "le", "geq": "ge", "geqslant": "ge", "neq": "ne"}
 _UP_TO_19 = (  # without "one", which may be a pronoun
@@ -130,6 +142,15 @@ def split_questions(rows: Dataset, task: str) -> Iterator[Question]:
     return (split_question(question, turns and json.loads(turns)) for question, turns in pairs)
 
 
+def background_rows(rows: Dataset) -> Dataset:
+    """About NUM_BACKGROUND rows from all over the data."""
+    return rows.select(range(0, len(rows), max(1, len(rows) // NUM_BACKGROUND)))
+
+
+def answer_keys(rows: Dataset) -> list[str]:
+    return [answer_key(answer or "") for answer in cells(rows, "answer")]
+
+
 def row_hashes(rows: Dataset) -> Array:
     """[R] `Prompt.row_hash`: of tools, a column of system prompts, or what an environment reads."""
     return np.fromiter(
@@ -141,13 +162,14 @@ def row_hashes(rows: Dataset) -> Array:
 
 
 def exact_duplicates(rows: Dataset) -> list[str | None]:
-    """Removes questions that equal an earlier one except for case and white space."""
-    questions = cells(rows, "question", "exact duplicates")
-    keys = np.fromiter(
-        (text_hash(re.sub(r"\s+", "", q).lower()) for q in questions), np.uint64, len(rows)
-    )
-    answers = np.fromiter((text_hash(a or "") for a in cells(rows, "answer")), np.uint64, len(rows))
-    first = first_occurrences(keys ^ row_hashes(rows))  # [R]
+    """Removes questions that equal an earlier one, or that have its answer and differ from it only
+    in case and white space."""
+    answers = answer_keys(rows)
+    keys = np.empty((2, len(rows)), np.uint64)
+    for i, question in enumerate(cells(rows, "question", "exact duplicates")):
+        plain = "".join(question.split()).lower()
+        keys[:, i] = text_hash(question.strip()), text_hash(f"{plain} {answers[i]}")
+    first = np.minimum(*map(first_occurrences, keys ^ row_hashes(rows)))  # [R]
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["prompt_id"] if len(repeated) else ()
@@ -162,9 +184,9 @@ def near_duplicates(
 ) -> list[str | None]:
     """Removes questions with nearly the words of an earlier one, its numbers and its answer.
 
-    Sentences that the questions share do not count. Similarity is transitive: the first question of
-    each connected group stays. Sketches and the number of bands come from datasketch. Its index
-    takes several KB a row, so bands are sorted here instead.
+    Sentences and phrases that the questions share do not count. Similarity is transitive: the first
+    question of each connected group stays. Sketches and the number of bands come from datasketch.
+    Its index takes several KB a row, so bands are sorted here instead.
 
     Args:
         likeness: smallest Jaccard index of two similar questions.
@@ -178,14 +200,20 @@ def near_duplicates(
     sketches = np.empty((len(rows), NUM_PERMUTATIONS), np.uint32)
     exact = np.empty(len(rows), np.uint64)  # hashes of numbers and answer, which must be equal
     empty = datasketch.MinHash(NUM_PERMUTATIONS, hashfunc=xxhash.xxh32_intdigest)
-    answers = [answer_key(answer or "") for answer in cells(rows, "answer")]
+    answers = answer_keys(rows)
     shared = shared_sentences(split_questions(rows, "shared sentences"), answers)
+    background = background_rows(rows)
+    texts = (question.without(shared) for question in split_questions(background, "shared phrases"))
+    phrases = shared_phrases(map(words, texts), answer_keys(background))
     for i, question in enumerate(split_questions(rows, "near duplicates")):
         tokens = words(question.without(shared))
         sketch = empty.copy()
-        sketch.update_batch([ngram.encode() for ngram in ngrams(tokens, together)])
+        distinctive = ngrams(tokens, together, distinctive_mask(tokens, phrases))
+        sketch.update_batch([ngram.encode() for ngram in distinctive])
         sketches[i] = sketch.hashvalues
-        numbers = sorted(filter(is_number, words("".join(question.rest))))
+        context = [x for x in question.context if sentence_hash(x) not in shared]
+        counted = words("".join([*context, *question.rest]))
+        numbers = sorted(word for word in counted if is_number(word) or word in OPERATORS)
         exact[i] = text_hash(" ".join([*numbers, answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
     first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
@@ -197,9 +225,10 @@ def near_duplicates(
     return why
 
 
-def ngrams(tokens: Sequence[str], size: int) -> set[str]:
-    """All n-grams of words; the full text if it is shorter."""
-    return {" ".join(tokens[i : i + size]) for i in range(max(1, len(tokens) - size + 1))}
+def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:
+    """The n-grams that have a word of the mask; the full text if it is shorter."""
+    starts = [i for i in range(len(tokens) - size + 1) if any(mask[i : i + size])]
+    return {" ".join(tokens[i : i + size]) for i in starts or [0]}
 
 
 def first_of_group(
@@ -247,13 +276,21 @@ class Features(NamedTuple):
     words: set[str]  # with numbers, without single letters
 
 
-def features(question: str) -> Features:
+def features(question: str, phrases: Collection[int] = ()) -> Features:
+    """Of the words outside of some shared phrases."""
     tokens = words(question)
+    mask = distinctive_mask(tokens, phrases)
     return Features(
-        ngrams(tokens, NGRAM),
+        ngrams(tokens, NGRAM, mask),
         {token for token in tokens if is_number(token) and token != "1"},  # may be spelled "a"
-        {token for token in tokens if len(token) > 1 or is_number(token)},
+        {token for token in compress(tokens, mask) if len(token) > 1 or is_number(token)},
     )
+
+
+def short_sentences(question: str) -> set[str]:
+    """The words of each sentence that may be a whole question with fewer words than an n-gram."""
+    sentences = SENTENCE_END.split(question)
+    return {" ".join(words(x)) for x in sentences if len(x) <= MAX_SHORT_CHARS} - {""}
 
 
 class EvaluationIndex:
@@ -262,14 +299,17 @@ class EvaluationIndex:
     Args:
         prompts: [Q] the evaluation questions.
         background: other questions, to estimate how rare words are.
+        phrases: that evaluation questions share, and that are no sign of a copy.
     """
 
-    def __init__(self, prompts: Sequence[Prompt], background: Iterable[str] = ()) -> None:
+    def __init__(
+        self, prompts: Sequence[Prompt], background: Iterable[str], phrases: Collection[int]
+    ) -> None:
         self.prompts = prompts
         keys = [answer_key(prompt.answer) for prompt in prompts]
         self.answer_ids = {key: i for i, key in enumerate(dict.fromkeys(keys))}
         self.answers = np.array([self.answer_ids[key] for key in keys])  # [Q]
-        questions = [features(prompt.question) for prompt in prompts]
+        questions = [features(prompt.question, phrases) for prompt in prompts]
         documents = [q.words for q in questions] + [features(text).words for text in background]
         count = Counter(word for document in documents for word in document)
         self.weight = {word: math.log(len(documents) / n) for word, n in count.items()}
@@ -300,6 +340,8 @@ class EvaluationIndex:
     ) -> list[Match | None]:
         """[B] the evaluation question that each question repeats, the most similar one, or None."""
         batch = [features(question) for question in questions]
+        for question, own in zip(questions, batch, strict=True):
+            own.ngrams.update(short_sentences(question))
         by_ngram, by_number, by_word = self.matrices(batch)
         shares = (by_ngram @ self.ngrams).toarray() / self.num_ngrams  # [B, Q]
         common = (by_number @ self.numbers).toarray()
@@ -359,17 +401,19 @@ class Overlap:
     def __call__(self, rows: Dataset) -> list[str | None]:
         prompts = list[Prompt]()
         shared = set[int]()  # by the questions of a suite, and so no sign of a copy
+        phrases = set[int]()  # likewise
         for name, source in self.suites.items():
             loaded = load_suite(name, source)
             questions = [split_question(prompt.question, prompt.turns) for prompt in loaded]
-            shared |= shared_sentences(questions, (answer_key(prompt.answer) for prompt in loaded))
+            answers = [answer_key(prompt.answer) for prompt in loaded]
+            shared |= shared_sentences(questions, answers)
+            phrases |= shared_phrases((words(x.without(shared)) for x in questions), answers)
             prompts += [replace(prompt, id=f"{name}/{prompt.id}") for prompt in loaded]
         prompts = [
             replace(prompt, question=split_question(prompt.question, prompt.turns).without(shared))
             for prompt in prompts
         ]
-        step = max(1, len(rows) // NUM_BACKGROUND)
-        index = EvaluationIndex(prompts, rows.select(range(0, len(rows), step))["question"])
+        index = EvaluationIndex(prompts, background_rows(rows)["question"], phrases)
         texts = (question.without(shared) for question in split_questions(rows, "overlap"))
         pairs = zip(texts, cells(rows, "answer"), strict=True)
         why: list[str | None] = []

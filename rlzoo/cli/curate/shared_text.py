@@ -1,8 +1,9 @@
-"""Finds the sentences that questions share, such as an instruction, which tell none apart."""
+"""Finds the text that questions share, such as an instruction, which tells none apart."""
 
 import re
 from array import array
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,17 +13,19 @@ from rlzoo.types.prompts import text_hash
 
 FEW = 3  # questions that share a sentence at least
 MANY = 20  # that share it, from which on they are not taken for versions of one question
+PHRASE = 8  # words in a row that make a template within a sentence
+SEVERAL = 5  # questions with different answers that share a phrase at least
 FIGURE = re.compile(r"\[asy\].*?\[/asy\]|!\[[^\]]*\]\([^)]*\)", re.DOTALL)
 SENTENCE_END = re.compile(r"(?<=[.?!:]\s)|(?<=[\n。？！：])")
 
 
 class Question(NamedTuple):
-    system: list[str]  # sentences of the system prompt
-    rest: list[str]  # of all other messages
+    context: list[str]  # sentences of the system prompt and of the messages before the last one
+    rest: list[str]  # of the last message
 
     def without(self, shared: set[int]) -> str:
         """The text without the shared sentences; all of it if it has no others."""
-        sentences = [*self.system, *self.rest]
+        sentences = [*self.context, *self.rest]
         own = "".join(x for x in sentences if sentence_hash(x) not in shared)
         return own if own.strip() else "".join(sentences)
 
@@ -30,9 +33,10 @@ class Question(NamedTuple):
 def split_question(question: str, turns: Sequence[Mapping[str, Any]] | None) -> Question:
     """The sentences of a question, or of its chat if it has one, without figures."""
     split = Question([], [])
-    for turn in turns or [{"role": "user", "content": question}]:
+    turns = turns or [{"role": "user", "content": question}]
+    for i, turn in enumerate(turns, start=1):
         text = FIGURE.sub(" ", f"{message_text(turn)}\n")
-        sentences = split.system if turn["role"] == "system" else split.rest
+        sentences = split.context if turn["role"] == "system" or i < len(turns) else split.rest
         sentences += filter(None, SENTENCE_END.split(text))
     return split
 
@@ -42,23 +46,58 @@ def sentence_hash(sentence: str) -> int:
 
 
 def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> set[int]:
-    """The hashes of the sentences that several different questions have, unless these may be
-    versions of one question: a few of all, with one answer, and not in their system prompts."""
+    """The hashes of the sentences that are `shared_parts`, or in the contexts of two questions."""
     distinct = set[int]()
-    entries = array("Q")  # of each sentence: its hash, its answer's, whether a system prompt has it
+    entries = array("Q")  # of each sentence: its hash, and its answer's
+    num_contexts = Counter[int]()
     for question, answer in zip(questions, answers, strict=True):
-        key = sentence_hash("".join([*question.system, *question.rest]))
+        key = sentence_hash("".join([*question.context, *question.rest]))
         if key in distinct:
             continue
         distinct.add(key)
-        in_system = {*map(sentence_hash, question.system)}
-        for sentence in {*in_system, *map(sentence_hash, question.rest)}:
-            entries.extend([sentence, text_hash(answer), sentence in in_system])
-    sentences, answer_hashes, is_system = np.array(entries, np.uint64).reshape(-1, 3).T
+        in_context = {*map(sentence_hash, question.context)}
+        num_contexts.update(in_context)
+        for sentence in {*in_context, *map(sentence_hash, question.rest)}:
+            entries.extend([sentence, text_hash(answer)])
+    repeated = {sentence for sentence, count in num_contexts.items() if count > 1}
+    return repeated | shared_parts(entries, len(distinct), FEW)
+
+
+def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -> set[int]:
+    """The hashes of the phrases that are `shared_parts` of some questions, given as words."""
+    distinct = dict(zip(map(tuple, questions), map(text_hash, answers), strict=True))
+    entries = array("Q")
+    for words, answer in distinct.items():
+        for phrase in {*phrase_hashes(words)}:
+            entries.extend([phrase, answer])
+    return shared_parts(entries, len(distinct), SEVERAL)
+
+
+def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> set[int]:
+    """The parts that several different questions have, unless these may be versions of one
+    question: a few of all, with one answer.
+
+    Args:
+        entries: for each part of each question, its hash and then that of the answer.
+        least: questions with different answers that make a part a shared one.
+    """
+    parts, answers = np.array(entries, np.uint64).reshape(-1, 2).T
     unique, first, ids, counts = np.unique(
-        sentences, return_index=True, return_inverse=True, return_counts=True
+        parts, return_index=True, return_inverse=True, return_counts=True
     )
-    has_other_answer = np.bincount(ids, answer_hashes != answer_hashes[first][ids]) > 0
-    is_common = has_other_answer | (counts >= MANY) | (counts > len(distinct) / 2)
-    is_shared = ((counts >= FEW) & is_common) | (np.bincount(ids, is_system > 0) > 1)
-    return set(unique[is_shared].tolist())
+    has_other_answer = np.bincount(ids, answers != answers[first][ids]) > 0
+    is_common = (counts >= MANY) | ((counts >= FEW) & (counts > num_questions / 2))
+    return set(unique[is_common | (has_other_answer & (counts >= least))].tolist())
+
+
+def phrase_hashes(words: Sequence[str]) -> list[int]:
+    return [text_hash(" ".join(words[i : i + PHRASE])) for i in range(len(words) - PHRASE + 1)]
+
+
+def distinctive_mask(words: Sequence[str], phrases: Collection[int]) -> list[bool]:
+    """Whether each word is outside of the shared phrases; all are if the question has no others."""
+    mask = [True] * len(words)
+    for i, phrase in enumerate(phrase_hashes(words) if phrases else ()):
+        if phrase in phrases:
+            mask[i : i + PHRASE] = [False] * PHRASE
+    return mask if any(mask) else [True] * len(words)

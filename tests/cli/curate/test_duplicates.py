@@ -42,6 +42,13 @@ def test_repeated_questions_in_other_case_are_removed():
     ]
 
 
+@pytest.mark.parametrize("pair", [("aBc", "AbC"), ("a b", "ab"), ("a  b", "a b")])
+def test_case_and_spaces_count_if_the_answers_differ(pair):
+    first, second = (f"Reverse {text!r}." for text in pair)
+    why = exact_duplicates(rows((first, "0.5"), (second, "x"), (second.upper(), "1/2")))
+    assert why == [None, None, "repeats a question: that of q0"]
+
+
 def test_questions_with_different_signs_differ():
     assert exact_duplicates(rows(("$3+5$?", "8"), ("$3-5$?", "8"))) == [None, None]
 
@@ -61,6 +68,25 @@ def test_questions_with_different_numbers_or_answers_differ(question, answer):
     assert near_duplicates(rows((SNAILS, "2"), (question, answer))) == [None, None]
 
 
+@pytest.mark.parametrize(
+    "pair", [("x + 2", "x - 2"), ("x < 2", "x > 2"), (r"x \le 2", r"x \ge 2"), ("odd", "not odd")]
+)
+def test_questions_with_different_operators_differ(pair):
+    assert near_duplicates(rows(*((f"{SNAILS} Say: {x}.", "2") for x in pair))) == [None, None]
+
+
+@pytest.mark.parametrize(
+    "question",
+    [
+        "小明有一些苹果他把其中的一半送给了小红又把剩下的一半送给了小刚最后还剩下多少个苹果",
+        "たろうはりんごをいくつかもっていてそのはんぶんをはなこにあげましたのこりはいくつ",
+    ],
+)
+def test_scripts_without_spaces_are_compared_by_characters(question):
+    why = near_duplicates(rows((question, "2"), (question[::-1], "2"), (f"{question}呢", "2")))
+    assert [*map(bool, why)] == [False, False, True]
+
+
 INSTRUCTION = (
     "You are a careful assistant. Read the statement and decide whether it is true or false. Think"
     " step by step, explain your reasoning briefly, and then give your final verdict as a single"
@@ -74,8 +100,19 @@ FACTS = [
 ]
 
 
+PLACES = ["before", "after", "system", "turns", "around"]
+
+
 def instructed(place: str, fact: str, answer: str = "true") -> Prompt:
-    """A statement with the instruction before it, after it, or as the system prompt."""
+    """A statement with the instruction before it, after it, as the system prompt, in earlier turns,
+    or around it in one sentence."""
+    if place == "turns":
+        texts = {"user": INSTRUCTION, "assistant": "Yes."}
+        turns = tuple({"role": k, "content": x} for k, x in [*texts.items(), ("user", fact)])
+        return Prompt(fact, f"{INSTRUCTION} Yes. {fact}", answer, turns=turns)
+    if place == "around":
+        text = INSTRUCTION.replace(".", ",").replace("whether it", f"whether {fact[:-1]}")
+        return Prompt(fact, text, answer)
     if place == "system":
         turns = ({"role": "system", "content": INSTRUCTION}, {"role": "user", "content": fact})
         return Prompt(fact, f"system: {INSTRUCTION}\n\nuser: {fact}", answer, turns=turns)
@@ -88,7 +125,7 @@ def as_rows(prompts: list[Prompt]) -> Dataset:
 
 
 @pytest.mark.parametrize("num_others", [0, 9])
-@pytest.mark.parametrize("place", ["before", "after", "system"])
+@pytest.mark.parametrize("place", PLACES)
 def test_shared_instruction_makes_no_near_duplicate(place, num_others):
     prompts = [instructed(place, fact) for fact in [*FACTS, FACTS[0].replace("heads", "skulls")]]
     prompts += [instructed(place, "Pigs fly.", "false")] if num_others else []
@@ -97,7 +134,19 @@ def test_shared_instruction_makes_no_near_duplicate(place, num_others):
     assert [i for i, reason in enumerate(why) if reason] == [4]
 
 
-@pytest.mark.parametrize("place", ["before", "after", "system"])
+@pytest.mark.parametrize("place", ["system", "turns"])
+def test_earlier_messages_of_two_chats_make_no_near_duplicate(place):
+    assert near_duplicates(as_rows([instructed(place, x) for x in FACTS[1:3]])) == [None, None]
+
+
+def test_short_evaluation_question_is_found_beside_an_instruction():
+    suite = SimpleNamespace(load=lambda _: [Prompt("a", "Ice floats.", "true")])
+    prompts = [instructed(place, FACTS[3]) for place in PLACES[:4]]
+    why = Overlap({"facts": suite})(as_rows([*prompts, Prompt("b", "No ice floats here.", "x")]))
+    assert [*map(bool, why)] == [True] * 4 + [False]
+
+
+@pytest.mark.parametrize("place", PLACES)
 def test_shared_instruction_makes_no_overlap(place):
     suite = SimpleNamespace(load=lambda _: [instructed(place, fact) for fact in FACTS])
     prompts = [instructed(place, "Gold is heavy."), instructed(place, FACTS[3])]
