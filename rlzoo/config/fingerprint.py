@@ -1,4 +1,4 @@
-"""What a stored result of a study or an evaluation depends on: settings, files and code."""
+"""What the result of a study, an evaluation or a curation depends on: settings, files and code."""
 
 import glob
 import hashlib
@@ -30,7 +30,7 @@ WITHOUT_EFFECT = re.compile(  # settings that change no result
     r"|.*reward\.(on_verifier_trouble|max_unverifiable)"
     r"|environment\.(seconds|threads|processes|max_episodes|max_failures)"
 )
-DATA_KEY = re.compile(r"(data|eval)\b.*(path|sources)")
+DATA_KEY = re.compile(r"(data|eval|curate\.\w+\.suites)\b.*(path|sources)")
 FOLDER_KEY = re.compile(r"(.*\.)?(path|model|teacher|tokenizer|init_from|replay|rollouts)")
 WEIGHT_FILES = (".safetensors", ".bin", ".pt", ".distcp")
 FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")  # of models and rollouts

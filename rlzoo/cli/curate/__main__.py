@@ -19,6 +19,7 @@ from rlzoo.cli.curate.rules import PassRate
 from rlzoo.cli.curate.source_rows import SourceRows
 from rlzoo.cli.curate.stage import load_rows, readable
 from rlzoo.config.composition import compose_config, quoted_homes
+from rlzoo.config.fingerprint import file_digests, make_fingerprint
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.schema import check_values, node_types, raise_problems
@@ -99,8 +100,7 @@ def curate(cfg: DictConfig) -> None:
         for stage in stages.values():
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
-        settings = to_container(cfg.curate, resolve=True)
-        remaining, results = run_stages(rows, stages, run_dir / "stages", settings)
+        remaining, results = run_stages(rows, stages, run_dir / "stages", stage_settings(cfg))
         source_rows.write(remaining, run_dir / ROWS, excluded)
         data = cfg.data.get("path", cfg.data._target_)
         head = {"data": data, "remaining rows": f"{len(remaining):,}"}
@@ -110,6 +110,14 @@ def curate(cfg: DictConfig) -> None:
         f"\n{len(remaining):,} of {len(rows):,} rows remain in {run_dir / ROWS}. To train on them,"
         f" set data=file data.path={run_dir / ROWS}. Reasons for the others: {run_dir / REPORT}."
     )
+
+
+def stage_settings(cfg: DictConfig) -> dict[str, dict[str, Any]]:
+    """The settings of each stage, with digests of the files and the user's code that they name."""
+    return {
+        name: node | file_digests(make_fingerprint({"curate": {name: node}}, cfg.run_dir))
+        for name, node in to_container(cfg.curate, resolve=True).items()
+    }
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from datasets import Dataset, concatenate_datasets
 from numpy.typing import NDArray
 
 from rlzoo.cli.curate.stage import Sifted, Stage, short
+from rlzoo.config.fingerprint import FILE, changed_keys
 from rlzoo.errors import UserError, atomic_write
 
 ROW = "place"  # first column of a stage's file: the index of the row
@@ -105,10 +106,12 @@ def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Settings]]) ->
         else:
             name = expected[path][0]
             current = json.loads(json.dumps(expected[path][1]))
-            if before == current:
+            key = next(iter(changed_keys(before, current)), None)
+            if key is None:
                 continue
-            key = next(key for key in {**before, **current} if before.get(key) != current.get(key))
             difference = f"curate.{name}.{key}={before.get(key)}, now {current.get(key)}"
+            if key.startswith(FILE):
+                difference = f"{key.removeprefix(FILE)} has changed"
         raise UserError(
             f"run_dir={folder.parent} contains results of another curation: {difference}. Set"
             f" another run_dir, or delete {path.name} and the later files in {folder} to run these"

@@ -106,6 +106,8 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
         while chunk := list(islice(rows, BATCH)):
             texts.append(pyarrow.RecordBatch.from_pylist(chunk, schema))
             others += [{k: short_cell(row[k]) for k in row.keys() - {*TEXTS}} for row in chunk]
+        if not texts:
+            raise UserError("The data has no training rows to curate. Check data.path.")
         columns = pyarrow.Table.from_batches(texts, schema)
         columns = columns.append_column(SOURCE_ROW, pyarrow.array(range(len(others))))
         for name in sorted({name for row in others for name in row} - {SOURCE_ROW}):

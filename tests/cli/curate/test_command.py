@@ -118,6 +118,34 @@ def test_a_user_error_names_setting_and_value(data, overrides, message):
         curate(configuration([*data, *overrides]))
 
 
+@pytest.mark.quick("stage")
+@pytest.mark.parametrize("name", ["stage_of_mine.py", "suite/test.jsonl"])
+def test_changed_code_or_file_of_a_stage_is_named(name, data, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "stage_of_mine.py").write_text(
+        "def keep(rows):\n    return [None] * (len(rows) + 0)"
+    )
+    (tmp_path / "suite").mkdir()
+    (tmp_path / "suite" / "test.jsonl").write_text('{"question": "Why 0?", "answer": "1"}')
+    suites = [f"~curate.overlap.suites.{x}" for x in ("minerva", "olympiad", "aime24", "amc23")]
+    suites.append(f"curate.overlap.suites.math500.path={tmp_path / 'suite'}")
+    stage = "+curate.mine={_target_: stage_of_mine.keep, _partial_: true}"
+    cfg = configuration([*data, "curate=overlap", *suites, stage])
+    curate(cfg)
+    curate(cfg)
+    (tmp_path / name).write_text((tmp_path / name).read_text().replace("0", "00 * 1"))
+    with pytest.raises(UserError, match=f"another curation: .*{name} has changed"):
+        curate(cfg)
+
+
+def test_source_without_rows_is_named(tmp_path):
+    (tmp_path / "empty.csv").write_text("question,answer\n")
+    with pytest.raises(UserError, match="no training rows"):
+        curate(
+            configuration([f"data.path={tmp_path / 'empty.csv'}", STAGES, f"run_dir={tmp_path}"])
+        )
+
+
 def test_a_run_directory_with_other_data_is_an_error(data, tmp_path):
     curate(configuration([*data, STAGES]))
     other = tmp_path / "other.jsonl"
