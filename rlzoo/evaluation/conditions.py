@@ -1,6 +1,8 @@
 """What the responses of an evaluation depend on besides their questions."""
 
 import json
+import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 from pathlib import Path
@@ -9,7 +11,7 @@ from typing import Any
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.fingerprint import FILE, changed_keys, describe_differences
 from rlzoo.errors import UserError
-from rlzoo.evaluation.scores import evaluated_suites, suite_folder
+from rlzoo.evaluation.scores import evaluated_suites, read_columns, suite_folder
 from rlzoo.logs.run_settings import read_settings, resume_files
 from rlzoo.values import leaves, value_at
 
@@ -17,7 +19,8 @@ Conditions = Mapping[str, Any]
 
 CONDITIONS = "_about.json"  # in the folder of a suite
 REWARD = "reward_fingerprint"
-GENERATION = "generation_fingerprint"  # of environment and engine
+GENERATION = "generation_fingerprint"  # of environment, engine and end tokens
+MODEL_CONFIG = f"{FILE}config.json of the model"  # a key of that fingerprint
 # Folders of rlzoo 0.3.0 have no fingerprints, only these texts with a part of their settings.
 SUMMARIES = {REWARD: ("judge", "truncated"), GENERATION: ("environment",)}
 
@@ -45,6 +48,7 @@ def read_conditions(evaluation: Path, suite: str) -> dict[str, Any]:
     file = suite_folder(evaluation, suite) / CONDITIONS
     conditions: dict[str, Any] = json.loads(file.read_bytes()) if file.exists() else {}
     conditions.pop("weights", None)
+    conditions.get(GENERATION, {}).pop(MODEL_CONFIG, None)
     configs = filter(Path.exists, [evaluation / "config.yaml", *resume_files(evaluation)])
     templates = (value_at(read_settings(x), f"eval.{suite}.data.template") for x in configs)
     return conditions | dict(leaves(next(filter(None, templates), None), "template"))
@@ -84,3 +88,22 @@ def difference_notes(suite: str, evaluations: Sequence[tuple[str, Conditions]]) 
         subject = f"the content of {key.removeprefix(FILE)}" if key.startswith(FILE) else key
         notes.append(f"The evaluations of {suite} differ in {subject}: {values}.")
     return notes
+
+
+def read_questions(evaluation: Path, suite: str) -> dict[str, int]:
+    """A checksum of the text and the reference answer of each question, by its id."""
+    folder = suite_folder(evaluation, suite)
+    rows = read_columns(folder, "prompt_id", optional=("question", "answer")).to_pylist()
+    return {row["prompt_id"]: zlib.crc32(json.dumps(row).encode()) for row in rows}
+
+
+def question_notes(suite: str, evaluations: Sequence[Mapping[str, int]]) -> list[str]:
+    """A sentence if evaluations, given by `read_questions`, differ in questions of the same id."""
+    versions = Counter(id_ for id_, _ in {item for x in evaluations for item in x.items()})
+    changed = sorted(id_ for id_, count in versions.items() if count > 1)
+    if not changed:
+        return []
+    return [
+        f"The evaluations of {suite} differ in the text or the reference answer of"
+        f" {len(changed):,} of their questions, such as {changed[0]}."
+    ]

@@ -21,7 +21,7 @@ from rlzoo.cluster.processes import check_processes, cluster_plugins, is_first, 
 from rlzoo.config.answers import accept_missing_answers, reads_answers
 from rlzoo.config.changes import change_rule
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.fingerprint import make_fingerprint
+from rlzoo.config.fingerprint import file_digest, make_fingerprint
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import add_settings, freeze
 from rlzoo.data.environment import Environment, context_tokens, make_environment
@@ -29,7 +29,7 @@ from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
-from rlzoo.evaluation.conditions import GENERATION, REWARD
+from rlzoo.evaluation.conditions import GENERATION, MODEL_CONFIG, REWARD
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
 from rlzoo.evaluation.responses import (
@@ -52,6 +52,7 @@ from rlzoo.launch.process_state import redirect_library_logs, set_up_process
 from rlzoo.launch.run_dir import claim, describe, installed, make
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.fitting import resolve_engine_auto
+from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import template_in, trained_template
@@ -162,7 +163,7 @@ def generate_responses(
     """Generates and stores the missing responses of all suites; collective."""
     run_dir = Path(cfg.run_dir)
     about = {"weights": weights_id, "dtype": cfg.model.dtype, "engine": cfg.engine._target_}
-    about |= reward_conditions(cfg) | generation_conditions(cfg)
+    about |= reward_conditions(cfg) | generation_conditions(cfg, tokenizer)
     missing = []
     for name, suite in suites.items():
         conditions = response_conditions(suite.params, cfg.seed, about)
@@ -241,15 +242,21 @@ def suite_has_answers(name: str, node: DictConfig) -> bool:
         return has_answers(make_suite(name, node).questions(name))
 
 
-def generation_conditions(cfg: DictConfig) -> dict[str, Any]:
-    """What responses depend on of the environment and the engine."""
+def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    """What responses depend on of the environment, the engine, and the model's other files than
+    its weights."""
     engine = leaves(to_container(cfg.engine, resolve=True), "engine")
     settings = {key: value for key, value in engine if change_rule(key, None) == "weights"}
     summary = {}
     if cfg.environment is not None:
         settings["environment"] = to_container(cfg.environment, resolve=True)
         summary["environment"] = describe_node(cfg.environment, NOT_IN_RESPONSES)
-    return summary | {GENERATION: make_fingerprint(settings, cfg.run_dir)}
+    settings["end_tokens"] = eos_token_ids(cfg.model.path, tokenizer)
+    fingerprint = make_fingerprint(settings, cfg.run_dir)
+    config = Path(model_directory(cfg.model.path), "config.json")
+    if config.is_file():  # that of a hub model follows from its commit
+        fingerprint[MODEL_CONFIG] = file_digest(config)
+    return summary | {GENERATION: fingerprint}
 
 
 def reward_conditions(cfg: DictConfig) -> dict[str, Any]:

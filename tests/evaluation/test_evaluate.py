@@ -5,6 +5,8 @@ import re
 import shutil
 from pathlib import Path
 
+import pandas
+import pyarrow.parquet
 import pytest
 import torch
 
@@ -113,6 +115,17 @@ def test_two_evaluations_are_compared_question_by_question(whole, tmp_path):
         assert scores["arithmetic"] == pytest.approx(figures["avg_at_4"])
 
 
+@pytest.mark.parametrize("column", ["question", "answer"])
+def test_comparison_names_questions_with_other_content(column, whole, tmp_path):
+    other = shutil.copytree(whole, tmp_path / "other")
+    file = min(other.rglob("part_*.parquet"))
+    rows = pandas.read_parquet(file)
+    rows.loc[rows["prompt_id"] == rows["prompt_id"][0], column] = "other"
+    rows.to_parquet(file, schema=pyarrow.parquet.read_schema(file))
+    output = passed(f"compare=[{whole},{other}]", f"run_dir={tmp_path}")
+    assert f"reference answer of 1 of their questions, such as {rows['prompt_id'][0]}" in output
+
+
 def test_comparison_prints_latex_with_the_names_of_the_methods(whole, tmp_path):
     other = shutil.copytree(whole, tmp_path / "other")
     methods = f"compare={{First_one:{whole},Second:{other}}}"
@@ -134,6 +147,13 @@ def test_evaluation_refuses_other_weights_in_its_folder(whole, tmp_path, caplog)
     told = passed(*asked, f"run_dir={whole}")  # the same weights and prompts
     assert "policy, the final policy" in told
     assert "trained with 'Be brief.'" in caplog.text
+    for name, change, message in (
+        ("config.json", {"rms_norm_eps": 0.5}, "config.json of the model has changed"),
+        ("generation_config.json", {"eos_token_id": [0, 9]}, "end_tokens=[0], now [0,"),
+    ):
+        file = run_dir / "policy" / name
+        file.write_text(json.dumps(json.loads(file.read_text()) | change))
+        assert message in refused(*asked, f"run_dir={whole}")
     weights = run_dir / "policy" / "model.safetensors"
     changed = bytearray(weights.read_bytes())
     changed[-1] ^= 1

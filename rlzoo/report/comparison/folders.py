@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
-from rlzoo.evaluation.conditions import read_conditions
+from rlzoo.evaluation.conditions import read_conditions, read_questions
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 from rlzoo.report.comparison.metrics import make_benchmark
@@ -200,6 +200,7 @@ def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -
         name = index.suites.get(suite, suite) if index else suite
         result.benchmarks[name] = make_benchmark(num_responses, scores, scores["reward"])
         result.conditions[name] = read_conditions(evaluation, suite)
+        result.questions[name] = read_questions(evaluation, suite)
 
 
 def training_seed(evaluation: Path) -> int | None:
@@ -241,5 +242,6 @@ def merge(results: Sequence[Result]) -> list[Result]:
             run,
             benchmarks=other.benchmarks | result.benchmarks,
             conditions=other.conditions | result.conditions,
+            questions=other.questions | result.questions,
         )
     return [*merged.values()]

@@ -72,6 +72,7 @@ class Result:
     has_ended: bool = True
     # What the responses of each benchmark depend on besides the model, as far as that is stored
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
+    questions: dict[str, dict[str, int]] = field(default_factory=dict)  # see `read_questions`
 
     @property
     def k(self) -> int | None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import NamedTuple
 
-from rlzoo.evaluation.conditions import difference_notes
+from rlzoo.evaluation.conditions import difference_notes, question_notes
 from rlzoo.evaluation.statistics import CONFIDENCE, holm
 from rlzoo.report.comparison import means
 from rlzoo.report.comparison.curves import Curve, cost_ratio, mean_curve, ratio_interval
@@ -90,6 +90,7 @@ def compare_results(results: Sequence[Result], design: Design) -> Comparison:
         notes += difference_notes(
             suite, [(", ".join(x.labels), x.conditions[suite]) for x in evaluated]
         )
+        notes += question_notes(suite, [x.questions.get(suite, {}) for x in evaluated])
     has_responses = any(x > 0 for result in results for x in result.values("responses"))
     comparison = Comparison(
         design,
