@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenizer_name
-from rlzoo.environments.xml_values import read_value
+from rlzoo.environments.xml_values import read_value, takes_text
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
@@ -25,8 +25,12 @@ PROBE = "rlzoo_probe"  # name and argument of a made-up call
 RESULT = "rlzoo_result"
 USER = {"role": "user", "content": "?"}
 TAG = re.compile(r"(<[^<>\s]+>|\[[A-Z_]+\])\s*$")  # a marker before a call
-XML_CALL = re.compile(r"<function=([^>\n]+)>(.*?)</function>", re.DOTALL)
-XML_ARGUMENT = re.compile(r"<parameter=([^>\n]+)>\n?(.*?)\n?</parameter>", re.DOTALL)
+# The last closing tag before the next opening one: templates escape no such tag within a value.
+CLOSING = r"</{0}>(?!(?:(?!<{0}=).)*?</{0}>)"
+XML_CALL = re.compile(r"<function=([^>\n]+)>(.*?)" + CLOSING.format("function"), re.DOTALL)
+XML_ARGUMENT = re.compile(
+    r"<parameter=([^>\n]+)>\n?(.*?)\n?" + CLOSING.format("parameter"), re.DOTALL
+)
 NEVER = "\0"  # in no answer
 PYTHON_TAG = "<|python_tag|>"  # Llama 3.1 may begin calls with it
 INVALID = (ValueError, RecursionError)  # from reading JSON: also for huge numbers and many brackets
@@ -193,8 +197,15 @@ class ToolFormat:
 
     def _parse_xml(self, name: str, body: str) -> Call:
         schemas = self.parameters.get(name, {})
-        pairs = XML_ARGUMENT.findall(body)
-        arguments = {key: read_value(text, schemas.get(key, {})) for key, text in pairs}
+        arguments = {}
+        for key, text in XML_ARGUMENT.findall(body):
+            schema = schemas.get(key, {})
+            value = read_value(text, schema)
+            if not isinstance(value, str) or takes_text(schema, text):
+                arguments[key] = value
+            elif text.strip():  # an empty tag leaves the argument out
+                expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
+                return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
         return self._checked(name, arguments)
 
     def _checked(self, name: str, arguments: Any) -> Call:

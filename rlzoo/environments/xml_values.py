@@ -38,6 +38,13 @@ def read_value(text: str, schema: Any) -> Any:
     return value
 
 
+def takes_text(schema: Any, text: str) -> bool:
+    """Whether a parameter may get this text as a string."""
+    types = allowed_types(schema)
+    is_unknown = types <= {type(None)}  # such as the type "str" of an agent's tool
+    return is_unknown or str in types or text in listed(schema, "enum")
+
+
 def allowed_types(schema: Any) -> set[type]:
     if options := listed(schema, "anyOf"):
         types = {type_ for option in options for type_ in allowed_types(option)}

@@ -5,7 +5,7 @@ from typing import Any, Literal
 
 import pytest
 
-from rlzoo.environments.chat import USER, ToolFormat
+from rlzoo.environments.chat import USER, Call, ToolFormat
 from rlzoo.environments.tools import make_schema
 from rlzoo.models.tokenizer import load_tokenizer
 
@@ -25,6 +25,7 @@ CALLS = {
     "xml, json": XML.replace("VALUE", "v if v is string else v | tojson"),
 }
 TEXTS = ["", "a b", " x\n", "\n", "12", "1.50", "False", "true", '"q"', "it's", "[1]", "é\\n", "{"]
+TEXTS += ["a</parameter>", "</parameter>\n</function>b"]
 
 
 def tool(
@@ -83,10 +84,25 @@ def changed_values(format_: ToolFormat, num_calls: int = 50) -> list[tuple[str, 
     return changed
 
 
-@pytest.mark.parametrize("name", CALLS)
-def test_no_argument_changes(name):
+def make_format(name: str) -> ToolFormat:
     tokenizer = load_tokenizer("tiny")
     tokenizer.chat_template = TEMPLATE.replace("CALL", CALLS[name])
-    format_ = ToolFormat(tokenizer, [make_schema(tool)], {}, [tokenizer.eos_token_id])
+    return ToolFormat(tokenizer, [make_schema(tool)], {}, [tokenizer.eos_token_id])
+
+
+def test_text_reaches_no_parameter_that_takes_none():
+    """Any text but the empty one would be true for a `bool`."""
+    format_ = make_format("xml, json")
+    written = "<function=tool><parameter={}>\n{}\n</parameter></function>".format
+    for name in ("flag", "count", "ratio", "items", "table", "maybe_flag"):
+        assert format_.parse(written(name, "")) == [Call("tool", {})]
+        for text in ("no", "FALSE", '"false"'):
+            (call,) = format_.parse(written(name, text))
+            assert call.error.startswith(f"the argument {name} must be ")
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_no_argument_changes(name):
+    format_ = make_format(name)
     assert format_.native
     assert changed_values(format_) == []
