@@ -7,6 +7,7 @@ import dataclasses
 import datetime
 import json
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Protocol
@@ -63,6 +64,7 @@ RESERVED = {  # names that a chat template reads and data.template.arguments can
     "cycler",
 }
 DEFAULT_DATE = "2024-07-26"  # the one in Llama 3's own template
+PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")  # no argument in LaTeX, as in \boxed{answer}
 ANY_LENGTH = 2**31  # tokens
 NUM_PROBED = 64  # prompts by which the tokens of the template are counted
 BOUNDARY_TOKENS = 8  # that a question may have more of when the template is around it
@@ -434,6 +436,7 @@ class PromptTemplate:
                 "Prompts that are chats are used unchanged: data.template.system, user_prefix and"
                 " user_suffix are not added to them."
             )
+        self.warn_of_placeholders(prompts[0])
         options = self.options(tokenizer)
         text = self.render(prompts[0], tokenizer, options)
         if not self.apply_chat_template:
@@ -461,6 +464,17 @@ class PromptTemplate:
                         f" which values the chat template of {name} knows."
                     )
         self.check_end(prompts[0], tokenizer, options)
+
+    def warn_of_placeholders(self, prompt: Prompt) -> None:
+        """Warns if a text of the template names the question or a column in braces."""
+        for setting in ("system", "user_prefix", "user_suffix"):
+            for name in PLACEHOLDER.findall(getattr(self, setting) or ""):
+                if name == "question" or name in prompt.row:
+                    log.warning(
+                        f"data.template.{setting} has {{{name}}}, which the policy reads as it is:"
+                        " the template has no placeholders. The question stands between user_prefix"
+                        " and user_suffix, and data.question_column=[A,B] joins several columns."
+                    )
 
     def check_end(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]

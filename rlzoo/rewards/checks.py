@@ -53,6 +53,7 @@ def try_reward(
                 own = [prompts[i] for i in indices]
                 try_reward(reward.rewards[source], own, environment, group_sizes)
         return
+    check_rows(reward, prompts)
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     is_agent = getattr(environment, "may_give_reward", False)
     if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
@@ -79,6 +80,14 @@ def try_reward(
     if reward.exceeds_limit(len(unparsed), len(checked)):
         raise UserError(f"{message}{reward.limit_hint}")
     reward.warn_once("references", message)
+
+
+def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
+    """Raises a UserError if any prompt lacks a column that a judge reads."""
+    for part in reward.parts.values():
+        if check_row := getattr(part.function, "check_row", None):
+            for prompt in prompts:
+                check_row(prompt)
 
 
 def warn_of_guess(reward: WeightedReward) -> None:

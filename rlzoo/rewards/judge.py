@@ -160,6 +160,10 @@ class Judge:
         """What the judge is asked about a response."""
         return self.fill(self.template, prompt, "instructions", response=visible_text(text))
 
+    def check_row(self, prompt: Prompt) -> None:
+        """Raises a UserError if a prompt lacks a column that a request needs."""
+        self.request(prompt, "")
+
     def fill(self, template: str, prompt: Prompt, setting: str, **fields: str) -> str:
         """The template of a setting, with the prompt's question, answer and columns."""
         own = {"question": prompt.question, "answer": " or ".join(prompt.accepted_answers)}
@@ -176,6 +180,8 @@ class Judge:
         return score
 
     def warn_of_reply(self, reply: str, ending: str) -> None:
+        if not reply and any(kind.startswith("finish_reason") for kind in self.warned):
+            return  # it was cut off, which is the cause to name
         self.warn(f"unclear reply: {' '.join(reply.split())[-100:]!r}. It must end with {ending}")
 
     def ask_all(

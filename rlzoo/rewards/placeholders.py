@@ -9,7 +9,7 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import get_cell
 
-BRACES = re.compile(r"\{([^{}\n]+)\}")
+BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")  # as in Jinja, or in Python
 NAME = re.compile(r"[^\W\d][\w.-]*")
 # What stands before an argument in LaTeX: \boxed{N}, \frac{a}{b}, x^{n}
 LATEX = re.compile(r"(?:\\[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
@@ -17,8 +17,8 @@ ABSENT = object()
 
 
 def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str) -> str:
-    """A template with the value of a field or of a column for each `{NAME}`. Braces in the values,
-    in JSON and in LaTeX stay.
+    """A template with the value of a field or of a column for each `{NAME}` or `{{ NAME }}`.
+    Braces in the values, in JSON and in LaTeX stay.
 
     Args:
         setting: that has the template, for the error.
@@ -28,7 +28,7 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
     """
 
     def value(braces: re.Match[str]) -> str:
-        name = braces[1]
+        name = braces[1] or braces[2]
         if name in fields:
             return fields[name]
         if LATEX.search(template[: braces.start()]):

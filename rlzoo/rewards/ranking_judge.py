@@ -95,6 +95,10 @@ class RankingJudge(Judge):
     def request(self, prompt: Prompt, text: str) -> str:
         return self.fill(self.val_template, prompt, "val_instructions", response=visible_text(text))
 
+    def check_row(self, prompt: Prompt) -> None:
+        super().check_row(prompt)
+        self.ranking_request(prompt, [])
+
     def shuffle(self, prompt: Prompt, texts: Sequence[str]) -> list[str]:
         """The distinct texts, in an order that is the same on any rank and after a resume."""
         order = sorted(set(texts))

@@ -1,6 +1,7 @@
 import dataclasses
 import datetime
 import logging
+import re
 from typing import Any
 
 import pytest
@@ -330,3 +331,12 @@ def test_arithmetic_carries_the_bare_template() -> None:
     source = instantiate(compose().data)
     assert constructor_arguments(source.template) == constructor_arguments(PromptTemplate()) != {}
     assert source.counts == {"train": 4096, "val": 256, "test": 512}
+
+
+@pytest.mark.parametrize("setting", ["system", "user_prefix", "user_suffix"])
+def test_placeholder_in_a_text_of_the_template_is_named(setting, tokenizer, caplog):
+    prompts = [Prompt("a", "Q", "7", row={"topic": "sums", "answer": "7"})]
+    text = r"{question} {{ topic }} \boxed{answer} {other}"
+    PromptTemplate(**{setting: text}).encode(prompts, tokenizer, 999)
+    named = re.findall(rf"data.template.{setting} has {{(\w+)}}", caplog.text)
+    assert named == ["question", "topic"]

@@ -13,6 +13,7 @@ import pytest
 from rlzoo.assembly.rewards import as_reward
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.checks import MAX_CHECKED, try_reward
 from rlzoo.rewards.judge import Judge, proxy_for, read_score
 from rlzoo.rewards.ranking_judge import RankingJudge, read_ranking
 from rlzoo.rewards.rubric_judge import RubricJudge
@@ -110,7 +111,7 @@ def test_response_without_a_score_is_always_excluded(server):
 def test_a_reply_that_was_cut_off_has_no_score(server, caplog):
     server.finish_reason = "length"
     assert judge(server)(PROMPTS[:1], ["good"], [False]).rewards.isnan().all()
-    assert "finish_reason length" in caplog.text
+    assert "finish_reason length" in caplog.text and "unclear" not in caplog.text
 
 
 def test_equal_requests_are_sent_once_also_after_a_restart(server, tmp_path):
@@ -252,6 +253,7 @@ def with_row(**row) -> Prompt:
         ("{hint}", "{level}"),
         ("{level} {two words} {info.tags} {info.tags.0}", '3 x ["ä"] ä'),
         ("[{nothing}]", "[]"),
+        ("{{ level }} {{ answer }} {{ 1, 2 }}", "3 7 {{ 1, 2 }}"),
         (
             r"\boxed{N} \frac{a}{level} x^{n} \boxed{{answer}}",
             r"\boxed{N} \frac{a}{level} x^{n} \boxed{7}",
@@ -384,3 +386,20 @@ def test_score_is_the_share_of_the_rubric(server, rubric, reply, score):
 def test_prompt_without_a_rubric_is_refused(rubric):
     with pytest.raises(UserError, match="column=rubric: the prompt a has"):
         RubricJudge("http://127.0.0.1", "model")([with_row(rubric=rubric)], ["R"], [False])
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings"),
+    [
+        (RubricJudge, {}),
+        (Judge, {"instructions": "{question} {response} {rubric}"}),
+        (RankingJudge, {"instructions": "{question} {responses} {rubric}"}),
+        (RankingJudge, {"val_instructions": "{question} {response} {rubric}"}),
+    ],
+)
+def test_one_row_without_a_column_is_refused_at_the_start(kind, settings):
+    prompts = [with_row(rubric="Be brief.")] * (2 * MAX_CHECKED)
+    reward = as_reward(kind("http://127.0.0.1", "model", **settings))
+    try_reward(reward, prompts)
+    with pytest.raises(UserError, match="the prompt late has"):
+        try_reward(reward, [*prompts, Prompt("late", "Q", "7")])
