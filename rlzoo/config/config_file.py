@@ -12,6 +12,7 @@ import yaml
 from omegaconf import OmegaConf
 
 from rlzoo.compatibility.defaults import complete_released_gvm
+from rlzoo.compatibility.settings import upgrade_config
 from rlzoo.config.composition import compose_in_program, compose_node, setting_groups
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import (
@@ -36,8 +37,8 @@ WRITTEN = ("run_dir", "save_dir", "log_file")  # settings of conf/ that name wha
 VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 CLASSIFIER = "rlzoo.rewards.classifier.Classifier"  # for the name of a model as reward
 # Settings of a saved configuration that another run does not take over; `sizes` are in the settings
-# that read them.
-NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes", "algo_fixed")
+# that read them, and `doctor` is the released name of `trial`.
+NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "algo_fixed")
 FOLLOWING = {  # settings that have the value of another one, unless set themselves
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
@@ -285,6 +286,7 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     """The settings of a saved configuration that a new run takes over."""
     settings = follow_run_dir(saved, str(saved.get("run_dir")))
     settings["trainer"]["strategy"] = "${strategy}"
+    upgrade_config(settings)
     complete_released_gvm(settings)
     if "sources" in (settings.get("data") or ()):
         settings["data"].pop("template", None)  # a copy of the first source's

@@ -155,7 +155,7 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["format_4", "format_5", "format_6"])
+@pytest.mark.parametrize("version", ["format_1", "format_4", "format_5", "format_6"])
 def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
     stored = FIXTURES / version  # the config.yaml of format 4 names modules of rlzoo.extras
     with warm.process_kept():
@@ -163,7 +163,12 @@ def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
         with mock.patch.object(sys, "argv", ["rlzoo", "run", *command]):
             main()
     repeated = rows(tmp_path / "run" / "metrics.csv")
-    for now, then in zip(repeated, rows(stored / "metrics.csv"), strict=True):
+    expected = rows(stored / "metrics.csv")
+    assert len(repeated) == len(expected)
+    if version == "format_1":  # it split groups over updates, which only a resumed run still does
+        names = (*COUNTS, "reward", "length/mean")
+        repeated, expected = ([{name: x[1][name] for name in names}] for x in (repeated, expected))
+    for now, then in zip(repeated, expected, strict=True):
         assert_same_row(now, then)
 
 
