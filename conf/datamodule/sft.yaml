@@ -4,6 +4,7 @@ corpus: null             # (question, solution) pairs; null: the solutions of da
 rollouts: null           # a run's rollouts/: trains on its right responses instead
 assistant_turns: last    # last: trains the solution, a chat's last message; all: also the assistant's earlier turns
 end_of_turn: template    # the token that ends a solution: that of the chat template, or the tokenizer's eos_token
+loss_keys: [weight, loss, step_loss_mask]  # of these keys, those whose value 0 or false keeps a message out of training
 batch_size: 128          # examples per update, over all ranks
 updates_per_step: 50     # updates between two boundaries (log, checkpoint)
 group_by_length: true    # updates have examples of similar length, which saves padding; false: a random sample

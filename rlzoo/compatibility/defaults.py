@@ -16,6 +16,7 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "template_arguments_column": (None, "auto"),
     "image_column": (None, "auto"),
     "end_of_turn": ("eos_token", "template"),
+    "loss_keys": (["weight"], ["weight", "loss", "step_loss_mask"]),
 }
 RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
 

@@ -25,7 +25,7 @@ from rlzoo.data.lazy import (
     has_images,
     hash_prompts,
 )
-from rlzoo.data.messages import message_text
+from rlzoo.data.messages import LOSS_KEYS, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
@@ -73,6 +73,7 @@ class SFTDataModule(lightning.LightningDataModule):
             question that is a chat.
         end_of_turn: whether a solution ends with the token of the chat "template", or with the
             tokenizer's "eos_token".
+        loss_keys: the keys of a message whose value 0 or false keeps it out of training.
         batch_size: examples per update, over all ranks.
         updates_per_step: updates between two boundaries (log, checkpoint).
         group_by_length: whether the examples of an update have similar lengths, which saves
@@ -101,7 +102,7 @@ class SFTDataModule(lightning.LightningDataModule):
         "seed",
     )
     # Compared by fingerprints
-    free_on_resume = ("rollouts", "max_prompt_tokens", "on_too_long", "end_of_turn")
+    free_on_resume = ("rollouts", "max_prompt_tokens", "on_too_long", "end_of_turn", "loss_keys")
 
     def __init__(
         self,
@@ -112,6 +113,7 @@ class SFTDataModule(lightning.LightningDataModule):
         rollouts: PathText | None = None,
         assistant_turns: AssistantTurns = "last",
         end_of_turn: EndOfTurn = "template",
+        loss_keys: Sequence[Literal["weight", "loss", "step_loss_mask"]] = LOSS_KEYS,
         batch_size: AtLeast1 = 128,
         updates_per_step: AtLeast1 = 50,
         group_by_length: bool = True,
@@ -142,6 +144,7 @@ class SFTDataModule(lightning.LightningDataModule):
             source.require(solution=self.uses_train_split)
         self.assistant_turns = assistant_turns
         self.end_of_turn = end_of_turn
+        self.loss_keys = tuple(loss_keys)
         self.end_token_ids = set[int]()
         self._encoders: dict[str | None, TargetEncoder] = {}  # by source
         self.batch_size = batch_size
@@ -284,7 +287,7 @@ class SFTDataModule(lightning.LightningDataModule):
             template = self.source.template.of_source(prompt.source)
             template.encode([prompt], self.tokenizer, ANY_LENGTH)  # checks the chat template
             self._encoders[prompt.source] = TargetEncoder(
-                template, self.tokenizer, self.assistant_turns, self.end_of_turn
+                template, self.tokenizer, self.assistant_turns, self.end_of_turn, self.loss_keys
             )
         encoder = self._encoders[prompt.source]
         image_prompt = encoder.template.image_prompt(prompt, self.tokenizer, encoder.options)

@@ -43,11 +43,13 @@ class TargetEncoder:
         tokenizer: PreTrainedTokenizerBase,
         assistant_turns: AssistantTurns,
         end_of_turn: EndOfTurn,
+        loss_keys: Sequence[str] = LOSS_KEYS,
     ) -> None:
         self.template = template
         self.tokenizer = tokenizer
         self.assistant_turns = assistant_turns
         self.end_of_turn = end_of_turn
+        self.loss_keys = loss_keys
         self.options = template.options(tokenizer)
         self.is_plain = self.options.get("chat_template") == PLAIN_TEXT
         self.name = f"The chat template of {tokenizer_name(tokenizer)}"
@@ -84,12 +86,18 @@ class TargetEncoder:
         return [self.to_row(sequence) for sequence in sequences]
 
     def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
-        """Whether a message has a loss; warns of its LOSS_KEYS if they ask for something else.
+        """Whether a message has a loss; warns of its `loss_keys` if they ask for something else.
 
         Args:
             is_candidate: whether it would have one without these keys.
         """
-        weights = {key: message[key] for key in LOSS_KEYS if key in message}
+        for key in sorted(message.keys() & {*LOSS_KEYS} - {*self.loss_keys}):
+            self.template.warn_once(
+                f"The messages' key {key!r} has no effect with datamodule.loss_keys="
+                f"{list(self.loss_keys)}. A resumed run keeps the keys that it began with; to"
+                " change them, start a new run_dir with init_from=CHECKPOINT."
+            )
+        weights = {key: message[key] for key in self.loss_keys if key in message}
         for key, weight in weights.items():
             if not isinstance(weight, int | float):
                 raise UserError(

@@ -15,6 +15,7 @@ from rlzoo.errors import UserError
 from rlzoo.samplers import Neyman
 from tests.api.plain_trainers import plain_trainer
 from tests.helpers import warm
+from tests.supervised.chat_models import assistant, user
 
 pytestmark = pytest.mark.slow
 LORA = {"r": 2}
@@ -104,3 +105,21 @@ def test_run_keeps_the_released_defaults_unless_they_are_given(tmp_path):
         run = train(tmp_path, epochs, ckpt_path="last", resume=resume)
         assert run.summary["responses"] == epochs * (16 + 4 * 4)  # with pilots that do not train
         assert "auto_lr" not in torch.load(tmp_path / "checkpoints" / "last.ckpt")
+
+
+def test_supervised_run_keeps_training_turns_with_loss_false(tmp_path, caplog):
+    turns = [user("1 + 1?"), assistant("3", loss=False), user("No."), assistant("2")]
+    settings = {"algo": "sft", "report": False, "logger": "csv", "assistant_turns": "all"}
+    settings |= {"batch_size": 2, "updates_per_step": 1}
+    settings["data"] = [{"messages": [user(str(i)), *turns]} for i in range(12)]
+    with warm.process_kept():
+        rlzoo.train(run_dir=tmp_path, max_updates=1, loss_keys=["weight"], **settings)
+    file = (tmp_path / "checkpoints" / "last.ckpt").resolve()
+    state = torch.load(file)
+    del state["callbacks"]["Loop"]["record"]["config"]["datamodule"]["loss_keys"]
+    torch.save(state, file)
+    caplog.clear()
+    with warm.process_kept():
+        run = rlzoo.train(run_dir=tmp_path, max_updates=2, ckpt_path="last", **settings)
+    assert run.summary["updates"] == 2
+    assert "'loss' has no effect" in caplog.text + (tmp_path / "log.txt").read_text()
