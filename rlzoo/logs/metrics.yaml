@@ -42,8 +42,8 @@ sections:
   Progress and validation:
     - names: [rollout_step, epoch]
       meaning: >-
-        rollout steps count from 1, and epochs from 0. The row of step 0 has the validation before
-        training
+        rollout steps count from 1, and epochs from 0. Step 0 is the validation before training,
+        which `algo=sft` lacks
     - names: [val/avg_at_K]
       meaning: accuracy on validation questions, with K responses to each
       curves:
@@ -86,8 +86,8 @@ sections:
     - names: [val/source/NAME/...]
       meaning: >-
         validation metrics of each source of a
-        [mixture](mixtures.md#metrics-and-the-best-checkpoint), with its `response_share` and
-        `token_share`
+        [mixture](mixtures.md#metrics-and-the-best-checkpoint), and its share of the validation's
+        responses and tokens
       curves:
         val/source/NAME/avg_at_K: {panel: Validation accuracy by source, label: "{}"}
         val/source/NAME/reward: {panel: Reward by source, label: "{}, validation", position: 2}
@@ -96,9 +96,9 @@ sections:
         validation metrics of each [benchmark](evaluation.md#validation-during-training) in `eval=`
     - names: [val/restarted, val/reward_restarted]
       meaning: >-
-        1 after a resume that [changed what scores mean](resuming.md#scores-after-a-change).
-        `val/restarted` concerns all scores, `val/reward_restarted` only the reward. The row repeats
-        the checkpoint's `rollout_step`
+        1 in the extra validation after a resume that [changed the
+        meaning](resuming.md#scores-after-a-change) of all scores, or only of the reward. This row
+        has the checkpoint's `rollout_step`
     - names: [val/loss]
       meaning: loss on held-out examples (`algo=sft`)
       curves:
@@ -115,7 +115,8 @@ sections:
         share of the responses on which a reward function raised an error, timed out or returned an
         invalid value
     - names: [accept_rate]
-      meaning: share of correct responses
+      meaning: >-
+        share of correct responses, without [ungraded ones](evaluation.md#responses-without-a-score)
       curves:
         accept_rate: {panel: Accuracy, label: training, position: 2}
     - names: [unverifiable]
@@ -171,8 +172,8 @@ sections:
         wasted_tokens: {panel: No training signal, label: tokens without advantage, position: 1}
     - names: [near_ties]
       meaning: >-
-        number of tokens sampled so close to the boundary between two tokens that rounding could
-        change the choice (`engine=transformers`)
+        number of sampled tokens that a rounding error could have changed. Only
+        `engine=transformers` counts them
     - names: [pilot/accept_rate]
       meaning: share of correct pilots
       curves:
@@ -183,9 +184,9 @@ sections:
         Near 0, the predictions are outdated or noise
     - names: [plan/gain]
       meaning: >-
-        the saving that `sampler=auto` estimates from about 20 steps. 2 means that its prompts need
-        half as many tokens for the same progress as all prompts would ([formulas.md](formulas.md)
-        9.6)
+        factor by which `sampler=auto` estimates that it saves tokens, over about the last 20 steps.
+        At 2, the chosen prompts give the same progress as random ones with half the tokens
+        ([formulas.md](formulas.md) 9.6)
       curves:
         plan/gain: {panel: Gain from the choice of prompts, label: estimate}
     - names: [partial/unfinished, partial/waiting]
@@ -240,7 +241,8 @@ sections:
       curves:
         step_kl: {panel: KL, label: of a whole rollout step, position: 3}
     - names: [ref_kl]
-      meaning: KL divergence to the initial policy
+      meaning: >-
+        KL divergence to the reference model
       curves:
         ref_kl: {panel: KL, label: to the initial model, position: 2}
     - names: [clip_fraction, clip_fraction/low, clip_fraction/high]
@@ -271,12 +273,13 @@ sections:
     - names: [lr]
       meaning: learning rate of the last update
     - names: [policy_version]
-      meaning: optimizer steps that the generating policy had been trained with
+      meaning: >-
+        number of optimizer steps made before the responses were generated
     - names: [logprob_gap/mean, logprob_gap/p99, logprob_gap/max]
       meaning: >-
         absolute [difference](engines.md#log-prob-mismatch-between-engine-and-trainer) between the
-        trainer's and the engine's log-prob of a token. After the first step, rlzoo compares only
-        log-probs that training needs anyway
+        trainer's and the engine's log-prob of a token. After the first step, rlzoo makes no extra
+        forward pass for this, so some responses may be left out
       curves:
         logprob_gap/mean: {panel: Log-prob mismatch of engine and trainer, label: mean, position: 1}
         logprob_gap/p99: {panel: Log-prob mismatch of engine and trainer, label: p99, position: 2}
@@ -289,13 +292,14 @@ sections:
 
   Time of the step, in seconds:
     - names: [time/sampling/STREAM]
-      meaning: generation. A stream is `train`, `pilot` or `val`
+      meaning: generation
     - names: [time/verifying/STREAM]
       meaning: >-
         waiting for rewards after generation has ended. Scoring that overlaps with generation does
         not count
     - names: [time/sampling, time/verifying]
-      meaning: generation and rewards of all streams, in run directories of early versions
+      meaning: >-
+        only in run directories of early versions: the two columns above, summed over streams
     - names: [time/gathering/STREAM]
       meaning: exchanging responses between ranks, including the wait for the slowest rank
     - names: [time/scoring]
@@ -319,7 +323,9 @@ sections:
     - names: [time/checkpointing, time/validating, time/other]
       meaning: saving checkpoints; computing `val/loss` (`algo=sft`); everything else
     - names: [time/waiting/ahead]
-      meaning: with `pipeline=one_step`, waiting for responses that are generated during training
+      meaning: >-
+        with `pipeline=one_step`, waiting after the updates until the next step's responses are
+        complete
     - names: [time/seconds]
       meaning: seconds since the start of the run, summed over resumes
     - names: [time/tokens_per_second]
@@ -328,12 +334,12 @@ sections:
         time/tokens_per_second: {panel: Speed, label: sampling}
     - names: [time/training_tflops]
       meaning: >-
-        TFLOP/s of each device during updates, without padding and recomputation. Missing for models
-        with experts or sliding-window layers
+        TFLOP/s of each device during updates, without padding and recomputation. Missing if rlzoo
+        cannot count the operations, as for mixtures of experts
     - names: [time/mfu]
       meaning: >-
-        `time/training_tflops` divided by the GPU's peak in half precision, or by
-        `callbacks.rollout_log.peak_tflops`
+        `time/training_tflops` divided by `callbacks.rollout_log.peak_tflops`. In half precision on
+        a known GPU, that peak defaults to the data sheet's
 
   Cost:
     - names: [responses, tokens]
@@ -342,9 +348,10 @@ sections:
         train. `limits.max_responses` and `limits.max_tokens` apply to these counts
     - names: [responses/STREAM, tokens/STREAM]
       meaning: >-
-        responses and tokens of each stream: `train`, `pilot`, `val`, `ahead` (generated in advance,
-        not yet used), `stored` (trained on again by the algorithm) and `replay` (read with
-        `replay=`). Once a pilot trains, it counts under `train` instead
+        responses and tokens of each stream: `train`, `pilot`, `val`, `ahead` (generated by
+        `pipeline=one_step` for the next step), `stored` ([experience
+        replay](extending.md#experience-replay)) and `replay` (read with `replay=`). Once a pilot
+        trains, it counts under `train` instead
     - names: [decoding_steps]
       meaning: >-
         sequential decoding steps for training and pilots. Each generation round adds the new tokens
@@ -366,19 +373,19 @@ sections:
         (`non_finite`)
     - names: [fate/credit, fate/no_credit, fate/filtered]
       meaning: >-
-        generated tokens that trained with a nonzero advantage (`credit`), trained with an advantage
-        of 0 (`no_credit`), or were left out (`filtered`)
+        generated tokens that trained with a nonzero advantage (`credit`), had an advantage of 0
+        (`no_credit`), or were excluded from training (`filtered`)
     - names: [fate/unfinished]
       meaning: >-
         with partial rollouts: tokens of unfinished groups, which have not trained yet
     - names: [out_of_memory]
       meaning: >-
         how often the trainer [ran out of memory](scale.md#running-out-of-memory) and repeated its
-        work. The token counts include the dropped work in full
+        work. `forward/...` and `backward/...` include the failed attempts
     - names: [hints/too_long]
       meaning: >-
-        responses that got no teacher, because they exceed the model's context with the
-        [hint](distillation.md) in their prompt
+        responses without a teacher's log-probs, because the [hint](distillation.md) made them
+        exceed the model's context
     - names: [forward/PHASE, backward/PHASE]
       meaning: >-
         tokens in forward and backward passes of the trainer's models, prompts included. In
