@@ -4,15 +4,16 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal, get_args
 
 from rlzoo.types.images import IMAGE
 
 Message = dict[str, Any]
 Render = Callable[[list[Message]], str]  # a chat template with its arguments
+LossKey = Literal["weight", "loss", "step_loss_mask"]  # OpenAI, ms-swift, slime; 0: not trained
 
 THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")  # a template reads some of them
-LOSS_KEYS = ("weight", "loss", "step_loss_mask")  # of OpenAI, ms-swift and slime; 0: not trained
+LOSS_KEYS: tuple[LossKey, ...] = get_args(LossKey)
 LINK_KEYS = ("name", "tool_call_id")  # of a tool's result, which only say whose it is
 MARKER = "rlzoo_marker"  # stands for a part of a message, to see where a template writes it
 

@@ -25,7 +25,7 @@ from rlzoo.data.lazy import (
     has_images,
     hash_prompts,
 )
-from rlzoo.data.messages import LOSS_KEYS, message_text
+from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
@@ -113,7 +113,7 @@ class SFTDataModule(lightning.LightningDataModule):
         rollouts: PathText | None = None,
         assistant_turns: AssistantTurns = "last",
         end_of_turn: EndOfTurn = "template",
-        loss_keys: Sequence[Literal["weight", "loss", "step_loss_mask"]] = LOSS_KEYS,
+        loss_keys: Sequence[LossKey] = LOSS_KEYS,
         batch_size: AtLeast1 = 128,
         updates_per_step: AtLeast1 = 50,
         group_by_length: bool = True,
