@@ -17,7 +17,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import declared_lr
 from rlzoo.config.program import names_given
 from rlzoo.config.settings import Settings, add_settings
-from rlzoo.config.subclasses import class_with_constructor
+from rlzoo.config.subclasses import class_with_defaults, has_constructor, overridden_defaults
 from rlzoo.introspection import constructor_signature
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.models.loading import load_config
@@ -32,11 +32,32 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
         resumed: the configuration in the checkpoint.
         exact: False with `resume=weights`.
     """
+    restore_optimizer(cfg, resumed["algo"])
     if exact:
         restore_omitted_settings(cfg, resumed["algo"])
     keep_released_defaults(cfg, resumed)
     restore_sampler_settings(cfg, resumed.get("sampler") or {})
     restore_lr(cfg, resumed)
+
+
+def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Gives a resumed run the optimizer and schedule of conf/ that it was started with: released
+    versions passed them also to a class with its own `default_optimizer` or `default_scheduler`.
+
+    Args:
+        resumed: the node `algo` of the checkpoint.
+    """
+    algorithm = class_with_defaults(cfg.algo)
+    if algorithm is None or not overridden_defaults(algorithm) or "optimizer" in cfg.algo:
+        return
+    optimizer = resumed.get("optimizer")
+    if not isinstance(optimizer, Mapping) or not {"_partial_", "lr"} <= optimizer.keys():
+        return  # the class or a program has built it
+    if is_lr_unset(cfg):
+        add_settings(cfg, {"lr": optimizer["lr"]})
+    add_settings(cfg.algo, {"optimizer": {**optimizer, "lr": "${lr}"}})
+    if "scheduler" not in cfg.algo:
+        add_settings(cfg.algo, {"scheduler": resumed.get("scheduler")})
 
 
 def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
@@ -46,8 +67,8 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
     Args:
         resumed: the node `algo` of the checkpoint.
     """
-    algorithm = class_with_constructor(cfg.algo)
-    if algorithm is None:
+    algorithm = class_with_defaults(cfg.algo)
+    if algorithm is None or not has_constructor(algorithm):
         return
     parameters = constructor_signature(algorithm).parameters
     for key, value in resumed.items():

@@ -1,4 +1,4 @@
-"""Lets the constructor of a user's algorithm keep its defaults on the command line.
+"""Lets a user's algorithm keep the defaults of its constructor and hooks on the command line.
 
 `algo=mine.Mine` starts from the file of conf/algo for the nearest ancestor, so that all its keys
 can be overridden. That file repeats the ancestor's defaults. Passed as arguments, they would
@@ -16,7 +16,7 @@ from rlzoo.config.names import full_name, to_container
 from rlzoo.config.placeholders import model_path, placeholder_arguments
 from rlzoo.config.signatures import is_known
 from rlzoo.errors import UserError
-from rlzoo.introspection import constructor_signature
+from rlzoo.introspection import constructor_signature, is_own
 from rlzoo.models.defaults import model_defaults
 from rlzoo.targets import target_of
 
@@ -25,12 +25,12 @@ OPTIMIZATION = ("optimizer", "scheduler")  # a given optimizer has no default sc
 
 
 def leave_defaults_to_class(cfg: DictConfig, settings: Sequence[str]) -> None:
-    """Removes the keys of `algo` that nobody has set, if the user's class has a constructor.
+    """Removes the keys of `algo` that nobody has set, if the user's class may have other defaults.
 
     Args:
         settings: the overrides of the run, or their names, which may be short.
     """
-    algorithm = class_with_constructor(cfg.get("algo"))
+    algorithm = class_with_defaults(cfg.get("algo"))
     is_repeated = any(text.startswith("+algo={") for text in settings)  # `--config` has all keys
     if algorithm is None or is_repeated:
         return
@@ -42,13 +42,23 @@ def leave_defaults_to_class(cfg: DictConfig, settings: Sequence[str]) -> None:
     if is_set(cfg, "critic_lr", names):
         unset.discard("critic_lr")
     has_lr = is_set(cfg, "lr", names)
-    if not unset.issuperset(OPTIMIZATION) or (has_lr and "lr" not in parameters):
-        unset -= {*OPTIMIZATION}
+    takes_lr = not has_lr or "lr" in parameters
+    optimization = optimization_of_class(algorithm, unset) if takes_lr else set()
+    others = unset - {*OPTIMIZATION} if has_constructor(algorithm) else set()
     with open_dict(cfg):
-        for key in unset:
+        for key in others | optimization:
             del cfg.algo[key]
         if "lr" not in cfg.algo:
             pass_lr(cfg, parameters.get("lr"), has_lr)
+
+
+def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:
+    """The keys of `OPTIMIZATION` that are left to the class, of those that nobody has set."""
+    overridden = overridden_defaults(algorithm)
+    may_have_schedule = has_constructor(algorithm) or "scheduler" in overridden
+    if may_have_schedule and unset.issuperset(OPTIMIZATION):
+        return {*OPTIMIZATION}
+    return unset & overridden & {"optimizer"}
 
 
 def set_names(cfg: DictConfig, settings: Sequence[str]) -> set[str]:
@@ -79,8 +89,9 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
         cfg.algo.lr = "${algo.optimizer.lr}"
 
 
-def class_with_constructor(node: Any) -> type | None:
-    """The class of the node `algo`, if it is a user's algorithm with a constructor of the user's.
+def class_with_defaults(node: Any) -> type | None:
+    """The class of the node `algo`, if it is a user's algorithm with a constructor, a
+    `default_optimizer` or a `default_scheduler` of the user's.
 
     None also for a node that is invalid, which the check of all settings reports.
     """
@@ -93,8 +104,19 @@ def class_with_constructor(node: Any) -> type | None:
         return None
     if not isinstance(target, type) or not hasattr(target, "configure_optimizers"):
         return None
-    owner = next(base for base in target.__mro__ if "__init__" in vars(base))
-    return None if is_known(owner.__module__) else target
+    return target if has_constructor(target) or overridden_defaults(target) else None
+
+
+def has_constructor(algorithm: type) -> bool:
+    """Whether the constructor of a class is the user's."""
+    owner = next(base for base in algorithm.__mro__ if "__init__" in vars(base))
+    return not is_known(owner.__module__)
+
+
+def overridden_defaults(algorithm: type) -> set[str]:
+    """The keys of `OPTIMIZATION` whose hook, such as `default_optimizer`, is the user's."""
+    hooks = {name: getattr(algorithm, f"default_{name}", None) for name in OPTIMIZATION}
+    return {name for name, hook in hooks.items() if hook is not None and not is_own(hook)}
 
 
 def keys_of_parent(node: DictConfig, algorithm: type) -> set[str]:

@@ -15,6 +15,7 @@ from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import expected_length, is_supervised
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, is_known
+from rlzoo.config.subclasses import overridden_defaults
 from rlzoo.errors import UserError, first_line
 from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
@@ -44,6 +45,20 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
             unused.append(override)
     if unused and is_first():
         log.warning(f"{', '.join(unused)} has no effect: no component of this run reads it.")
+
+
+def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:
+    """Logs a user's `default_optimizer` or `default_scheduler` that the settings replace."""
+    has_optimizer = cfg.algo.get("optimizer") is not None
+    has_scheduler = cfg.algo.get("scheduler", "auto") != "auto"
+    is_replaced = {"optimizer": has_optimizer, "scheduler": has_optimizer or has_scheduler}
+    for name in sorted(overridden_defaults(algorithm)):
+        if is_replaced[name] and is_first():
+            log.warning(
+                f"{algorithm.__name__}.default_{name} is not used: the run takes its {name} from"
+                " the settings, or from the checkpoint that it resumes. To use the method, start a"
+                " run without keys of algo.optimizer and algo.scheduler; lr= sets the rate."
+            )
 
 
 MAX_UPDATES = 20_000  # of a schedule that are checked, in half a second
