@@ -23,7 +23,7 @@ from rlzoo.config.settings import Settings
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
 from rlzoo.data.prompts import FilePrompts
-from rlzoo.data.sizes import DataSize, Sizes, fit_sizes, measure_prompts
+from rlzoo.data.sizes import DataSize, Sizes, allocation_steps, fit_sizes, measure_prompts
 from rlzoo.models.loading import longest_sequence
 from rlzoo.targets import is_kind, target_of
 
@@ -61,6 +61,7 @@ def resolve_sizes(
     model: PretrainedConfig,
     size: DataSize | None,
     resumed: Mapping[str, Any] | None = None,
+    given: Given = SETTINGS_ONLY,
 ) -> None:
     """Replaces `${at_most:...}` and `${passes:...}` by values that fit, and logs those that differ.
 
@@ -76,7 +77,8 @@ def resolve_sizes(
     elif not is_supervised(cfg):
         sizes = Sizes(*(cfg.datamodule[name] for name in Sizes._fields))
         group = cfg.datamodule.responses_per_prompt
-        sizes = fit_sizes(sizes, names, group, longest_sequence(model), size)
+        steps = allocation_steps(find_sampler(cfg, given), cfg.datamodule.get("refresh_every"))
+        sizes = fit_sizes(sizes, names, group, longest_sequence(model), size, steps)
         values |= {name: value for name, value in sizes._asdict().items() if name in names}
     changed = {name: x for name, x in values.items() if x != cfg.datamodule[name]}
     for name, value in values.items():
@@ -90,6 +92,14 @@ def resolve_sizes(
     if changed and is_first():
         texts = (f"{name}={value}" for name, value in changed.items())
         log.info(f"Set to fit the data and the model: {', '.join(texts)}.")
+
+
+def find_sampler(cfg: Settings, given: Given) -> object:
+    """The sampler of a program, or else the class that the settings name; None without either."""
+    if given.sampler is not None or not cfg.get("sampler"):
+        return given.sampler
+    target = target_of(cfg.sampler)
+    return getattr(target, "instance", target)  # see `rlzoo.config.local.node`
 
 
 def resolve_num_validated(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:

@@ -57,12 +57,18 @@ def measure_prompts(
     return DataSize(num_prompts, len(val), max(allowed, default=None))
 
 
+def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
+    """The rollout steps that a sampler, or its class, sets budgets for at once; None: an epoch."""
+    return 1 if getattr(sampler, "per_step", False) else refresh_every
+
+
 def fit_sizes(
     sizes: Sizes,
     automatic: Collection[str],
     responses_per_prompt: int,
     context: int | None,
     data: DataSize | None,
+    steps_per_allocation: int | None,
 ) -> Sizes:
     """Lowers sizes to what data and model allow.
 
@@ -70,11 +76,14 @@ def fit_sizes(
         automatic: the names of the sizes that may change.
         context: tokens of the model's longest sequence; None if it has no limit.
         data: None if it is unknown.
+        steps_per_allocation: see `allocation_steps`.
     """
     if context is not None:
         sizes = fit_lengths(sizes, automatic, context, None if data is None else data.longest)
     if data is not None and data.prompts > 0:
-        sizes = fit_steps(sizes, automatic, responses_per_prompt, data.prompts)
+        sizes = fit_steps(
+            sizes, automatic, responses_per_prompt, data.prompts, steps_per_allocation
+        )
     return sizes
 
 
@@ -93,7 +102,13 @@ def fit_lengths(
     return sizes._replace(max_prompt_tokens=prompt, max_response_tokens=response)
 
 
-def fit_steps(sizes: Sizes, automatic: Collection[str], group: int, num_prompts: int) -> Sizes:
+def fit_steps(
+    sizes: Sizes,
+    automatic: Collection[str],
+    group: int,
+    num_prompts: int,
+    steps_per_allocation: int | None,
+) -> Sizes:
     """Prompts of an epoch and responses of a rollout step: the defaults, or what the data has.
 
     An epoch then has all prompts, but for a few if its responses do not fill all rollout steps, and
@@ -101,15 +116,18 @@ def fit_steps(sizes: Sizes, automatic: Collection[str], group: int, num_prompts:
 
     Args:
         group: responses per prompt.
+        steps_per_allocation: see `allocation_steps`. Together they must have whole groups.
     """
     epoch = sizes.prompts_per_epoch
     step = sizes.responses_per_step
     follows_data = "prompts_per_epoch" in automatic
-    if follows_data and epoch <= num_prompts and epoch * group % step == 0:
+    has_whole_groups = steps_per_allocation is None or steps_per_allocation * step % group == 0
+    is_valid = has_whole_groups and epoch * group % step == 0
+    if is_valid and (epoch <= num_prompts or not follows_data):
         return sizes
     if follows_data:
         epoch = min(epoch, num_prompts)
-    if "responses_per_step" in automatic and (follows_data or epoch * group % step):
+    if "responses_per_step" in automatic:
         prompts = max(1, min(step // group, epoch // STEPS))  # of a step
         if not follows_data:
             prompts = max(n for n in range(1, prompts + 1) if epoch % n == 0)

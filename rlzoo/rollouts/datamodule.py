@@ -62,7 +62,7 @@ from rlzoo.data.mixture import Mixture
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.prompt_log import log_prompts
 from rlzoo.data.rollout_files import hash_file, read_rollouts, replay_changes, rollout_files
-from rlzoo.data.sizes import Sizes
+from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
 from rlzoo.data.templates import PromptSource, encode_split
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
@@ -291,7 +291,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.tokenizer = tokenizer
         self.on_too_long = self.on_too_long or "error"
         defaults = SIZES_WITHOUT_MODEL._asdict()
-        self.set_sizes(Sizes(*(getattr(self, name) or x for name, x in defaults.items())))
+        sizes = Sizes(*(getattr(self, name) or x for name, x in defaults.items()))
+        automatic = [name for name in defaults if getattr(self, name) is None]
+        num_prompts = sizes.prompts_per_epoch  # the prompts are not loaded yet
+        steps = allocation_steps(self.sampler, self.refresh_every)
+        self.set_sizes(fit_steps(sizes, automatic, self.responses_per_prompt, num_prompts, steps))
 
     def set_sizes(self, sizes: Sizes) -> None:
         self.prompts_per_epoch = sizes.prompts_per_epoch
@@ -325,8 +329,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.check_replay(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
-        refresh_every = self.refresh_every or self.steps_per_epoch
-        self.steps_per_allocation = 1 if sampler.per_step else refresh_every
+        steps = allocation_steps(sampler, self.refresh_every)
+        self.steps_per_allocation = steps or self.steps_per_epoch
         self.responses_per_allocation = self.steps_per_allocation * self.responses_per_step
         if self.steps_per_epoch % self.steps_per_allocation:
             raise UserError(

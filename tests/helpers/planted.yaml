@@ -453,6 +453,8 @@
 
 # Constructors
 - [the command line overrides the defaults of a subclass, leave_defaults_to_class, algorithm is None or is_repeated, "True", tests/api/test_three_ways.py]
+- [a resumed run changes its optimizer, restore_optimizer, "not isinstance(optimizer, Mapping)", "True", tests/api/test_default_optimizer.py]
+- [a default rollout step splits a group, fit_steps, "steps_per_allocation is None", "True", tests/assembly/test_default_sizes_fit.py]
 - [seed_everything changes nothing, default_seed, "int(os.environ.get('PL_GLOBAL_SEED', 0))", "0", tests/api/test_datamodule_arguments.py]
 - [the data module drops a setting of the algorithm, component_key, "group not in GROUPS or (group == 'sampler' and group in built)", "False", tests/api/test_datamodule_arguments.py]
 
