@@ -29,13 +29,12 @@ page (`rlzoo report`) at the end. On a cluster, each run can be a job:
 
 import argparse
 import os
-import re
 import shlex
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -50,6 +49,7 @@ import torch
 from rlzoo.cli.study_changes import changed_jobs, describe_jobs, handle_changes, record_start
 from rlzoo.cli.study_evaluation import Evaluation, plan_evaluation
 from rlzoo.cli.study_output import StudyOutput, has_ended
+from rlzoo.cli.study_settings import process_overrides, variant_devices
 from rlzoo.cli.study_variants import Job, Variant, read_study
 from rlzoo.config import texts
 from rlzoo.errors import UserError, check_at_least
@@ -58,7 +58,6 @@ from rlzoo.report.comparison.figure import FigureOptions, add_figure_arguments
 from rlzoo.report.comparison.results import COST_NAMES
 
 INTERRUPTED = (128 + signal.SIGINT, -signal.SIGINT)  # exit codes after Ctrl-C
-PROCESSES = re.compile(r"\+*trainer\.(devices|num_nodes)=\d+$")  # also of a run's evaluation
 BYTES_PER_RUN = 3 * 10**9  # of the tiny policy, including its verifiers
 
 
@@ -103,7 +102,7 @@ def run_all(
     slots: SimpleQueue[int] = SimpleQueue()
     for slot in range(max_parallel):
         slots.put(slot)
-    slot_size = max((job.variant.devices for job in jobs), default=1)
+    slot_size = max_devices(job.variant for job in jobs) if torch.cuda.device_count() else 1
     start = time.monotonic()
     results = dict[Job, str]()
     stopped = Event()
@@ -192,7 +191,7 @@ def run(
     evaluation.forget_other_request(run_dir)
     if evaluation.is_done(run_dir):
         return 0
-    processes = [x.lstrip("+") for x in overrides if PROCESSES.match(x)]
+    processes = process_overrides(job.variant)
     return start("rlzoo.cli.evaluate", *processes, "num_threads=1", *evaluation.arguments(run_dir))
 
 
@@ -203,7 +202,7 @@ def run_module(
     command = [*prefix, sys.executable, "-m", *arguments]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     if not prefix and torch.cuda.device_count():
-        environment["CUDA_VISIBLE_DEVICES"] = slot_gpus(*slot, job.variant.devices)
+        environment["CUDA_VISIBLE_DEVICES"] = slot_gpus(*slot, variant_devices(job.variant))
     with open(f"{run_dir}.out", "a") as out:
         return subprocess.run(command, env=environment, stdout=out, stderr=out).returncode
 
@@ -215,10 +214,15 @@ def slot_gpus(slot: int, slot_size: int, count: int) -> str:
     return ",".join(gpus[(slot * slot_size + i) % len(gpus)] for i in range(min(count, len(gpus))))
 
 
+def max_devices(variants: Iterable[Variant]) -> int:
+    """The most GPUs that a run of these variants has."""
+    return max(map(variant_devices, set(variants)), default=1)
+
+
 def default_parallel(variants: Sequence[Variant]) -> int:
     """How many runs this machine has GPUs for, or else memory and CPU cores."""
     if num_gpus := torch.cuda.device_count():
-        return max(1, num_gpus // max(variant.devices for variant in variants))
+        return max(1, num_gpus // max_devices(variants))
     return max(1, min(available_cores(), machine_bytes() // BYTES_PER_RUN))
 
 

@@ -4,28 +4,21 @@ import itertools
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from threading import Lock
-
-from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.cli.study_output import has_ended
+from rlzoo.cli.study_settings import RUN_DIR, variant_settings
 from rlzoo.cli.study_variants import Job, Variant
-from rlzoo.config.composition import compose_in_program
 from rlzoo.config.fingerprint import (
     Fingerprint,
     describe_differences,
     file_digests,
     make_fingerprint,
 )
-from rlzoo.config.names import to_container
 from rlzoo.errors import UserError, atomic_write, first_line
-from rlzoo.run import expand_arguments
 
 FINGERPRINT = ".fingerprint.json"  # after the name of a run directory
 OVERRIDES = ".overrides"  # the same, in place of it in studies of rlzoo 0.3.0
 REPLACED = "replaced"  # folder beside the run directories
-RUN_DIR = "RUN_DIR"
-composing = Lock()  # Hydra's state is global
 
 
 def variant_fingerprint(variant: Variant) -> Fingerprint:
@@ -34,13 +27,7 @@ def variant_fingerprint(variant: Variant) -> Fingerprint:
     Raises:
         UserError: its overrides are invalid.
     """
-    with composing:
-        arguments = expand_arguments([*variant.overrides, f"run_dir={RUN_DIR}", "seed=0"])
-        try:
-            settings = to_container(compose_in_program(arguments, "train"), resolve=True)
-        except OmegaConfBaseException as error:
-            raise UserError(first_line(error)) from error
-    return make_fingerprint(settings, RUN_DIR)
+    return make_fingerprint(variant_settings(variant), RUN_DIR)
 
 
 def record_start(job: Job, run_dir: Path) -> None:

@@ -37,12 +37,6 @@ class Variant(NamedTuple):
         """The name of its run directories, without the seed."""
         return re.sub(r"[^\w.-]+", "_", self.name)
 
-    @property
-    def devices(self) -> int:
-        """GPUs of each run."""
-        matches = [re.fullmatch(r"\+*trainer\.devices=(\d+)", text) for text in self.overrides]
-        return [1, *(int(match[1]) for match in matches if match)][-1]
-
 
 class Study(NamedTuple):
     design: Design

@@ -16,6 +16,8 @@ from omegaconf import OmegaConf
 import rlzoo
 from rlzoo.cli import study, study_drift
 from rlzoo.cli.study import Job, parse_seeds, read_study
+from rlzoo.cli.study_evaluation import Evaluation
+from rlzoo.config.composition import compose_in_program
 from rlzoo.errors import UserError
 from rlzoo.logs import machine
 from rlzoo.logs.run_settings import latest_settings
@@ -198,7 +200,42 @@ def test_runs_share_the_gpus_that_the_study_may_use(tmp_path, monkeypatch):
     assert [study.slot_gpus(slot, 2, 2) for slot in (0, 1, 2)] == ["0,1", "2,3", "0,1"]
     assert study.slot_gpus(1, 2, 1) == "2"  # beside a run that has two
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
-    assert [study.slot_gpus(slot, 1, one.variant.devices) for slot in (0, 3)] == ["4", "7"]
+    assert [study.slot_gpus(slot, 1, 1) for slot in (0, 3)] == ["4", "7"]
+
+
+@pytest.mark.quick("overrides0")
+@pytest.mark.parametrize(
+    ("overrides", "gpus", "processes"),
+    [
+        (["trainer=gpu8"], 8, (8, 1)),
+        (["--config=run.yaml"], 4, (4, 2)),
+        (["--config=run.yaml", "trainer.devices=2"], 2, (2, 2)),
+        (["trainer=slurm"], 1, (1, 1)),  # the job step has fewer machines than the study
+        (["trainer=nonsense"], 1, (1, 1)),
+    ],
+)
+def test_run_and_evaluation_get_the_configured_gpus(
+    overrides, gpus, processes, tmp_path, monkeypatch
+):
+    calls = []
+
+    def run(line, env, stdout, stderr):
+        calls.append((line[3:], env["CUDA_VISIBLE_DEVICES"].split(",")))
+        return SimpleNamespace(returncode=0)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setenv("SLURM_NNODES", "4")
+    Path("run.yaml").write_text("trainer: gpu\ntrainer.devices: 4\ntrainer.num_nodes: 2\n")
+    (job,) = jobs_of(tmp_path, one=overrides)
+    study.run_all([job], tmp_path / "runs", 1, 0, lambda *_: None, (), Evaluation((), (), {}))
+    assert [len(visible) for _, visible in calls] == [gpus, gpus]
+    assert study.default_parallel([job.variant]) == 8 // gpus
+    monkeypatch.setenv("SLURM_NNODES", "1")
+    trainer = compose_in_program([x for x in calls[1][0] if "trainer" in x], "evaluate").trainer
+    assert (trainer.devices, trainer.num_nodes) == processes
 
 
 @pytest.mark.parametrize(
