@@ -72,6 +72,9 @@ class Reward(Protocol):
         by_group: True to get exactly one group in each call.
         is_relative: True if the scores only rank the responses of a group. rlzoo then calls no
             response correct or wrong.
+        ignores_answer: True if the reward does not read the reference answer. Its scores then do
+            not count as verdicts merely because the data has answers. A subclass that overrides
+            `__call__` does not inherit this attribute.
         wrong: the score of a truncated response under `reward.truncated=wrong`; 0 by default.
         excludes: True to exclude a response from training if this reward returns None or NaN for
             it, even if another part decides correctness.

@@ -42,6 +42,7 @@ class Classifier:
     by_response = True
     after_generation = True  # it shares the GPU with the engine, and its batches decide rounding
     limits_itself = True  # an error, such as a full GPU, ends the run
+    ignores_answer = True
     label_hint = "Set reward.label to the one whose probability is the reward."
 
     def __init__(

@@ -303,6 +303,7 @@ class WeightedReward:
         if getattr(part.reward, "is_relative", False):
             return torch.zeros(len(rewards), dtype=torch.bool)
         may_compare = part.framework is None or (part.columns and not is_loose(part.reward))
+        may_compare = may_compare and not part.mark("ignores_answer")
         has_answer = torch.tensor([bool(may_compare and prompt.answer) for prompt in prompts])
         if (has_answer & (rewards > 1 + ROUNDING)).any():
             self.warn_once(

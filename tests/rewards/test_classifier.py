@@ -11,7 +11,9 @@ from transformers import (
 from rlzoo.errors import UserError
 from rlzoo.models import loading
 from rlzoo.models.loading import TINY
+from rlzoo.rewards.calling import Part
 from rlzoo.rewards.classifier import Classifier
+from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from tests.rewards.classifiers import SIZES, save, save_classifier
 
@@ -55,6 +57,18 @@ def test_reward_is_the_probability_of_the_label(sentiment):
     torch.testing.assert_close(sums, torch.ones(4))
     expected = [logits_without_padding(positive, text).softmax(0)[1] for text in TEXTS]
     torch.testing.assert_close(positive(PROMPTS, TEXTS, [False] * 4), torch.stack(expected))
+
+
+@pytest.mark.parametrize("correct_above", [None, 0.5])
+@pytest.mark.parametrize("answer", ["", "42"])
+def test_only_a_threshold_gives_verdicts(answer, correct_above, sentiment, reward_model, caplog):
+    for classifier in (Classifier(sentiment, "POSITIVE"), Classifier(reward_model)):
+        table = ScoreTable([Prompt(str(i), "This film is", answer) for i in range(4)])
+        table.texts = TEXTS
+        parts = {"model": Part(classifier)}
+        WeightedReward(parts, verdict="model", correct_above=correct_above).score_all(table)
+        assert table.has_verdicts == (correct_above is not None)
+    assert "counts as correct" not in caplog.text
 
 
 def test_reward_model_reads_a_conversation(reward_model):
