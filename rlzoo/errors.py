@@ -81,19 +81,32 @@ def install_command(extra: str) -> str:
     Args:
         extra: of `options.extras_require` in setup.cfg, such as "peft".
     """
+    packages = extra_packages(extra)
     # Or DeepSpeed's setup.py stops on a machine with a GPU and without nvcc.
-    variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra == "deepspeed" else ""
+    variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra in ("deepspeed", "train") else ""
+    if not packages:  # a checkout that is not installed, or is newer than its installation
+        return f"{variable}pip install -e '.[{extra}]'"
+    return f"{variable}pip install {' '.join(packages)}"
+
+
+def extra_packages(extra: str) -> list[str]:
+    """The quoted requirements that an extra of the installed rlzoo adds, with those of the extras
+    that it includes."""
     try:
         requirements = metadata.requires("rlzoo-llm") or []
-    except metadata.PackageNotFoundError:  # imported from a checkout that is not installed
-        return f"{variable}pip install -e '.[{extra}]'"
+    except metadata.PackageNotFoundError:
+        return []
     packages = []
     for requirement in map(Requirement, requirements):
         marker = requirement.marker
-        if marker and marker.evaluate({"extra": extra}) and not marker.evaluate({"extra": ""}):
-            requirement.marker = None
+        if not marker or not marker.evaluate({"extra": extra}) or marker.evaluate({"extra": ""}):
+            continue
+        requirement.marker = None
+        if requirement.name == "rlzoo-llm":
+            packages += [x for name in sorted(requirement.extras) for x in extra_packages(name)]
+        else:
             packages.append(f"'{requirement}'")
-    return f"{variable}pip install {' '.join(packages)}"
+    return list(dict.fromkeys(packages))
 
 
 def import_optional(module: str, extra: str, purpose: str) -> Any:

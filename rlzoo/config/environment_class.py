@@ -6,7 +6,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
-from rlzoo.errors import UserError
+from rlzoo.errors import UserError, install_command
 from rlzoo.targets import target_of
 
 METHODS = (
@@ -56,7 +56,7 @@ def check_agent(target: Any) -> None:
     """Raises a UserError if `target` cannot run as an agent here."""
     if missing := [name for name in AGENT_PACKAGES if find_spec(name) is None]:
         raise UserError(
-            f"agent= needs the package {missing[0]}. Install it: pip install 'rlzoo-llm[agents]'."
+            f"agent= needs the package {missing[0]}. Install it: {install_command('agents')}"
         )
     if inspect.isclass(target) or not callable(target):
         raise UserError(f"agent={target!r:.80} is no function. {AGENT}")

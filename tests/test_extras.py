@@ -1,0 +1,58 @@
+"""The hints for installing an extra, and the list of extras in the manual."""
+
+import configparser
+import re
+import shlex
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from rlzoo.config import environment_class
+from rlzoo.errors import UserError, install_command
+
+ROOT = Path(__file__).parents[1]
+
+
+def read_extras() -> dict[str, list[str]]:
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    return {name: lines.split() for name, lines in setup["options.extras_require"].items()}
+
+
+EXTRAS = read_extras()
+
+
+def test_hints_name_packages_and_never_rlzoo(monkeypatch):
+    installed = [f'{x}; extra == "{extra}"' for extra, lines in EXTRAS.items() for x in lines]
+    monkeypatch.setattr(metadata, "requires", lambda _: installed)
+    packages = {}
+    for extra in EXTRAS:
+        words = shlex.split(install_command(extra).partition("pip install")[2])
+        packages[extra] = sorted(Requirement(word).name for word in words)
+        assert packages[extra] and "rlzoo-llm" not in packages[extra]
+    assert packages["qlora"] == ["bitsandbytes", "peft"]
+    assert packages["train"] == ["accelerate", "bitsandbytes", "deepspeed", "peft", "vllm"]
+    assert install_command("train").startswith("DS_IGNORE_CUDA_DETECTION=1 ")
+
+
+def test_extra_newer_than_the_installation_comes_from_the_clone(monkeypatch):
+    monkeypatch.setattr(metadata, "requires", lambda _: ["torch"])
+    assert install_command("agents") == "pip install -e '.[agents]'"
+
+
+def test_agent_without_its_packages_gets_the_common_hint(monkeypatch):
+    monkeypatch.setattr(environment_class, "find_spec", lambda name: None)
+    with pytest.raises(UserError, match=re.escape(install_command("agents"))):
+        environment_class.check_agent(print)
+
+
+def test_nothing_installs_rlzoo_by_its_name():
+    files = [*ROOT.glob("rlzoo*/**/*.py"), *ROOT.glob("docs/*.md"), ROOT / "README.md"]
+    assert [file.name for file in files if "rlzoo-llm[" in file.read_text()] == []
+
+
+def test_manual_lists_every_extra():
+    section = (ROOT / "docs/start.md").read_text().partition("## Requirements")[2]
+    assert [extra for extra in EXTRAS if f"`{extra}`" not in section.partition("###")[0]] == []
