@@ -23,7 +23,7 @@ model:
   gradient_checkpointing: false  # recompute activations in the backward pass; auto: on a GPU, unless microbatches of 8,192 tokens fit without
   trust_remote_code: false       # run code of a hub model
   init_from: ${init_from}
-  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear}
+  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear, experts: false}
   lora: null
   quantization: null     # nf4 or fp4: the frozen linear layers under lora have 4 bits (QLoRA)
   images: auto           # see hf.yaml; this model takes none

@@ -159,6 +159,14 @@ def check_strategy(strategy: strategies.Strategy) -> None:
         )
 
 
+def check_lora_strategy(strategy: strategies.Strategy, lora: dict[str, Any] | None) -> None:
+    if lora and lora.get("experts") and zero_stage(strategy) == 3:
+        refuse(
+            "model.lora.experts=true under ZeRO-3",
+            "peft reads the weights of the experts before ZeRO-3 gathers them. Set strategy=fsdp.",
+        )
+
+
 def deepspeed_equivalent(strategy: strategies.DeepSpeedStrategy) -> str:
     """The call of rlzoo's class with the stage and the offloading of Lightning's."""
     config: dict[str, Any] = strategy.config or {}

@@ -127,7 +127,7 @@ def as_llama(layers: Layers) -> Layers:
             "head_dim": head_size,
         }
     )
-    lora = {**layers.lora, "target_modules": "all-linear"}
+    lora = {**layers.lora, "target_modules": "all-linear", "experts": False}
     return replace(layers, config=config, lora=lora, attention=AUTO, has_remote_code=False)
 
 

@@ -27,6 +27,7 @@ from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.images import takes_images, tower_names
 from rlzoo.models.loading import load_config
 from rlzoo.models.lora import lora_settings, target_names
+from rlzoo.models.lora_experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
 from rlzoo.models.quantization import check_not_sharded
 from rlzoo.targets import Node, ancestors, target_of
@@ -306,7 +307,11 @@ def count_adapters(model: PreTrainedModel, lora: Any) -> int:
     settings = lora_settings(lora)
     modules = dict(model.named_modules())
     layers = (modules[name] for name in target_names(model, settings["target_modules"]))
-    return sum(settings["r"] * sum(layer.weight.shape) for layer in layers)
+    widths = [sum(layer.weight.shape) for layer in layers]
+    for name in expert_names(model) if settings.get("experts") else ():
+        shapes = (modules[name].get_parameter(weight).shape for weight in WEIGHTS)
+        widths += [count * (outputs + inputs) for count, outputs, inputs in shapes]
+    return int(settings["r"] * sum(widths))
 
 
 def engine_memory(

@@ -15,7 +15,8 @@ from rlzoo.models.defaults import DECLARED
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import disable_noise, has_remote_code
-from rlzoo.models.lora import ADAPTER, PolicyWeights
+from rlzoo.models.lora import ADAPTER, PolicyWeights, plain_name
+from rlzoo.models.lora_experts import adapter_of_experts
 from rlzoo.models.model_files import saved_config
 from rlzoo.models.origin import stop_conditions
 from rlzoo.values import leaves
@@ -40,6 +41,8 @@ def write_adapter(
         base: the directory or hub name of the model that they belong to.
     """
     assert weights.lora is not None
+    experts = [name for name in weights.frozen if adapter_of_experts(name)]
+    layers = {name.rpartition(".lora_")[0] for name in adapters}
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -49,8 +52,10 @@ def write_adapter(
         "lora_dropout": weights.lora["dropout"],
         "bias": "none",
         "fan_in_fan_out": weights.is_transposed,
-        "target_modules": sorted({name.rpartition(".lora_")[0] for name in adapters}),
+        "target_modules": sorted(layers.difference(map(adapter_of_experts, experts))),
     }
+    if experts:
+        config["target_parameters"] = sorted(map(plain_name, experts))
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "adapter_config.json").write_text(json.dumps(config, indent=2) + "\n", "utf-8")
     state = {f"base_model.model.{n.replace(f'.{ADAPTER}.', '.')}": x for n, x in adapters.items()}

@@ -4,6 +4,8 @@ peft adds its layers in place, so the policy stays an ordinary transformers mode
 and `init_from` get merged weights, W + alpha / r * B A, under the names of the model without
 adapters. They are computed one parameter at a time and never written to the trained model, because
 subtracting the adapters again would leave rounding errors.
+
+`rlzoo.models.lora_experts` has what differs for the experts of a mixture.
 """
 
 import zlib
@@ -30,6 +32,15 @@ from rlzoo.models.gather import (
     stored_weights,
 )
 from rlzoo.models.images import has_causal_class, reads_images, takes_images, tower_names
+from rlzoo.models.lora_experts import (
+    WEIGHTS,
+    adapter_of_experts,
+    check_experts,
+    check_layout,
+    expert_names,
+    expert_products,
+    is_expert_adapter,
+)
 from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
@@ -38,17 +49,20 @@ from rlzoo.ranks import world
 from rlzoo.values import AtLeast1, Positive, ShareBelow1, Text
 
 ADAPTER = "default"  # peft's name for the only adapter of a model
-DEFAULTS = {"r": 16, "alpha": 32, "dropout": 0.0, "target_modules": "all-linear"}
+DEFAULTS = {"r": 16, "alpha": 32, "dropout": 0.0, "target_modules": "all-linear", "experts": False}
 KINDS: dict[str, Any] = {
     "r": AtLeast1,
     "alpha": Positive,
     "dropout": ShareBelow1,
     "target_modules": Literal["all-linear"] | Annotated[Sequence[Text], MinLen(1)] | None,
+    "experts": bool,
 }
+NOT_LINEAR = ("Router", "GroupedLinear")  # end the names of subclasses that compute something else
 
 
 def lora_settings(lora: object) -> dict[str, Any]:
-    """All settings of `model.lora`, with DEFAULTS for those that are missing.
+    """All settings of `model.lora`, with DEFAULTS for those that are missing. `experts` is left out
+    unless it is true, as in the checkpoints of released versions.
 
     Raises:
         UserError: an unknown key, or a value out of range.
@@ -61,6 +75,8 @@ def lora_settings(lora: object) -> dict[str, Any]:
         settings["target_modules"] = [names] if isinstance(names, str) else list(names)
     for key, kind in KINDS.items():
         settings[key] = check_argument(f"model.lora.{key}", kind, settings[key])
+    if not settings["experts"]:
+        del settings["experts"]
     return settings
 
 
@@ -70,8 +86,8 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     A target names all layers whose full name ends in it: q_proj, self_attn.q_proj. "all-linear" is
     every linear layer except the output head, which gets no adapter, because log-probs and gradient
     norms read its weight directly. If a model has `Conv1D` layers, such as GPT-2, only these count.
-    None stands for peft's default layers for the model's family. A tower that encodes images gets
-    no adapter.
+    None stands for peft's default layers for the model's family. A tower that encodes images and
+    the router of a mixture get no adapter.
 
     Raises:
         UserError: no such layer has this name.
@@ -80,7 +96,7 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
         target_modules = default_targets(policy)
     head = policy.get_output_embeddings()
     kind = Conv1D if has_transposed_weights(dict(policy.named_parameters())) else nn.Linear
-    modules = policy.named_modules()
+    modules = (x for x in policy.named_modules() if not type(x[1]).__name__.endswith(NOT_LINEAR))
     layers = [n for n, layer in modules if isinstance(layer, kind) and layer is not head]
     if reads_images(policy) or (
         takes_images(policy.config) and not has_causal_class(policy.config)
@@ -91,10 +107,11 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     for ending in endings:
         if not any(f".{name}".endswith(ending) for name in layers):
             available = ", ".join(sorted({name.rpartition(".")[2] for name in layers})) or "none"
+            hint = " For the experts, set model.lora.experts=true." * bool(expert_names(policy))
             raise UserError(
                 f"model.lora.target_modules={target_modules}: {type(policy).__name__} has no linear"
                 f" layer {ending.removeprefix('.')} that can have an adapter. They are:"
-                f" {available}."
+                f" {available}.{hint}"
             )
     return [name for name in layers if f".{name}".endswith(tuple(endings))]
 
@@ -120,6 +137,8 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
     """
     settings = lora_settings(lora)
     target_names(policy, settings["target_modules"])
+    if settings.get("experts"):
+        check_experts(policy, settings["dropout"])
     import_optional("peft", "peft", "model.lora")
     return settings
 
@@ -127,7 +146,8 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
 def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | None) -> None:
     """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
     settings = None if lora is None else lora_settings(lora)
-    current, previous = (x and [x["r"], x["alpha"], x["target_modules"]] for x in (settings, saved))
+    keys = ("r", "alpha", "target_modules", "experts")
+    current, previous = (x and [*map(x.get, keys)] for x in (settings, saved))
     if current != previous:
         raise UserError(
             f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has"
@@ -159,11 +179,13 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
     import peft
 
     names = target_names(policy, settings["target_modules"])
+    experts = expert_names(policy) if settings.get("experts") else []
     config = peft.LoraConfig(
         r=int(settings["r"]),
         lora_alpha=settings["alpha"],
         lora_dropout=settings["dropout"],
         target_modules=names,
+        target_parameters=[f"{name}.{weight}" for name in experts for weight in WEIGHTS] or None,
         fan_in_fan_out=isinstance(policy.get_submodule(names[0]), Conv1D),
         task_type="CAUSAL_LM",
         base_model_name_or_path=policy.name_or_path,
@@ -178,20 +200,24 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
                 f"model.lora.target_modules={settings['target_modules']} stands for {layers}, and"
                 f" peft refuses that: {one_line(error)} Set target_modules to the other layers."
             ) from error
-    check_adapted(policy, names)
+    check_adapted(policy, names, experts)
     prepare_adapters(policy, settings)
 
 
-def check_adapted(policy: PreTrainedModel, targets: list[str]) -> None:
-    """Raises a UserError if peft has adapted other layers than the targets. In some mixtures of
-    experts it takes the name of a dense MLP's layer for the joined weights of all experts."""
-    adapted = set(adapted_names(policy))
-    if others := adapted.difference(targets):
-        usable = sorted({name.rpartition(".")[2] for name in adapted - others})
+def check_adapted(policy: PreTrainedModel, targets: list[str], experts: list[str]) -> None:
+    """Raises a UserError if peft has adapted other layers than the targets and the experts. In some
+    mixtures it takes the name of a dense MLP's layer for the joined weights of all experts."""
+    adapted = {*map(plain_name, adapted_names(policy))}
+    expected = {*targets, *experts}
+    if others := (adapted ^ expected) if experts else (adapted - expected):
+        usable = sorted({name.rpartition(".")[2] for name in adapted.intersection(targets)})
         raise UserError(
-            f"model.lora.target_modules: peft has put an adapter on {min(others)}, which rlzoo"
-            f" cannot merge. Set target_modules to {usable or 'the layers of attention'}."
+            f"model.lora.target_modules: peft takes the names of dense layers for the experts of"
+            f" {type(policy).__name__}, so {min(others)} would not train as set. Set target_modules"
+            f" to {usable or 'the layers of attention'}; model.lora.experts=true adds the experts."
         )
+    for name in experts:
+        check_layout(policy.get_submodule(name), ADAPTER)
 
 
 def prepare_adapters(policy: PreTrainedModel, settings: dict[str, Any]) -> None:
@@ -199,7 +225,8 @@ def prepare_adapters(policy: PreTrainedModel, settings: dict[str, Any]) -> None:
     for layer in lora_layers(policy):
         layer.lora_A.float().requires_grad_(True)
         layer.lora_B.float().requires_grad_(True)
-        layer.forward = partial(adapted_forward, layer, ADAPTER)
+        if not is_expert_adapter(layer):
+            layer.forward = partial(adapted_forward, layer, ADAPTER)
         if settings["dropout"] > 0:
             layer.lora_dropout[ADAPTER] = TrainingDropout(settings["dropout"])
     vars(policy)["lora"] = settings
@@ -344,7 +371,7 @@ class PolicyWeights:
 
     def adapter(self, name: str) -> tuple[Tensor, Tensor] | None:
         """A and B of a frozen weight; None if it has no adapter."""
-        layer = name.removesuffix(".base_layer.weight")
+        layer = adapter_of_experts(name) or name.removesuffix(".base_layer.weight")
         a, b = (self.named.get(f"{layer}.lora_{x}.{ADAPTER}.weight") for x in "AB")
         return None if a is None or b is None else (a, b)
 
@@ -363,7 +390,7 @@ class PolicyWeights:
         if adapter is None:
             return base.to(dtype)
         base = base.to(self.device) if base.is_cpu else base
-        return (base.float() + self.change(adapter, base.device)).to(dtype)
+        return (base.float() + self.change(adapter, base)).to(dtype)
 
     @torch.no_grad()
     def engine_weight(self, name: str, dtype: torch.dtype | None) -> Tensor:
@@ -372,18 +399,21 @@ class PolicyWeights:
         if adapter is None:
             return self.base_weight(name)
         is_quantized = quant_state(self.frozen[name]) is not None  # see `rounds_once`
-        if dtype is None or dtype not in DROPPED_BITS or is_quantized:
+        is_experts = adapter_of_experts(name) is not None  # the trainer rounds them to the nearest
+        if dtype is None or dtype not in DROPPED_BITS or is_quantized or is_experts:
             return self.merged_weight(name, dtype)
         base = self.base_weight(name).to(dtype)  # as a trainer in this dtype rounds it
         base = base.to(self.device) if base.is_cpu else base
-        merged = self.change(adapter, base.device).add_(base)
+        merged = self.change(adapter, base).add_(base)
         return round_stochastically(merged, dtype, seed=zlib.crc32(name.encode()))
 
-    def change(self, adapter: tuple[Tensor, Tensor], device: torch.device) -> Tensor:
+    def change(self, adapter: tuple[Tensor, Tensor], base: Tensor) -> Tensor:
         """What an adapter adds to its frozen weight, in float32."""
         with gathered_in_place(adapter):
             # After a fit, ZeRO-3's small parameters are on the CPU, and the others on the GPU.
-            a, b = (full_tensor(x.data).to(device, torch.float32) for x in adapter)
+            a, b = (full_tensor(x.data).to(base.device, torch.float32) for x in adapter)
+            if base.dim() == 3:
+                return expert_products(a, b, len(base)).mul_(self.scale)
             change: Tensor = self.scale * (b @ a)
         return change.T if self.is_transposed else change
 

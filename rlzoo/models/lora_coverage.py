@@ -8,6 +8,7 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from rlzoo.errors import UserError
 from rlzoo.models.gather import full_shape
 from rlzoo.models.lora import adapted_names
+from rlzoo.models.lora_experts import expert_names
 from rlzoo.models.paths import model_directory
 from rlzoo.models.tokenizer import read_tokenizer
 
@@ -20,9 +21,10 @@ NEAR_MEAN = 0.1  # of the usual distance from it
 def warn_of_frozen_parts(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> None:
     """Warns of experts and of new tokens of a policy with adapters."""
     if share := frozen_expert_share(policy):
+        fix = "set model.lora.experts=true, or train" if expert_names(policy) else "train"
         log.warning(
             f"LoRA does not reach the experts of {type(policy).__name__}: they have {share:.0%} of"
-            " its parameters, and stay frozen. To train them, train all weights: model.lora=null."
+            f" its parameters, and stay frozen. To train them, {fix} all weights: model.lora=null."
         )
     if tokens := sorted({*foreign_tokens(policy, tokenizer), *resized_tokens(policy, tokenizer)}):
         log.warning(

@@ -345,6 +345,7 @@
 - [vLLM starts where Triton cannot compile, VLLMEngine.__init__, "self.cuda and (missing := missing_build_tools()) is not None", "False", tests/engines/test_build_tools.py]
 - ["vLLM's CUDA stream stays the trainer's", isolated, "with isolate_rng(), redirected(log_file), cuda_stream():\n    yield", "with isolate_rng():\n    yield", tests/engines/test_isolation.py]
 - ["vLLM draws on the trainer's CUDA stream", VLLMEngine._serving, "with torch_threads(self._threads), cuda_stream(self._stream):\n    yield", "with torch_threads(self._threads):\n    yield", tests/engines/test_isolation.py]
+- [experts get the columns of other experts' adapters, expert_products, "b.unflatten(1, (-1, num_experts)).permute(2, 0, 1)", "b.unflatten(1, (num_experts, -1)).permute(1, 0, 2)", tests/models/test_lora_experts.py]
 - [merged adapters of GPT-2 are not transposed, PolicyWeights.change, change.T if self.is_transposed else change, change, tests/models/test_lora.py]
 - [a square layer with a bias passes for a Conv1D, has_transposed_weights, "shape[1:] == shapes.get(f\"{name.removesuffix('weight')}bias\") != shape[:1]", "shape[1:] == shapes.get(f\"{name.removesuffix('weight')}bias\")", tests/models/test_lora.py]
 - [adapters wake all GPUs, add_lora, "torch.random.fork_rng(devices=[])", torch.random.fork_rng(), tests/models/test_lora.py]

@@ -31,7 +31,6 @@ from rlzoo.memory.inputs import count_adapters
 from rlzoo.models import lora as adapters
 from rlzoo.models.gather import match_policy_precision
 from rlzoo.models.loading import TINY
-from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora import (
     adapters_off,
     check_same_lora,
@@ -45,10 +44,10 @@ from tests.conftest import VOCABULARY, make_tiny_model
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.zoo import build, gradient
 from tests.loop.whole_runs import UNIFORM, run, summary_of, weights
+from tests.models.adapted import scores, stirred
 from tests.models.families import saved
 from tests.models.family_runs import by_chance, directory
 
-CPU = torch.device("cpu")
 NAMED = {  # the shape of a square weight does not tell whether it is [in, out]
     "qwen2": ["q_proj", "mlp.down_proj"],
     "gpt2": ["attn.c_proj"],
@@ -74,19 +73,6 @@ def targets(request, folder):
 def factory(folder: Path, **changes):
     lora = changes.pop("lora", {"r": 4, "alpha": 8})
     return functools.partial(load_policy, str(folder), lora=lora, **changes)
-
-
-def stirred(policy):
-    """The policy, adapters moved off the zero change that they start as."""
-    generator = torch.Generator().manual_seed(0)
-    for name, parameter in policy.named_parameters():
-        if is_adapter(name):
-            parameter.data.normal_(0.0, 0.1, generator=generator)
-    return policy.eval()
-
-
-def scores(policy) -> torch.Tensor:
-    return torch.cat(sequence_logprobs(policy, probe_sequences(policy), CPU))
 
 
 def plain_with(folder: Path, state) -> torch.nn.Module:

@@ -26,6 +26,7 @@ def test_frozen_experts_are_named(family, caplog):
     add_lora(model, {"r": 2})
     warn_of_frozen_parts(model, transformers.AutoTokenizer.from_pretrained(TINY))
     assert ("does not reach the experts" in caplog.text) == (family != "llama")
+    assert ("model.lora.experts=true" in caplog.text) == (family != "llama")
     assert "tokens were added" not in caplog.text
 
 

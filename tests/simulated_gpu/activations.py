@@ -19,7 +19,6 @@ from unittest import mock
 
 import torch
 from torch import Tensor
-from torch.nn import Linear
 from transformers import PreTrainedModel
 
 from rlzoo.engines.base import empty_model
@@ -162,11 +161,9 @@ def safe_targets(folder: Path) -> list[str]:
     """Layers for the adapters of a family that does not take "all-linear"; else none."""
     model = empty_model(load_config(str(folder)))
     names = {name.rpartition(".")[2] for name in target_names(model, "all-linear")}
-    is_plain = all(type(x) is Linear for x in model.modules() if isinstance(x, Linear))
     with suppress(UserError, ValueError), torch.device("meta"):
         add_lora(model, {})
-        if is_plain or "router" not in names:  # a router that returns more than a product
-            return []
+        return []
     return sorted(names & {"q_proj", "v_proj", "o_proj", "in_proj"})
 
 

@@ -17,6 +17,7 @@ import lightning
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from transformers import PreTrainedModel
 
 from rlzoo import ranks as distributed
 from rlzoo.algos import PolicyAlgorithm
@@ -29,7 +30,8 @@ from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import Rollouts, Update
-from tests.conftest import make_tiny_model
+from rlzoo_bench._tiny_models import tiny_model
+from tests.conftest import VOCABULARY, make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import recorded_episodes, unmerged
 from tests.helpers.zoo import build, split, train_all
@@ -56,6 +58,7 @@ class Case:
     poison: bool = False  # makes the first update's gradient not finite
     tied: bool = False
     lora: bool = False
+    experts: bool = False  # of a mixture, with adapters
     updates: int = 1
     checkpointing: bool = False  # recomputes activations in the backward pass
     attention: str = "auto"
@@ -101,6 +104,7 @@ EPISODES = [  # some are in pieces, unless the loss reads whole responses
     Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),)),
     *(Case(algo, parts=8, episodes=True) for algo in ("ppo", "opd", "gspo", "iterative_dpo")),
 ]
+EXPERTS = Case("grpo", parts=2, lora=True, experts=True, updates=2, checkpointing=True)
 # Where the optimizer lies is all that is other: parts, groups, adapters, a step that is skipped.
 OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora or case.poison]
 
@@ -109,13 +113,14 @@ def cases_of(strategy: str) -> list[Case]:
     if strategy == "zero3_offload":
         return OFFLOADED
     episodes = EPISODES if strategy == "zero2" else EPISODES[:1] * (strategy in ("fsdp", "zero3"))
-    return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3")) + episodes
+    experts = [EXPERTS] * (strategy in ("ddp", "fsdp", "zero2"))
+    return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3")) + episodes + experts
 
 
 # 31 / 600 of the gradient are in microbatches that bfloat16 loses one by one.
 HALF = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed", lopsided=True)
 FACTOR = 1 / 600
-ALL_CASES = [*CASES, *DISTILLED, HALF, *EPISODES]
+ALL_CASES = [*CASES, *DISTILLED, HALF, *EPISODES, EXPERTS]
 
 
 class OneStep(lightning.LightningDataModule):
@@ -171,15 +176,19 @@ def policy_folder(folder: Path, tied: bool, seed: int = 0) -> Path:
     return path
 
 
+def make_mixture() -> PreTrainedModel:
+    return tiny_model("qwen3_moe", vocab_size=VOCABULARY, max_position_embeddings=256)
+
+
 def made(case: Case, folder: Path) -> PolicyAlgorithm:
-    path = str(policy_folder(folder, case.tied))
+    path = str(folder / "mixture" if case.experts else policy_folder(folder, case.tied))
     changes = {"updates": case.updates} | dict(case.changes)
     if case.algo == "opd" or "teacher_coef" in changes:
         changes["teacher"] = functools.partial(load_frozen, str(policy_folder(folder, False, 1)))
     policy = functools.partial(
         load_policy,
         path,
-        lora={"r": 4} if case.lora else None,
+        lora={"r": 4, "experts": case.experts} if case.lora else None,
         gradient_checkpointing=case.checkpointing,
         attention=case.attention,
     )

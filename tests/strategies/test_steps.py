@@ -19,6 +19,7 @@ from tests.strategies.steps import (
     STRATEGIES,
     Case,
     cases_of,
+    make_mixture,
     one_step,
     policy_folder,
 )
@@ -36,6 +37,7 @@ def run_ranks(folder: Path, tried: Iterable[tuple[str, Case]]) -> None:
     """Has two ranks leave in the folder what each strategy makes of each case."""
     for tied, seed in ((False, 0), (True, 0), (False, 1)):
         policy_folder(folder, tied, seed)
+    make_mixture().save_pretrained(folder / "mixture")
     arguments = [f"{strategy}:{ALL_CASES.index(case)}" for strategy, case in tried]
     variables = os.environ | {"DS_ACCELERATOR": "cpu"}
     command = ("tests.strategies.steps", [str(folder), *arguments], folder / "said.txt")

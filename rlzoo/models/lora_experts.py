@@ -1,0 +1,76 @@
+"""LoRA on the experts of a mixture, whose weights transformers joins in tensors [E, out, in].
+
+peft's `target_parameters` wraps the module of the experts once for each of their two weights. Each
+expert gets an adapter of rank r, and each forward pass computes with a merged copy of the weights.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers import PreTrainedModel
+
+from rlzoo.errors import UserError
+from rlzoo.models.gather import full_shape
+
+WEIGHTS = ("gate_up_proj", "down_proj")  # in the order in which peft wraps them
+WRAPPED = ".base_layer.base_layer."  # between the name of the module and that of a weight
+
+
+def expert_names(policy: PreTrainedModel) -> list[str]:
+    """Full names of the modules of experts that can get adapters.
+
+    A checkpoint does not say which weight an adapter belongs to, nor in which layout, so only the
+    usual one is supported.
+    """
+    names = []
+    for name, module in policy.named_modules():
+        weights = module.named_parameters(recurse=False)
+        joined = tuple(key for key, weight in weights if len(full_shape(weight)) == 3)
+        if joined == WEIGHTS and not getattr(module, "is_transposed", False):
+            names.append(name)
+    return names
+
+
+def check_experts(policy: PreTrainedModel, dropout: float) -> None:
+    """Raises a UserError if `model.lora.experts=true` does not fit a policy or a dropout."""
+    if not expert_names(policy):
+        raise UserError(
+            f"model.lora.experts=true: {type(policy).__name__} has no experts with the weights"
+            f" {' and '.join(WEIGHTS)} as [experts, out, in]. Leave the setting out, or train all"
+            " weights: model.lora=null."
+        )
+    if dropout:
+        raise UserError(
+            f"model.lora.experts=true with model.lora.dropout={dropout}: peft has no dropout for"
+            " the adapters of experts. Set model.lora.dropout=0."
+        )
+
+
+def check_layout(outer: Any, adapter: str) -> None:
+    """Raises a UserError unless peft's wrappers of a module are as this file reads them."""
+    for layer, name in zip((outer.base_layer, outer), WEIGHTS, strict=True):
+        _, num_outputs, num_inputs = full_shape(getattr(outer.base_layer.base_layer, name))
+        sizes = layer.lora_B[adapter].out_features, layer.lora_A[adapter].in_features
+        if layer.parameter_name != name or sizes != (num_outputs, num_inputs):
+            raise UserError(
+                "model.lora.experts=true: this version of peft stores the adapters of experts in"
+                " another layout. Install peft 0.21, or leave the setting out."
+            )
+
+
+def is_expert_adapter(layer: Any) -> bool:
+    """Whether a layer of peft wraps a weight of experts."""
+    return hasattr(layer, "parameter_name")
+
+
+def adapter_of_experts(name: str) -> str | None:
+    """The name of the layer with the adapter of a frozen weight; None if it is not of experts."""
+    module, _, weight = name.partition(WRAPPED)
+    return {WEIGHTS[0]: f"{module}.base_layer", WEIGHTS[1]: module}.get(weight)
+
+
+def expert_products(a: Tensor, b: Tensor, num_experts: int) -> Tensor:
+    """B A of each expert, [E, out, in], from peft's A [E * r, in] and B [out, r * E]."""
+    by_expert = b.unflatten(1, (-1, num_experts)).permute(2, 0, 1)  # [E, out, r]
+    return torch.bmm(by_expert, a.unflatten(0, (num_experts, -1)))
