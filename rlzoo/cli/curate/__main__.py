@@ -24,6 +24,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture
+from rlzoo.data.columns import RECORDED
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.launch.run_dir import claim
 from rlzoo.run import INTERRUPTED, explain
@@ -100,7 +101,9 @@ def curate(cfg: DictConfig) -> None:
         for stage in stages.values():
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
-        remaining, results = run_stages(rows, stages, run_dir / "stages", stage_settings(cfg))
+        settings = stage_settings(cfg)
+        reserved = [*source_rows.schema.names, RECORDED]  # `rows` lacks long texts and lists
+        remaining, results = run_stages(rows, stages, run_dir / "stages", settings, reserved)
         source_rows.write(remaining, run_dir / ROWS, excluded)
         data = cfg.data.get("path", cfg.data._target_)
         head = {"data": data, "remaining rows": f"{len(remaining):,}"}

@@ -8,7 +8,7 @@ import json
 import random
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -48,6 +48,7 @@ def run_stages(
     stages: Mapping[str, Stage],
     folder: Path,
     settings: Mapping[str, Settings] | None = None,
+    reserved: Collection[str] = (),
 ) -> tuple[Dataset, list[StageResult]]:
     """Runs rows through stages.
 
@@ -56,13 +57,14 @@ def run_stages(
         stages: by name, in order.
         folder: for the results of the stages.
         settings: of each stage by name; results with other settings are an error.
+        reserved: names that no new column may have, besides those of `rows`.
 
     Returns:
         The remaining rows with the columns that stages added, and the result of each stage.
 
     Raises:
-        UserError: a stage removes all rows or adds a column that exists, or the folder contains
-            results of other stages.
+        UserError: a stage removes all rows or adds a column whose name is taken, or the folder
+            contains results of other stages.
     """
     settings = settings or {}
     files = {name: folder / f"{i:02d}_{name}.parquet" for i, name in enumerate(stages, start=1)}
@@ -70,6 +72,7 @@ def run_stages(
     indices = np.arange(len(rows))
     results: list[StageResult] = []
     for name, path in files.items():
+        taken = {*rows.column_names, *reserved, ROW, WHY}
         if not path.exists():
             started = time.perf_counter()
             returned = stages[name](rows.select(indices))
@@ -81,19 +84,25 @@ def run_stages(
                     f"The stage {name!r} removed all {len(indices):,} rows: {counts}. Check the"
                     f" settings under data and curate.{name}, or remove the stage: ~curate.{name}."
                 )
-            if existing := sorted(result.columns.keys() & rows.column_names):
-                raise UserError(
-                    f"The stage {name!r} adds the column {existing[0]!r}, which the rows already"
-                    f" have. Give the new column another name in the settings of curate.{name}."
-                )
+            check_new_columns(name, result.columns, taken)
             seconds = time.perf_counter() - started
             write_result(path, indices, result, settings.get(name, {}), seconds)
         table = pyarrow.parquet.read_table(path)
+        check_new_columns(name, table.column_names[2:], taken)  # also of a saved result
         results.append(StageResult(name, table, read_metadata(path)["seconds"]))
         for column in table.column_names[2:]:
             rows = add_column(rows, column, indices, table[column])
         indices = indices[table[WHY].is_null().to_numpy()]
     return rows.select(indices), results
+
+
+def check_new_columns(stage: str, columns: Collection[str], taken: set[str]) -> None:
+    if existing := taken.intersection(columns):
+        raise UserError(
+            f"The stage {stage!r} adds the column {min(existing)!r}, but the data or the curation"
+            " already has a column of this name. Give the new column another name in the settings"
+            f" of curate.{stage}."
+        )
 
 
 def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Settings]]) -> None:

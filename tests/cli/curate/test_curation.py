@@ -77,6 +77,8 @@ def test_stage_that_adds_an_existing_column_is_an_error(tmp_path):
     with pytest.raises(UserError, match="The stage 'again' adds the column 'size'"):
         run_stages(ROWS, {"measured": measured, "again": measured}, tmp_path)
     assert len(run_stages(ROWS, {"measured": measured}, tmp_path)[0]) == 40
+    with pytest.raises(UserError, match="The stage 'measured' adds the column 'size'"):  # saved
+        run_stages(ROWS, {"measured": measured}, tmp_path, reserved=["size"])
 
 
 @pytest.mark.parametrize(

@@ -143,6 +143,19 @@ def test_named_columns_stay_with_those_of_the_prompts(tmp_path):
         load(path=path)
 
 
+@pytest.mark.parametrize("column", ["essay", "tests", "problem", "rlzoo_columns", "why", "place"])
+def test_a_stage_cannot_add_a_column_whose_name_is_taken(column, tmp_path):
+    """Stages see none of these columns, so the new one would be lost, or would replace another."""
+    rows = [
+        {"problem": f"{i}?", "gold": i, "essay": "long " * 50, "tests": ["a"]} for i in range(2)
+    ]
+    settings = {"path": str(save_rows(rows, tmp_path))}
+    with pytest.raises(UserError, match=f"The stage 'labelled' adds the column '{column}'"):
+        curated(tmp_path, settings, f"curate.labelled.column={column}")
+    frame = pd.read_parquet(curated(tmp_path, settings, "curate.labelled.column=label"))
+    assert (frame["label"][0], frame["essay"][0]) == ("a", "long " * 50)
+
+
 @pytest.mark.slow
 def test_generated_prompts_are_read_again(tmp_path):
     overrides = ["data=arithmetic", "data.num_train=6"]
