@@ -137,7 +137,8 @@ def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(prog="rlzoo bench readability", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("--step", action="store_true", help="also train for a rollout step")
-    figures = source_figures() | (step_figures() if parser.parse_args(argv).step else {})
+    options = parser.parse_args(argv)
+    figures = source_figures() | (step_figures() if options.step else {})
     for name, value in figures.items():
         print(f"{name:32}{value:>9,}")
     print(json.dumps(figures))
