@@ -97,7 +97,6 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         UserError: there are several, or the name asks for the revision of the model.
     """
     keys = list(all_keys(cfg))
-    values = dict(leaves(to_container(cfg, resolve=False)))
     parent, _, last = name.rpartition(".")
     node = OmegaConf.select(cfg, parent) if parent in keys else None
     for argument, key in ALGORITHM_KEYS.items():
@@ -107,6 +106,7 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         return name
     if MAIN_KEYS.get(name) in keys:
         return MAIN_KEYS[name]
+    values = dict(leaves(to_container(cfg, resolve=False)))
     matches = [
         key
         for key in keys
