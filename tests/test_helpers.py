@@ -45,3 +45,13 @@ def test_a_configuration_follows_files_that_a_test_changes(tmp_path):
         (tmp_path / "part.yaml").write_text(f"key: {value}")
         with hydra_config([], "main", tmp_path) as cfg:
             assert cfg.key == value
+
+
+def test_a_list_of_defaults_may_refer_to_another_choice(tmp_path):
+    (tmp_path / "main.yaml").write_text("defaults:\n- first: a\n- second: ${first}\n- _self_")
+    for group in ("first", "second"):
+        (tmp_path / group).mkdir()
+        for name in "ab":
+            (tmp_path / group / f"{name}.yaml").write_text(f"name: {name}")
+    with hydra_config(["first=b"], "main", tmp_path) as cfg:
+        assert cfg.second.name == "b"

@@ -41,12 +41,19 @@ def modules(root: Path) -> dict[str, Path]:
 
 
 @functools.cache
+def imports_and_constants(file: Path) -> list[ast.AST]:
+    """These nodes of a file, within functions too."""
+    nodes = ast.walk(ast.parse(file.read_text()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Constant)]
+
+
+@functools.cache
 def imports(root: Path) -> dict[str, set[str]]:
     """What each module imports of its own package, wherever in it the import stands."""
     known = modules(root)
     found: dict[str, set[str]] = {name: set() for name in known}
     for name, file in known.items():
-        for node in ast.walk(ast.parse(file.read_text())):
+        for node in imports_and_constants(file):
             named = []
             if isinstance(node, ast.Import):
                 named = [alias.name for alias in node.names]
@@ -134,7 +141,7 @@ def named_parts(root: Path) -> set[str]:
     return {
         module
         for module, file in modules(root).items()
-        for node in ast.walk(ast.parse(file.read_text()))
+        for node in imports_and_constants(file)
         if isinstance(node, ast.Constant) and in_package(str(node.value), root)
         if is_optional(str(node.value).removeprefix(f"{root.name}.")) and not is_optional(module)
     }
@@ -160,11 +167,10 @@ def test_imports_within_functions_are_read(tmp_path):
     assert set(circle(found)) == {"models.lora", "models.policy"}
 
 
-@functools.cache
 def imported_names(file: Path) -> list[str]:
     """The full name of all that a file imports, within functions too."""
     names = []
-    for node in ast.walk(ast.parse(file.read_text())):
+    for node in imports_and_constants(file):
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):

@@ -47,7 +47,8 @@ class Package:
         Raises:
             ValueError: there is none, or more than one.
         """
-        names = [name for name in self.found if f".{name}".endswith(f".{target}")]
+        ending = f".{target}"
+        names = [name for name in self.found if name.endswith(ending) or name == target]
         if len(names) != 1:
             raise ValueError(f"{target} must be defined once; found: {names or 'nothing'}")
         return self.found[names[0]]

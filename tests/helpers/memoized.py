@@ -9,10 +9,12 @@ from typing import Any
 
 import omegaconf.base
 from hydra._internal import config_loader_impl
+from hydra._internal import defaults_list as hydra_defaults
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra._internal.defaults_list import DefaultsList, Overrides, create_defaults_list
+from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
 CONF = str(Path(__file__).resolve().parents[2] / "conf")
 
@@ -76,8 +78,23 @@ def defaults_list(repo: Any, overrides_list: list[Any], **options: Any) -> Defau
     return files
 
 
+all_choices = hydra_defaults._create_interpolation_map
+
+
+def choices_if_read(
+    overrides: Overrides, defaults: list[Any], self_added: bool
+) -> DictConfig | None:
+    """The choices so far, which Hydra builds for every file but reads only for a `${...}` in the
+    file's list of defaults."""
+    if any(default.is_interpolation() for default in defaults):
+        return all_choices(overrides, defaults, self_added)
+    return None
+
+
 @functools.cache
 def memoize_hydra() -> None:
+    ConfigStore.__deepcopy__ = lambda store, _: store  # it hands out copies of its nodes anyway
+    hydra_defaults._create_interpolation_map = choices_if_read
     OmegaConf.load = staticmethod(memoized(OmegaConf.load, text_of))
     OverridesParser.parse_rule = memoized(OverridesParser.parse_rule, rule_key)
     config_loader_impl.create_defaults_list = defaults_list

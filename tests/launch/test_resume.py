@@ -32,6 +32,7 @@ from rlzoo_bench.resume import (
     save_state,
     weights,
 )
+from tests.helpers import warm
 from tests.helpers.forked import SERVER, Ranks
 from tests.loop.whole_runs import run
 
@@ -122,10 +123,14 @@ def test_distillation_that_is_killed_ends_as_one_left_alone(algorithm, teacher, 
 
 
 @pytest.mark.deepspeed
-def test_a_sharded_checkpoint_exports_and_starts_another_run(reference, tmp_path):
-    last = reference / "checkpoints" / "last.ckpt"
+def test_a_sharded_checkpoint_exports_and_starts_another_run(tmp_path):
+    run_dir = tmp_path / "run"
+    run(run_dir, *warm.SMALL, "report=false", "trainer.devices=2", "strategy=deepspeed_zero2")
+    last = run_dir / "checkpoints" / "last.ckpt"
     export(last.resolve(), tmp_path / "policy")
-    expected = load_file(reference / "policy" / "model.safetensors")
+    expected = load_file(run_dir / "policy" / "model.safetensors")
+    initial = dict(load_policy("tiny").named_parameters())
+    assert not any(torch.equal(initial[name], expected[name]) for name in expected)
     assert_equal(load_file(tmp_path / "policy" / "model.safetensors"), expected)
     started = dict(load_policy("tiny", init_from=str(last)).named_parameters())
     assert_equal({name: started[name] for name in expected}, expected)
