@@ -110,7 +110,7 @@ def test_credit_takes_the_kl_at_sampling_time_from_the_engine():
     )
 
 
-@pytest.mark.quick("options1")
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["algo.old_logprobs=engine", "algo.tis_cap=2.0"], []])
 def test_engine_logprobs_save_the_scoring_pass(options, tmp_path):
     warm.passed(tmp_path, *options)

@@ -56,6 +56,7 @@ def uninterrupted(tmp_path_factory) -> tuple[list[Path], Trainer]:
     return sorted(folder.glob("*.ckpt")), trainer
 
 
+@pytest.mark.slow
 def test_resumed_run_equals_an_uninterrupted_one(uninterrupted, tmp_path):
     (first, _), expected = uninterrupted
     trainer = plain_trainer(tmp_path, GVM(pilots=2), max_epochs=2)

@@ -123,6 +123,7 @@ def test_resume_with_other_weights_is_refused(reference, tmp_path):
     assert "data.sources.poems.weight: 1.0 -> 9.0" in message
 
 
+@pytest.mark.slow
 def test_subclass_trains_on_a_mixture_in_a_trainer(tmp_path):
     class Recording(GRPO):
         def compute_advantages(self, rollouts):

@@ -160,7 +160,7 @@ def fit(algo, file, folder, callbacks=(), **settings):
     return trainer
 
 
-@pytest.mark.quick("other-all")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, given, result",
     [

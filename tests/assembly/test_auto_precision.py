@@ -56,6 +56,7 @@ def test_policy_of_a_run_in_bfloat16_takes_it_again(tmp_path):
     assert chosen(tmp_path, dtype="float32") == "bf16-mixed"
 
 
+@pytest.mark.slow
 def test_run_resumes_in_its_precision_on_another_processor(tmp_path, monkeypatch):
     monkeypatch.setattr(cpu, "MIN_WIDTH", 1)
     monkeypatch.setattr(precision, "is_made_for_bfloat16", lambda *_: True)

@@ -71,6 +71,7 @@ def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_trial_in_a_program(tmp_path, capsys):
     run = rlzoo.train(*warm.SMALL, trial=True, max_responses=16, run_dir=tmp_path)
     output = capsys.readouterr().out

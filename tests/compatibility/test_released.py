@@ -172,6 +172,7 @@ def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
         assert_same_row(now, then)
 
 
+@pytest.mark.quick("format_1", "format_6")
 def test_a_released_run_gives_a_report(released, tmp_path):
     run = read_run(released)
     assert run.config["reward.parts.accuracy.num_workers"]
@@ -230,6 +231,7 @@ def test_a_trainer_resumes_as_the_released_version(commit, kind, checkpoint, tmp
         assert now == pytest.approx(then, rel=1e-4, abs=1e-7)
 
 
+@pytest.mark.quick("full-f6038186", "lora-d7a761c8")
 def test_a_trainers_checkpoint_is_loaded_and_exported(kind, checkpoint, tmp_path):
     arguments = trainer_checkpoints.lora_arguments() if kind == "lora" else {}
     algo = GRPO.load_from_checkpoint(checkpoint, **arguments)

@@ -68,6 +68,7 @@ def test_value_that_settings_cannot_hold_is_refused(settings, message):
 TEXTS = [r"Half of 1 is ${1 \over 2}$. ", "${x}^2$ and ${}_nC_k$", "echo ${HOME} ${a:-b}", "${"]
 
 
+@pytest.mark.quick("program-Half", "command line-${x}", "file-echo")
 @pytest.mark.parametrize("example", TEXTS)
 @pytest.mark.parametrize("way", ["program", "command line", "file"])
 def test_text_with_dollar_and_brace_reaches_the_template(tmp_path, way, example):

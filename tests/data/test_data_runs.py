@@ -51,6 +51,7 @@ def test_run_with_numbers_as_answers_names_its_validation_data(
     assert "prompts_per_epoch=8, but the data has only 7" in dropped
 
 
+@pytest.mark.slow
 def test_run_trains_on_chats_of_compressed_shards(tmp_path: Path) -> None:
     rows = [
         {"prompt": [{"role": "user", "content": f"{i}+{i}"}], "reward": {"truth": 2 * i}}

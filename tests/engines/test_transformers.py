@@ -157,6 +157,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> tuple[list[tuple[int, ...]], list[i
     return prompts, steps
 
 
+@pytest.mark.quick("3", "64")
 @pytest.mark.parametrize("max_rows", [1, 3, 8, 64])
 def test_prompt_is_computed_once_in_a_limited_number_of_rows(max_rows, seen):
     engine, (prompts, steps) = make_engine(max_rows), seen
@@ -211,6 +212,7 @@ def test_rows_outgrow_their_room_and_prompts_go_in_pieces(monkeypatch):
             assert a.token_ids.tolist() == b.token_ids.tolist()
 
 
+@pytest.mark.quick("3-CachedDecoder", "64-RecomputingDecoder")
 @pytest.mark.parametrize("decoder", [decoding.CachedDecoder, decoding.RecomputingDecoder])
 @pytest.mark.parametrize("max_rows", [3, 64])
 def test_a_turn_equals_a_response_to_all_tokens_before_it(decoder, max_rows, monkeypatch):
@@ -357,6 +359,7 @@ def stretched_positions() -> Phi3ForCausalLM:
     return Phi3ForCausalLM(config)
 
 
+@pytest.mark.quick("learned_positions")
 @pytest.mark.parametrize("make", [learned_positions, stretched_positions])
 def test_rows_that_have_ended_take_no_place_beyond_the_limit(make):
     """They stay in the batch for a while, beside rows that were begun later."""

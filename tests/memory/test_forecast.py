@@ -144,6 +144,7 @@ def test_a_teacher_has_its_own_size(large, tmp_path):
     assert served.training["teacher"] == 0
 
 
+@pytest.mark.slow
 def test_lora_of_7b_on_a_gpu_of_48_gb(large):
     lora = ("trainer=gpu", "model.lora={r: 16}")
     full = foreseen(large["7B"], *lora, "datamodule.offload_trainer=false", total=51e9)
@@ -216,6 +217,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.quick("7B", "1.5B_trainer=gpu_engine")
 @pytest.mark.parametrize("case", REFUSED, ids="_".join)
 def test_run_that_does_not_fit_is_refused_with_a_fix(case, large):
     name, *overrides = case

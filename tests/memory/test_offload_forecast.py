@@ -27,6 +27,7 @@ def model():
     return empty_model(LARGE["7B"])
 
 
+@pytest.mark.quick("2048")
 @pytest.mark.parametrize("tokens", [2048, 3072])
 def test_plan_fits_lora_of_7b_on_24_gb(tokens):
     options = (*LORA, f"datamodule.max_response_tokens={tokens}", "plan=rtx4090")

@@ -21,6 +21,9 @@ from tests.strategies.steps import STRATEGIES, Case, one_step
 from tests.strategies.weight_changes import moved
 
 
+@pytest.mark.quick(
+    "head-forward", "head-error in backward", "packing-backward", "sharing-error in forward"
+)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("place", ["head", "packing", "sharing"])
 def test_faulty_path_is_switched_off(place, kind):

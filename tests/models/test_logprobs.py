@@ -38,6 +38,7 @@ def plain_scores(hidden, head, tokens, temperature, entropy_gradient, transform)
         return logprobs, -(all_logprobs.exp() * all_logprobs).sum(-1)
 
 
+@pytest.mark.quick("False-0-float32", "False-1000-autocast", "True-1000-bfloat16")
 @pytest.mark.parametrize("elements", [2**21, 120])  # one tile, then 9 tokens by 12 places
 @pytest.mark.parametrize("temperature", [1.0, 0.7])
 @pytest.mark.parametrize("entropy_gradient", [False, True])

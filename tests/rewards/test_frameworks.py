@@ -392,6 +392,7 @@ def test_a_function_is_named_on_the_command_line(name):
     assert torch.equal(scores.rewards, score(globals()[name]).rewards)
 
 
+@pytest.mark.slow
 def test_a_run_with_a_function_of_trl_beside_the_verifier(tmp_path):
     part = f"+reward.parts.tokens={{_target_: {__name__}.num_tokens, weight: 0.5}}"
     warm.passed(tmp_path, part, "limits.max_responses=16")

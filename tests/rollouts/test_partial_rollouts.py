@@ -297,6 +297,7 @@ def test_run_compares_only_tokens_of_the_current_weights(whole):
     assert rows["partial/max_age"][4] == ages.max() > 0
 
 
+@pytest.mark.slow
 def test_stopped_run_resumes_equally(tmp_path, whole):
     warm.passed(tmp_path, *RUN, "sampler=auto", "limits.max_updates=1")
     assert metrics(tmp_path)["fate/unfinished"].iloc[-1] > 0 and len(metrics(tmp_path)) < 5
@@ -351,7 +352,7 @@ def test_vllm_continues_responses(tmp_path):
     assert rows["length/max"].max() == 32 and rows["logprob_gap/max"].max() < 1e-3
 
 
-@pytest.mark.quick("options0", "options1")
+@pytest.mark.quick("options0")
 @pytest.mark.parametrize(
     "options, message",
     [

@@ -60,7 +60,7 @@ def generated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return lengths
 
 
-@pytest.mark.quick("gvm", "dynamic", "auto")
+@pytest.mark.quick("dynamic", "auto")
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] * (n not in OFTEN)) for n in RUNS]
 )
