@@ -124,6 +124,7 @@ def test_an_algorithm_with_a_models_name_has_the_settings_of_conf():
     assert GSPO("tiny", clip_low=0.25).clip_low == 0.25
 
 
+@pytest.mark.slow
 def test_rows_and_a_reward_of_ones_own(tmp_path):
     def short(completions, **columns):
         return [-float(len(text)) for text in completions]
