@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenizer_name
-from rlzoo.environments.xml_values import read_value, takes_text
+from rlzoo.environments.xml_values import is_text_for_flag, read_value, takes_text, unquote
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
@@ -69,6 +69,12 @@ class Call(NamedTuple):
     name: str = ""
     arguments: Mapping[str, Any] = {}
     error: str | None = None
+
+
+def wrong_type(key: str, text: str, schema: Mapping[str, Any]) -> Call:
+    """The invalid call in which an argument is a text that its parameter does not take."""
+    expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
+    return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
 
 
 @dataclass(eq=False)
@@ -193,7 +199,14 @@ class ToolFormat:
     def _read(self, call: Any) -> Call:
         if not isinstance(call, dict) or not isinstance(call.get("name"), str):
             return Call(error='a call needs a "name" and "arguments"')
-        return self._checked(call["name"], call.get("arguments", call.get("parameters", {})))
+        name = call["name"]
+        arguments: Any = call.get("arguments", call.get("parameters", {}))
+        for key in arguments if isinstance(arguments, dict) else ():
+            schema = self.parameters.get(name, {}).get(key, {})
+            arguments[key] = unquote(arguments[key], schema)
+            if is_text_for_flag(arguments[key], schema):
+                return wrong_type(key, arguments[key], schema)
+        return self._checked(name, arguments)
 
     def _parse_xml(self, name: str, body: str) -> Call:
         schemas = self.parameters.get(name, {})
@@ -204,8 +217,7 @@ class ToolFormat:
             if not isinstance(value, str) or takes_text(schema, text):
                 arguments[key] = value
             elif text.strip():  # an empty tag leaves the argument out
-                expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
-                return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
+                return wrong_type(key, text, schema)
         return self._checked(name, arguments)
 
     def _checked(self, name: str, arguments: Any) -> Call:

@@ -1,6 +1,7 @@
 """Reads an argument of a call in XML, which is bare text, by the JSON schema of its parameter.
 
-Chat templates write a string as it is, and other values as JSON or as Python spells them.
+Chat templates write a string as it is, and other values as JSON or as Python spells them. A call in
+JSON has the same problem where the policy has put quotes around a value that is no string.
 """
 
 import ast
@@ -36,6 +37,20 @@ def read_value(text: str, schema: Any) -> Any:
     if str in types and (isinstance(value, str) or type(value) not in types):
         return text
     return value
+
+
+def unquote(value: Any, schema: Any) -> Any:
+    """An argument in JSON as the type that its parameter takes in place of text: 3 for "3"."""
+    if not isinstance(value, str) or takes_text(schema, value):
+        return value
+    spelled = read_value(value, schema)
+    return spelled if type(spelled) in allowed_types(schema) else value
+
+
+def is_text_for_flag(value: Any, schema: Any) -> bool:
+    """Whether a boolean parameter would get a text, for which even "no" counts as true."""
+    is_flag = bool in allowed_types(schema)
+    return is_flag and isinstance(value, str) and not takes_text(schema, value)
 
 
 def takes_text(schema: Any, text: str) -> bool:

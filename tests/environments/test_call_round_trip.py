@@ -1,5 +1,6 @@
 """Generated arguments of every type, written by a chat template, reach the tool unchanged."""
 
+import json
 import random
 from typing import Any, Literal
 
@@ -99,6 +100,24 @@ def test_text_reaches_no_parameter_that_takes_none():
         for text in ("no", "FALSE", '"false"'):
             (call,) = format_.parse(written(name, text))
             assert call.error.startswith(f"the argument {name} must be ")
+
+
+def test_quoted_value_in_json_gets_the_type_of_its_parameter():
+    format_ = make_format("json alone")
+
+    def read(written):
+        (call,) = format_.parse(json.dumps({"name": "tool", "arguments": written}))
+        return call
+
+    rng = random.Random(0)
+    names = ("flag", "count", "ratio", "items", "table", "maybe_flag")
+    for spell in [json.dumps, repr] * 10:
+        values = {name: x for name, x in arguments(rng).items() if name in names}
+        call = read({name: spell(x) for name, x in values.items()})
+        assert repr(call.arguments) == repr(values)
+    unchanged = {"ratio": "1/2", "count": "[1]", "maybe_text": "null", "flag_or_text": "false"}
+    assert read(unchanged).arguments == unchanged
+    assert read({"flag": "no"}).error.startswith("the argument flag must be ")
 
 
 @pytest.mark.parametrize("name", CALLS)
