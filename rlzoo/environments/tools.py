@@ -245,8 +245,22 @@ class ToolRunner:
 
 
 def as_function(tool: Tool) -> Tool:
-    """A function with the name, description and open parameters of a `partial` or an object."""
-    if inspect.isroutine(tool) or inspect.isclass(tool) or not callable(tool):
+    """A function with the name, description and open parameters of a `partial` or an object.
+
+    Raises:
+        UserError: the tool is a class or a lambda.
+    """
+    if inspect.isclass(tool):
+        raise UserError(
+            f"environment.tools: {tool.__name__} is a class. Pass it as environment= to make its"
+            " methods the tools, or list methods of an instance, or a callable instance."
+        )
+    if tool_name(tool) == "<lambda>":
+        raise UserError(
+            "environment.tools: a lambda has no name, type annotations or docstring to show to the"
+            " policy. Write the tool with def. To bind arguments, use functools.partial."
+        )
+    if inspect.isroutine(tool) or not callable(tool):
         return tool
     inner = tool.func if isinstance(tool, partial) else tool
     source = inner if inspect.isroutine(inner) else type(inner).__call__

@@ -75,6 +75,19 @@ def test_tools_need_different_names():
     ]
 
 
+class Index:
+    """Has a docstring, so that its constructor could be described as a tool."""
+
+
+@pytest.mark.parametrize(
+    ("tools", "cause"),
+    [([Index], "Index is a class.*environment="), ([lambda x: x, lambda y: y], "lambda.*def")],
+)
+def test_class_or_lambda_is_no_tool(tools, cause):
+    with pytest.raises(UserError, match=cause):
+        Environment(tools=tool_choice(tools, None)["environment.tools"])
+
+
 def test_outage_of_a_client_library_is_no_message():
     with pytest.raises(EnvironmentFailure, match="search raised ConnectionError: refused"):
         run(Environment(tools=[partial(search, "wiki")]), "down")
