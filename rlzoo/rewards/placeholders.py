@@ -11,6 +11,7 @@ from rlzoo.types.prompts import get_cell
 
 BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")  # as in Jinja, or in Python
 NAME = re.compile(r"[^\W\d][\w.-]*")
+SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")  # info[topic] and info['topic']
 # What stands before an argument in LaTeX: \boxed{N}, \frac{a}{b}, x^{n}
 LATEX = re.compile(r"(?:\\[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
 ABSENT = object()
@@ -34,6 +35,9 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
         if LATEX.search(template[: braces.start()]):
             return braces[0]
         cell = get_cell(prompt.row, name, ABSENT)
+        if cell is ABSENT and name.partition("[")[0] in prompt.row:
+            name = SUBSCRIPT.sub(r".\1", name)
+            cell = get_cell(prompt.row, name, ABSENT)
         if cell is not ABSENT:
             return cell_text(cell)
         if not NAME.fullmatch(name):

@@ -252,6 +252,7 @@ def with_row(**row) -> Prompt:
     [
         ("{hint}", "{level}"),
         ("{level} {two words} {info.tags} {info.tags.0}", '3 x ["ä"] ä'),
+        ("""{info[tags][0]} {{ info['tags'] }} {info["tags"].0} {a[i]}""", 'ä ["ä"] ä {a[i]}'),
         ("[{nothing}]", "[]"),
         ("{{ level }} {{ answer }} {{ 1, 2 }}", "3 7 {{ 1, 2 }}"),
         (
