@@ -9,7 +9,7 @@ import json
 import math
 import re
 import unicodedata
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -25,6 +25,7 @@ from scipy.sparse.csgraph import connected_components
 
 from rlzoo.cli.curate.shared_text import (
     FIGURE,
+    MANY,
     SENTENCE_END,
     Question,
     distinctive_mask,
@@ -217,12 +218,36 @@ def near_duplicates(
         exact[i] = text_hash(" ".join([*numbers, answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
     first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
+    # Unlike a number, an answer such as "yes" or "B" is no sign that two questions ask the same.
+    grouped = np.flatnonzero(np.bincount(first)[first] > 1).tolist()
+    doubtful = [i for i in grouped if not any(map(str.isdigit, answers[i]))]
+    kept = defaultdict[int, dict[int, str]](dict)  # by group: the texts of its rows that stay
+    for i, question in zip(doubtful, split_questions(rows.select(doubtful), ""), strict=True):
+        text = question.without(shared)
+        group = kept[first[i]]
+        earlier = islice(group.items(), MANY)
+        equal = (j for j, other in earlier if not differ_in_rest(text, other, together, likeness))
+        first[i] = next(equal, i)
+        if first[i] == i:
+            group[i] = text
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
     for i, original in zip(repeated, originals, strict=True):
         why[i] = f"nearly repeats a question: {short(original)}"
     return why
+
+
+def differ_in_rest(first: str, second: str, together: int, likeness: float) -> bool:
+    """Whether two texts have sentences in common, such as a passage, and each has others that are
+    not similar, such as a question about it. The arguments are those of `near_duplicates`."""
+    texts = [[tuple(words(x)) for x in SENTENCE_END.split(text)] for text in (first, second)]
+    common = {*texts[0]} & {*texts[1]} - {()}
+    rests = [[word for x in text if x not in common for word in x] for text in texts]
+    if not common or not all(rests):
+        return False
+    a, b = (ngrams(rest, together, [True] * len(rest)) for rest in rests)
+    return len(a & b) < likeness * len(a | b)
 
 
 def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:

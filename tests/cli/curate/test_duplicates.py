@@ -139,6 +139,21 @@ def test_earlier_messages_of_two_chats_make_no_near_duplicate(place):
     assert near_duplicates(as_rows([instructed(place, x) for x in FACTS[1:3]])) == [None, None]
 
 
+@pytest.mark.parametrize("answer", ["yes", "B", ""])
+@pytest.mark.parametrize("layout", ["{passage} {question}", "{question}\n{passage}"])
+def test_two_questions_about_one_passage_differ(layout, answer):
+    passage = f"{SNAILS} {TRAIN}"
+    questions = [
+        "Was the sidewalk wet?",
+        "Is the train much faster than all of the snails on that day?",
+    ]
+    texts = [layout.format(passage=passage, question=x) for x in questions]
+    texts += [texts[1].replace("Is the", "Is this"), f"{texts[0]} Explain."]
+    others = [(f"What is {i}?", str(i)) for i in range(9)]
+    why = near_duplicates(rows(*((text, answer) for text in texts), *others))
+    assert [i for i, reason in enumerate(why) if reason] == [2, 3]
+
+
 def test_short_evaluation_question_is_found_beside_an_instruction():
     suite = SimpleNamespace(load=lambda _: [Prompt("a", "Ice floats.", "true")])
     prompts = [instructed(place, FACTS[3]) for place in PLACES[:4]]
