@@ -44,7 +44,7 @@ class PolicyChange(NamedTuple):
 
 
 def is_nearly_deterministic(response_entropy: float) -> bool:
-    """Whether a policy gives the same response to a prompt about nine times in ten, or more often.
+    """Whether a policy gives the same response to a prompt at least nine times in ten.
 
     Args:
         response_entropy: summed over the tokens of a response, so that a long response with a
