@@ -10,9 +10,9 @@ import math
 import re
 import unicodedata
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress, islice, repeat
 from typing import Any, NamedTuple
 
@@ -218,7 +218,31 @@ def near_duplicates(
         exact[i] = text_hash(" ".join([*numbers, answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
     first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
-    # Unlike a number, an answer such as "yes" or "B" is no sign that two questions ask the same.
+    differ = partial(differ_in_rest, together=together, likeness=likeness)
+    keep_different_questions(first, rows, answers, shared, differ)
+    repeated = np.flatnonzero(first != np.arange(len(rows)))
+    why: list[str | None] = [None] * len(rows)
+    originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
+    for i, original in zip(repeated, originals, strict=True):
+        why[i] = f"nearly repeats a question: {short(original)}"
+    return why
+
+
+def keep_different_questions(
+    first: Array,
+    rows: Dataset,
+    answers: Sequence[str],
+    shared: set[int],
+    differ: Callable[[str, str], bool],
+) -> None:
+    """Takes rows out of their groups, in place, if their answer has no digit and their text differs
+    from those that stay. Unlike a number, an answer such as "yes" or "B" is no sign that two
+    questions ask the same.
+
+    Args:
+        first: [R] see `first_of_group`.
+        shared: see `shared_sentences`.
+    """
     grouped = np.flatnonzero(np.bincount(first)[first] > 1).tolist()
     doubtful = [i for i in grouped if not any(map(str.isdigit, answers[i]))]
     kept = defaultdict[int, dict[int, str]](dict)  # by group: the texts of its rows that stay
@@ -226,16 +250,9 @@ def near_duplicates(
         text = question.without(shared)
         group = kept[first[i]]
         earlier = islice(group.items(), MANY)
-        equal = (j for j, other in earlier if not differ_in_rest(text, other, together, likeness))
-        first[i] = next(equal, i)
+        first[i] = next((j for j, other in earlier if not differ(text, other)), i)
         if first[i] == i:
             group[i] = text
-    repeated = np.flatnonzero(first != np.arange(len(rows)))
-    why: list[str | None] = [None] * len(rows)
-    originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
-    for i, original in zip(repeated, originals, strict=True):
-        why[i] = f"nearly repeats a question: {short(original)}"
-    return why
 
 
 def differ_in_rest(first: str, second: str, together: int, likeness: float) -> bool:
