@@ -172,8 +172,8 @@ sections:
         wasted_tokens: {panel: No training signal, label: tokens without advantage, position: 1}
     - names: [near_ties]
       meaning: >-
-        number of sampled tokens that a rounding error could have changed. Only
-        `engine=transformers` counts them
+        number of sampled tokens that a rounding error could have changed. It is always 0 with vLLM,
+        which does not count them
     - names: [pilot/accept_rate]
       meaning: share of correct pilots
       curves:
@@ -229,8 +229,8 @@ sections:
         entropy: {panel: Entropy, label: policy}
     - names: [approx_kl]
       meaning: >-
-        KL divergence between the policy that generated and the policy in training, at tokens with a
-        gradient
+        KL divergence between the policy at the start of the rollout step and the policy in
+        training, at tokens with a gradient
       curves:
         approx_kl: {panel: KL, label: within a rollout step, position: 1}
     - names: [step_kl, step_entropy]
@@ -257,7 +257,8 @@ sections:
       meaning: divergence from the teacher (`algo.divergence`)
     - names: [dpo/chosen_log_ratio, dpo/rejected_log_ratio]
       meaning: >-
-        Iterative DPO: log-ratio of policy to reference, for the chosen and the rejected response
+        Iterative DPO: log-ratio of policy to reference, summed over the tokens of the chosen and of
+        the rejected response
     - names: [dpo/accuracy, dpo/margin]
       meaning: >-
         share of the pairs whose chosen log-ratio is higher, and the difference of the log-ratios
@@ -389,7 +390,8 @@ sections:
     - names: [forward/PHASE, backward/PHASE]
       meaning: >-
         tokens in forward and backward passes of the trainer's models, prompts included. In
-        `training`, a prompt that several responses share in one pass counts once
+        `training`, `scoring` and `policy_change`, a prompt that several responses share in one pass
+        counts once
     - names: [saved/training]
       meaning: >-
         tokens that needed no forward pass, because their response had no advantage or their prompt
