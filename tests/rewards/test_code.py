@@ -146,6 +146,24 @@ def test_tests_that_other_columns_complete(reward):
         assert scores.rewards.tolist() == [result] * 5
 
 
+CHECK = "METADATA = {}\ndef check(g):\n    assert g(1, 2) == 3\n"
+
+
+@pytest.mark.parametrize("row", [{"test": CHECK}, {"test": [CHECK], "entry_point": None}])
+def test_check_that_nothing_calls_is_no_test(reward, row):
+    prompt = Prompt("p", "f", "", row=row)
+    assert reward([prompt], ["```python\nf = max\n```"], [False]).rewards.isnan().all()
+    with pytest.raises(UserError, match="never calls it.*entry_point"):
+        reward.check_prompts([prompt])
+
+
+@pytest.mark.parametrize(
+    "rest", ["check(f)", "assert f(1, 2) == 3", "def test_f(): assert f(1, 2) == 3", UNITTEST]
+)
+def test_code_with_check_and_a_test_needs_no_entry_point(reward, rest):
+    assert reward.tests(Prompt("p", "f", "", row={"test": CHECK + rest}))
+
+
 # Each must print 7.
 CORRECT_PROGRAMS = {
     "a thread that is not joined": (

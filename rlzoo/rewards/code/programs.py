@@ -208,7 +208,13 @@ def read_code(code: str) -> Iterator[Test]:
     The value that a call must have stays outside of the program's process: otherwise an object that
     equals everything would pass.
     """
-    statements = ast.parse(code).body
+    module = ast.parse(code)
+    if has_only_uncalled_check(module):
+        raise ValueError(
+            "the code defines `check` and never calls it; add the call, or a column entry_point"
+            " with the name of the function to check"
+        )
+    statements = module.body
     asserted = [statement.test for statement in statements if isinstance(statement, ast.Assert)]
     if len(asserted) < len(statements):
         yield Test("", code, canonical(True))
@@ -221,3 +227,15 @@ def read_code(code: str) -> Iterator[Test]:
                 expected = ast.literal_eval(test.comparators[0])
                 call = ast.unparse(test.left)
         yield Test("", call, canonical(expected))
+
+
+def has_only_uncalled_check(module: ast.Module) -> bool:
+    """Whether code has no other test than HumanEval's `check`, and does not call that."""
+    functions = {node.name for node in module.body if isinstance(node, ast.FunctionDef)}
+    if "check" not in functions or any(name.startswith("test") for name in functions):
+        return False
+    for node in module.body:
+        is_test_class = isinstance(node, ast.ClassDef) and (node.bases or node.name[:4] == "Test")
+        if is_test_class or isinstance(node, ast.Assert):
+            return False
+    return not any(isinstance(node, ast.Name) and node.id == "check" for node in ast.walk(module))
