@@ -14,6 +14,7 @@ from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.rewards.inspection import is_guess, mentions
 from rlzoo.rewards.made_up import GROUP_SIZES, made_up_table, try_groups, try_part
 from rlzoo.rewards.math.grading import unusable_reference
+from rlzoo.rewards.parts import leading_number, strict_match
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.sources import naming_source
 from rlzoo.types import Prompt
@@ -64,6 +65,7 @@ def try_reward(
         log.info(describe_verdict(reward))
     if is_agent:
         return
+    check_any_answer(reward, prompts)
     check = getattr(reward.parts[reward.verdict].reward, "check_prompts", None)
     unparsed: Sequence[Prompt] = check(checked) if check else ()
     if not unparsed:
@@ -80,6 +82,17 @@ def try_reward(
     if reward.exceeds_limit(len(unparsed), len(checked)):
         raise UserError(f"{message}{reward.limit_hint}")
     reward.warn_once("references", message)
+
+
+def check_any_answer(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
+    """Raises a UserError if a match with the reference answer decides, and no prompt has one."""
+    part = reward.parts[reward.verdict]
+    is_match = part.function in (leading_number, strict_match)
+    if is_match and prompts and not any(prompt.answer for prompt in prompts):
+        raise UserError(
+            f"The reward {part.name} compares responses with reference answers, but no prompt has"
+            " one. Set data.answer_column, or a reward that needs no answers."
+        )
 
 
 def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:

@@ -2,6 +2,9 @@
 
 import pytest
 
+from rlzoo.assembly.rewards import as_reward
+from rlzoo.errors import UserError
+from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.parts import strict_match
 from rlzoo.types import Prompt
 
@@ -28,3 +31,11 @@ from rlzoo.types import Prompt
 def test_only_last_number_right_after_hashes_counts(text, answer, is_correct):
     scores = strict_match([Prompt("p", "?", answer)], [text], [False])
     assert (scores.rewards.tolist(), scores.verdicts.tolist()) == ([is_correct], [is_correct])
+
+
+@pytest.mark.parametrize("name", ["strict_match", "leading_number"])
+def test_data_without_any_answer_is_refused(name):
+    prompts = [Prompt("a", "1 + 1 =", ""), Prompt("b", "1 + 2 =", "3")]
+    try_reward(as_reward(name), prompts)
+    with pytest.raises(UserError, match=f"{name} .* no prompt has one. Set data.answer_column"):
+        try_reward(as_reward(name), prompts[:1])
