@@ -12,9 +12,10 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import parse_placeholder
 from rlzoo.config.signatures import is_known, signature_of
 from rlzoo.errors import UserError
-from rlzoo.values import leaves, value_at, value_text
+from rlzoo.values import Positive, leaves, value_at, value_text
 
 OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")  # of the top level
+PART = {"weight": float, "seconds": Positive, "by_group": bool}  # see rlzoo.rewards.calling.Part
 ALGORITHM_KEYS = {  # arguments that conf/ has elsewhere
     "algo.lr": "lr",
     "algo.lora": "model.lora",
@@ -102,7 +103,9 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     for argument, key in ALGORITHM_KEYS.items():
         if key in keys and name not in keys and f"{name}.".startswith(f"{argument}."):
             return key + name.removeprefix(argument)
-    if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or last == "_target_" or takes(node, last):
+    is_part = node is not None and parent.rpartition(".")[0].endswith(".parts")
+    is_general = last == "_target_" or (is_part and last in PART)  # whatever the target is
+    if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or is_general or takes(node, last):
         return name
     if MAIN_KEYS.get(name) in keys:
         return MAIN_KEYS[name]

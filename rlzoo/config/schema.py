@@ -17,7 +17,7 @@ from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.config.composition import did_you_mean, near_matches, update_old_keys
-from rlzoo.config.names import OPTIONAL_KEYS, refuse_passed_by_run, to_container
+from rlzoo.config.names import OPTIONAL_KEYS, PART, refuse_passed_by_run, to_container
 from rlzoo.config.signatures import HYDRA, Signature, signature_of
 from rlzoo.config.source_nodes import REWARDS, reward_keys
 from rlzoo.config.sources import expand_sources
@@ -104,7 +104,6 @@ NOT_NULL = {  # a program may leave these to the model; a configuration has thei
     "datamodule.on_too_long",
     "datamodule.seed",
 }
-PART = {"weight": float, "seconds": Positive}  # see rlzoo.rewards.weighted.Part
 KINDS = {  # by a base class: the group that takes it, and what a message says
     "PolicyModule": ("algo", "an algorithm. Write algo="),
     "Sampler": ("sampler", "a sampler. Write sampler="),

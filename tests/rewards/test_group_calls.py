@@ -6,6 +6,8 @@ import pytest
 import torch
 
 from rlzoo.assembly.rewards import as_reward
+from rlzoo.config.composition import compose_config
+from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.checks import try_reward
@@ -92,3 +94,10 @@ def test_by_group_is_refused_where_a_call_cannot_have_a_group():
         only(lambda solution_str: 1.0, by_group=True)
     with pytest.raises(UserError, match="`by_group` and takes `environments`"):
         only(lambda completions, environments: [], by_group=True)
+
+
+def test_by_group_is_a_setting_of_a_part():
+    overrides = [f"reward={__name__}.rank_in_eights", "reward.parts.custom.by_group=true"]
+    cfg = compose_config(overrides, "train")
+    check_settings(cfg)
+    assert as_reward(cfg.reward).parts["custom"].by_group
