@@ -49,6 +49,9 @@ Array = NDArray[Any]
 NUM_PERMUTATIONS = 128  # of a MinHash sketch; its Jaccard estimates have an error of about 0.04
 PAIRS_AT_ONCE = 1 << 16
 OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}  # equal in near duplicates, like numbers
+# Likewise, but only between operands, unlike in "x-axis" or "90^\circ". "/" has many spellings, and
+# is in neither set: a division still differs from all other operations.
+INFIX_OPERATORS = {"-", "^"}
 
 NGRAM = 5  # words
 COPIED = 0.5  # share of an evaluation question's n-grams that a copy has
@@ -123,6 +126,19 @@ def numbers_in_digits(tokens: Sequence[str]) -> Iterator[str]:
 
 def is_number(word: str) -> bool:
     return word[0].isdigit()
+
+
+def numbers_and_operators(tokens: Sequence[str]) -> list[str]:
+    """The words that near duplicates must agree in, sorted."""
+    found = [word for word in tokens if is_number(word) or word in OPERATORS]
+    for left, sign, right in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if sign in INFIX_OPERATORS and is_operand(left) and is_operand(right):
+            found.append(sign)
+    return sorted(found)
+
+
+def is_operand(word: str) -> bool:
+    return is_number(word) or (len(word) == 1 and word.islower())
 
 
 @lru_cache(maxsize=1 << 16)
@@ -214,8 +230,7 @@ def near_duplicates(
         sketches[i] = sketch.hashvalues
         context = [x for x in question.context if sentence_hash(x) not in shared]
         counted = words("".join([*context, *question.rest]))
-        numbers = sorted(word for word in counted if is_number(word) or word in OPERATORS)
-        exact[i] = text_hash(" ".join([*numbers, answers[i]]))
+        exact[i] = text_hash(" ".join([*numbers_and_operators(counted), answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
     first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
     differ = partial(differ_in_rest, together=together, likeness=likeness)

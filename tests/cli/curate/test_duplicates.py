@@ -75,6 +75,20 @@ def test_questions_with_different_operators_differ(pair):
     assert near_duplicates(rows(*((f"{SNAILS} Say: {x}.", "2") for x in pair))) == [None, None]
 
 
+@pytest.mark.parametrize("form", ["4 {} 2", "x{}2", "(a){}{{b}}"])
+def test_every_arithmetic_operator_makes_another_question(form):
+    questions = [f"{SNAILS} Say: {form.format(sign)}." for sign in "+-*/^"]
+    assert near_duplicates(rows(*((x, "2") for x in questions))) == [None] * 5
+
+
+@pytest.mark.parametrize(
+    "pair",
+    [("a 5-foot x-axis", "a 5 foot x axis"), ("1/2", r"\frac12"), (r"9^\circ", "9 degrees")],
+)
+def test_hyphens_and_spellings_make_no_other_question(pair):
+    assert near_duplicates(rows(*((f"{SNAILS} Say: {x}.", "2") for x in pair)))[1]
+
+
 @pytest.mark.parametrize(
     "question",
     [
