@@ -1,6 +1,7 @@
 """The model that is evaluated: where its weights are, and an engine that generates with them."""
 
 import hashlib
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ from rlzoo.export import run_config
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import latest_settings
+from rlzoo.logs.status import read_status
 from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.loading import load_config, model_directory
@@ -29,11 +31,14 @@ from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 
+LAST = "checkpoints/last.ckpt"
 RUN_WEIGHTS = {  # what a run directory has of its policy, in order of preference
     "policy": "the final policy",
     "checkpoints/best.ckpt": "the best checkpoint, since the run has not ended",
-    "checkpoints/last.ckpt": "the last checkpoint, since the run has not ended",
+    LAST: "the last checkpoint, since the run has not ended",
 }
+
+log = logging.getLogger(__name__)
 
 
 class ModelSource(NamedTuple):
@@ -73,6 +78,12 @@ def find_model(name: str) -> ModelSource:
             if (path / part).exists():
                 source = find_model(str(path / part))
                 settings = OmegaConf.create(latest_settings(path))
+                if part == "policy" and read_status(path).state in ("running", "stopped", "died"):
+                    description = "the policy of an earlier end of the run"
+                    log.warning(
+                        f"model={name} stands for {description}, which was continued and has not"
+                        f" ended again. For its newest weights, set model={path / LAST}."
+                    )
                 description = f"{path / part}, {description}"
                 return source._replace(description=description, run=settings)
         raise UserError(

@@ -49,6 +49,7 @@ from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import warn_of_guess
 from rlzoo.rewards.inputs import without_stop
+from rlzoo.rewards.inspection import reads_episodes
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.tasks.grading import ENTRY, TaskPool
@@ -283,8 +284,19 @@ def rescore(
     Args:
         tokenizer: of the model that generated the responses.
         about: the conditions that describe the reward.
+
+    Raises:
+        UserError: the responses are episodes, and the reward reads more than their final answers.
     """
+    readers = [part.name for part in reward.parts.values() if reads_episodes(part.reward)]
+    if readers and any(map(read_episodes, response_files(source))):
+        raise UserError(
+            f"{source} has episodes with an environment, and the reward {readers[0]} gets their"
+            " conversations or environments. rescore= can pass only the final answers. Evaluate the"
+            " model again with this reward and a new run_dir."
+        )
     warn_of_guess(reward)
+    reward.connect(tokenizer)
     target.mkdir(parents=True, exist_ok=True)
     stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
     for path in response_files(source):

@@ -84,11 +84,22 @@ def is_model(reward: object) -> bool:
     return hasattr(reward, "config") and hasattr(reward, "save_pretrained")
 
 
-def takes_environments(reward: Any) -> bool:
-    """Whether a reward has the parameter `environments`, or takes that key from `**kwargs`."""
+def takes_keyword(reward: Any, name: str) -> bool:
+    """Whether a reward has a parameter of this name, or takes that key from `**kwargs`."""
     codes = nested_codes(code_of(reward))
-    is_key = any("environments" in code.co_consts for code in codes)
-    return is_key or "environments" in inspect.signature(reward).parameters
+    is_key = any(name in code.co_consts for code in codes)
+    return is_key or name in inspect.signature(reward).parameters
+
+
+def takes_environments(reward: Any) -> bool:
+    return takes_keyword(reward, "environments")
+
+
+def reads_episodes(reward: Any) -> bool:
+    """Whether a reward gets more of an episode with tools than its final answer. Functions of TRL
+    and verl get the conversation in place of the response."""
+    names = accepted(reward, dict.fromkeys(("messages", "transcripts", "environments")))
+    return framework(reward) in ("trl", "verl") or any(takes_keyword(reward, x) for x in names)
 
 
 def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:

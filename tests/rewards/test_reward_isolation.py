@@ -3,6 +3,7 @@
 import copy
 import json
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ from rlzoo import GDPO
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
+from rlzoo.errors import UserError
 from rlzoo.evaluation.responses import CONDITIONS, rescore
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
@@ -22,7 +24,7 @@ from rlzoo.rewards.math.grading import grade
 from rlzoo.rewards.streaming import StreamingScorer
 from rlzoo.rewards.weighted import WeightedReward, to_weighted
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate
-from rlzoo.types import Prompt
+from rlzoo.types import Episode, Prompt
 
 TOKENIZER = load_tokenizer("tiny")
 PROMPT = Prompt("p", "?", "42", token_ids=(3, 4), source="a")
@@ -69,6 +71,44 @@ def test_reward_reads_the_response_without_its_stop_string(response, rest, stop,
     (tmp_path / CONDITIONS).write_text(json.dumps({"stop": stop}))
     rescore(tmp_path, tmp_path / "again", to_weighted(equals), TOKENIZER, {})
     assert read_rollouts(tmp_path / "again" / "part_000000.parquet", 0).rewards.tolist() == [1.0]
+
+
+@pytest.mark.parametrize(
+    ("function", "is_refused"),
+    [
+        (lambda prompts, texts, truncated, **others: [1.0], False),
+        (lambda prompts, texts, truncated, messages: [1.0], True),
+        (lambda prompts, texts, truncated, transcripts: [1.0], True),
+        (lambda prompts, texts, truncated, environments: [1.0], True),
+        (lambda prompts, texts, truncated, **others: [len(others["environments"])], True),
+        (lambda prompts, texts, truncated, **others: [len(others["messages"])], True),
+        (lambda completions: [1.0], True),
+        (lambda solution_str: 1.0, True),
+    ],
+)
+def test_episodes_are_not_rescored_by_a_reader_of_conversations(function, is_refused, tmp_path):
+    reward = to_weighted(function)
+    rollouts = score(zero, ["42"])
+    (tmp_path / CONDITIONS).write_text("{}")
+    write_rollouts(tmp_path / "part_0.parquet", rollouts, TOKENIZER)
+    rescore(tmp_path, tmp_path / "without_tools", reward, TOKENIZER, {})
+    rollouts.episodes = [Episode(calls=1)]
+    write_rollouts(tmp_path / "part_0.parquet", rollouts, TOKENIZER)
+    with pytest.raises(UserError, match="Evaluate the model") if is_refused else nullcontext():
+        rescore(tmp_path, tmp_path / "again", reward, TOKENIZER, {})
+    assert (tmp_path / "again").exists() != is_refused
+
+
+def test_rescoring_passes_the_same_whole_text(tmp_path):
+    seen = []
+    part = Part(lambda solution_str: seen.append(solution_str) or 1.0)
+    rollouts = score(WeightedReward({"accuracy": part}, whole_text=True), ["42"])
+    rollouts.truncated[:] = True  # the response has no end token
+    write_rollouts(tmp_path / "part_0.parquet", rollouts, TOKENIZER)
+    (tmp_path / CONDITIONS).write_text("{}")
+    reward = WeightedReward({"accuracy": part}, whole_text=True)
+    rescore(tmp_path, tmp_path / "again", reward, TOKENIZER, {})
+    assert seen[0] == seen[1]
 
 
 def test_stop_string_is_cut_from_the_last_answer_with_tools():
