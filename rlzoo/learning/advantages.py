@@ -84,8 +84,8 @@ def group_advantages(
 def leave_one_out_advantages(
     rewards: Tensor, group_ids: Tensor, *, singleton: str = "zero"
 ) -> Tensor:
-    """RLOO: the reward minus the mean reward of the others in its group, [N] (arXiv:2402.14740 Eq.
-    8). Arguments as in `group_advantages`."""
+    """RLOO: the reward minus the mean reward of the others in its group, [N] (arXiv:2402.14740
+    section 2.3). Arguments as in `group_advantages`."""
     stats = group_stats(rewards, group_ids)
     advantages = (rewards - stats.mean) * stats.size / (stats.size - 1).clamp(min=1)
     alone = rewards if singleton == "reward" else torch.zeros_like(rewards)
