@@ -4,6 +4,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
+from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
 from rlzoo.rewards.failures import counted_scores, failure_column
 from rlzoo.types import Rollouts
@@ -24,14 +25,40 @@ class GDPO(GRPO):
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """
 
+    _has_checked_settings = False
+
+    def shape_rewards(self, rollouts: Rollouts) -> Tensor:
+        """As in GRPO. Warns once of the settings that a reward of several parts does not use."""
+        if not self._has_checked_settings and counted_parts(rollouts, self.part_weights):
+            self._has_checked_settings = True
+            self._warn_of_ignored_settings()
+        return super().shape_rewards(rollouts)
+
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
         """Returns [N] advantages, for which each part of the reward is standardized separately."""
-        failures = {*map(failure_column, rollouts.parts)}
-        weights = {x: self.part_weights.get(x, 1.0) for x in rollouts.parts if x not in failures}
-        parts = {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}
+        parts = counted_parts(rollouts, self.part_weights)
         if not parts:
             return super().compute_advantages(rollouts)
         return decoupled_advantages(parts, rollouts.group_ids, self.part_weights)
+
+    def _warn_of_ignored_settings(self) -> None:
+        """Names the settings that apply only to a reward of one part."""
+        reason = f"{type(self).__name__} and a reward of several parts"
+        warn_of_ignored_shaping(self, reason)
+        fix = "Remove the setting, or use GRPO."
+        if not self.scale_by_std:
+            warn_of_ignored("algo.scale_by_std=false", reason, fix)
+        if self.group_size is not None:
+            warn_of_ignored(f"algo.group_size={self.group_size}", reason, fix)
+        if self.singleton != "zero":
+            warn_of_ignored(f"algo.singleton={self.singleton}", reason, fix)
+
+
+def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
+    """The [N] unweighted scores of each part whose weight is not 0; none for a single part."""
+    failures = {*map(failure_column, rollouts.parts)}
+    weights = {x: part_weights.get(x, 1.0) for x in rollouts.parts if x not in failures}
+    return {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}
 
 
 def decoupled_advantages(

@@ -120,7 +120,6 @@ class MovedMethods:
     grad_norms = Moved("update_watch.grad_norms")
     in_training = Moved("trainer.precision_plugin.forward_context")
     side_models = Moved("frozen.values()", lambda algo: list(algo.frozen.values()))
-    entropy_gradient = Moved("entropy_coef > 0", lambda algo: algo.entropy_coef > 0)
     check_update = Moved(
         "update_watch.check",
         lambda algo: partial(algo.update_watch.check, divisor=algo.divisor, ledger=algo.ledger),

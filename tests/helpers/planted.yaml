@@ -94,7 +94,7 @@
 - [GSPO with a ratio per token, sequence_clipped_surrogate_loss, mean.expand_as(log_ratio), log_ratio, tests/algos/test_algorithms.py tests/learning/test_losses.py]
 - [KL taken off the loss, PolicyAlgorithm.total_loss, loss_sum + self.kl_coef * ref_kl, loss_sum - self.kl_coef * ref_kl, tests/learning/test_laws.py]
 - [entropy added to the loss, PolicyAlgorithm.total_loss, loss_sum - self.entropy_coef * entropy, loss_sum + self.entropy_coef * entropy, tests/learning/test_laws.py]
-- [entropy has no gradient, PolicyAlgorithm.policy_scores, "self.entropy_coef > 0", "False", tests/algos/test_algorithms.py]
+- [entropy has no gradient, PolicyAlgorithm.policy_scores, "response_scores(self.policy, batch, self.temperature, entropy_gradient=self.entropy_gradient)", "response_scores(self.policy, batch, self.temperature)", tests/algos/test_algorithms.py]
 - [importance weights upside down, losses.correct_off_policy, "importance_weights(old, sampler, mask, cap, minimum, mode)", "importance_weights(sampler, old, mask, cap, minimum, mode)", tests/algos/test_algorithms.py]
 - [a mask has no lower limit, importance_weights, (limited >= low) & (limited <= cap), limited <= cap, tests/learning/test_losses.py]
 - [the policy is pushed away from its teacher, Teachers.add_advantages, t - p, p - t, tests/distillation/test_distillation.py]
