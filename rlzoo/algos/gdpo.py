@@ -6,7 +6,7 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
-from rlzoo.rewards.failures import counted_scores, failure_column
+from rlzoo.rewards.failures import counted_scores
 from rlzoo.types import Rollouts
 
 
@@ -55,9 +55,12 @@ class GDPO(GRPO):
 
 
 def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
-    """The [N] unweighted scores of each part whose weight is not 0; none for a single part."""
-    failures = {*map(failure_column, rollouts.parts)}
-    weights = {x: part_weights.get(x, 1.0) for x in rollouts.parts if x not in failures}
+    """The [N] unweighted scores of each part whose weight is not 0; none for a single part.
+
+    Columns named `PART/NAME` are values that a part only logs, such as its failures.
+    """
+    names = [x for x in rollouts.parts if x in part_weights or "/" not in x]
+    weights = {x: part_weights.get(x, 1.0) for x in names}
     return {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}
 
 

@@ -105,3 +105,13 @@ def test_subclass_keeps_its_smallest_group(parent, default):
         own = type("Own", (parent,), {"smallest_group": size})
         assert own("tiny").smallest_group == size
         assert type("Child", (own,), {})("tiny").smallest_group == size
+
+
+def test_gdpo_does_not_train_on_values_that_a_part_only_logs():
+    algo = build("gdpo")
+    algo.part_weights = {"vote": 1.0, "length": 0.5}
+    rollouts = recorded_rollouts((4, 4))
+    rollouts.parts = {"vote": rollouts.rewards, "length": rollouts.lengths.float()}
+    expected = algo.compute_advantages(rollouts)
+    rollouts.parts = {**rollouts.parts, "vote/reference": 1 - rollouts.rewards}
+    assert algo.compute_advantages(rollouts).tolist() == expected.tolist()
