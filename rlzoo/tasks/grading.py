@@ -226,6 +226,7 @@ FUNCTIONS = {  # that an answer may call
     "Rational",
     "Integer",
 }
+CODE_SIGNS = {"(", "'", '"'}
 SAFE_NODES = (
     ast.Expression,
     ast.Constant,
@@ -243,12 +244,22 @@ SAFE_NODES = (
 )
 
 
+def has_code_in_string(nodes: Sequence[ast.AST]) -> bool:
+    """Whether the strings of an expression may hold or build a call, which sympy would evaluate."""
+    values = [node.value for node in nodes if isinstance(node, ast.Constant)]
+    strings = [str(value) for value in values if isinstance(value, str | bytes)]
+    computes = any(isinstance(node, ast.Call | ast.BinOp) for node in nodes)
+    return any(computes or {*text} & CODE_SIGNS for text in strings)
+
+
 def is_safe(answer: str) -> bool:
     """Whether Python and sympy may evaluate an answer: it calls mathematical functions at most."""
     try:
         nodes = list(ast.walk(ast.parse(answer.strip(), mode="eval")))
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        return "(" not in answer  # nothing is called without a bracket
+        return not {*answer} & CODE_SIGNS  # nothing is called without a bracket or a string
+    if has_code_in_string(nodes):
+        return False
     return all(
         isinstance(node, SAFE_NODES)
         and (not isinstance(node, ast.Call) or getattr(node.func, "id", None) in FUNCTIONS)

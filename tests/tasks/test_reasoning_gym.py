@@ -138,6 +138,11 @@ def test_answers_are_never_run_as_programs(tmp_path):
         ("sin.func(1)", False),
         ("[exit() for x in (1,)]", False),
         ("exit()!", False),  # sympy reads a factorial, Python does not
+        ("['ab', 'c d']", True),
+        ("sin('exit()')", False),  # sympy evaluates a string
+        ("'exit()'", False),
+        ("'exit%c%c' % (40, 41)", False),
+        (r"sin 'exit\x28\x29'", False),  # sympy adds the brackets of a call
     ],
 )
 def test_only_mathematical_functions_may_be_called(answer, safe):
