@@ -6,6 +6,7 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
+from rlzoo.rewards.agent_outcomes import AGENT
 from rlzoo.rewards.failures import counted_scores
 from rlzoo.types import Rollouts
 
@@ -57,10 +58,15 @@ class GDPO(GRPO):
 def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
     """The [N] unweighted scores of each part whose weight is not 0; none for a single part.
 
-    Columns named `PART/NAME` are values that a part only logs, such as its failures.
+    Other columns of `rollouts.parts` are values that a part only logs, such as a judge's tokens.
+
+    Args:
+        part_weights: empty without a data module; then all columns count equally.
     """
-    names = [x for x in rollouts.parts if x in part_weights or "/" not in x]
-    weights = {x: part_weights.get(x, 1.0) for x in names}
+    weights = {}
+    for name in rollouts.parts:
+        is_of_agent = name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
+        weights[name] = part_weights.get(name, float(is_of_agent or not part_weights))
     return {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}
 
 

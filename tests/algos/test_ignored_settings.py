@@ -107,11 +107,15 @@ def test_subclass_keeps_its_smallest_group(parent, default):
         assert type("Child", (own,), {})("tiny").smallest_group == size
 
 
-def test_gdpo_does_not_train_on_values_that_a_part_only_logs():
+@pytest.mark.parametrize(
+    "names, logged", [(("vote", "length"), "vote/reference"), ((), "tokens"), (("agent",), "steps")]
+)
+def test_gdpo_does_not_train_on_values_that_a_part_only_logs(names, logged):
     algo = build("gdpo")
-    algo.part_weights = {"vote": 1.0, "length": 0.5}
+    algo.part_weights = {"vote": 1.0, "length": 0.5} if "vote" in names else {"": 1.0}
     rollouts = recorded_rollouts((4, 4))
-    rollouts.parts = {"vote": rollouts.rewards, "length": rollouts.lengths.float()}
+    rollouts.parts = dict(zip(names, [rollouts.rewards, rollouts.lengths.float()], strict=False))
     expected = algo.compute_advantages(rollouts)
-    rollouts.parts = {**rollouts.parts, "vote/reference": 1 - rollouts.rewards}
+    rollouts.parts = {**rollouts.parts, logged: torch.arange(8.0)}
+    assert expected.any()
     assert algo.compute_advantages(rollouts).tolist() == expected.tolist()
