@@ -45,6 +45,8 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
             unused.append(override)
     if unused and is_first():
         log.warning(f"{', '.join(unused)} has no effect: no component of this run reads it.")
+    if cfg.resume == "weights" and cfg.ckpt_path is None and is_first():
+        log.warning("resume=weights has no effect without a checkpoint. Set ckpt_path too.")
 
 
 def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:

@@ -48,6 +48,12 @@ def test_settings_that_no_component_reads_are_logged_once(caplog, monkeypatch):
     ]
 
 
+@pytest.mark.parametrize("others, warns", [((), True), (("ckpt_path=last",), False)])
+def test_a_way_to_resume_needs_a_checkpoint(others, warns, caplog):
+    warn_unused(compose("resume=weights", *others))
+    assert ("resume=weights has no effect" in caplog.text) is warns
+
+
 def test_a_subclass_of_the_supervised_data_module_is_supervised(caplog, monkeypatch):
     monkeypatch.setattr("rlzoo.launch.preflight.overrides_given", lambda: ["val_every=4"])
     warn_unused(compose("algo=sft", f"datamodule._target_={__name__}.OwnData"))
