@@ -9,6 +9,7 @@ import difflib
 import inspect
 import json
 import pickle
+import random
 import signal
 import sys
 import warnings
@@ -127,6 +128,7 @@ def generate(
     task: str, settings: Mapping[str, Any], level: int | None, seed: int, size: int
 ) -> bytes:
     """The pickled entries of a set, or a message."""
+    random.seed(seed)  # some tasks, such as list_functions, use the worker's global generator
     try:
         dataset = create_dataset(task, settings, level, seed, size)
         return pickle.dumps([dataset[i] for i in range(size)])

@@ -1,5 +1,6 @@
 """reasoning-gym's tasks: separate splits, scores of answers, settings and levels."""
 
+import pickle
 import sys
 from collections.abc import Iterator
 from unittest import mock
@@ -147,6 +148,12 @@ def test_answers_are_never_run_as_programs(tmp_path):
 )
 def test_only_mathematical_functions_may_be_called(answer, safe):
     assert is_safe(answer) is safe
+
+
+def test_task_that_draws_from_the_global_generator_follows_the_seed():
+    first, second = (grading.generate("list_functions", {}, None, 0, 20) for _ in range(2))
+    assert len(pickle.loads(first)) == 20
+    assert first == second
 
 
 def test_answers_of_several_lines_are_read_whole():
