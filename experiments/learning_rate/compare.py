@@ -9,6 +9,7 @@ import argparse
 import itertools
 import shutil
 from collections.abc import Collection
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -138,7 +139,7 @@ BEDS = {
     "long_responses": Bed(TINY_RATES, LONG_SOLUTIONS),
     "ppo": Bed(TINY_RATES, {"algo": "ppo"}),
     "iterative_dpo": Bed(TINY_RATES, {"algo": "iterative_dpo"}),
-    "stories": Bed(("1e-5", "3e-5", "1e-4"), STORIES, score="val/reward"),
+    "stories": Bed(("3e-5", "1e-4", "3e-4"), STORIES, score="val/reward"),
     "long_run": Bed((), {"max_responses": 5 * 3072, "val_every": 24}),
     "sums_long_run": Bed((), SUMS | {"max_responses": 5 * 1024, "val_every": 16}),
 }
@@ -150,7 +151,7 @@ def train(bed: str, lr: str, seed: int) -> dict[str, Any]:
     shutil.rmtree(run_dir, ignore_errors=True)  # of a run that has no row
     settings = COMMON | BEDS[bed].settings
     overrides = [f"lr={lr}", *BEDS[bed].overrides]
-    with products_summed_in_float32():
+    with products_summed_in_float32() if bed == "stories" else nullcontext():
         metrics = rlzoo.train(*overrides, seed=seed, run_dir=run_dir, **settings).metrics
     seconds = pd.read_csv(run_dir / "ledger.csv").filter(like="time/").iloc[-1]
     accuracy = 100 * metrics[BEDS[bed].score or f"val/avg_at_{settings['val_responses']}"]
