@@ -81,7 +81,7 @@ def test_no_pass_is_made_for_old_log_probs_after_the_first_step(monkeypatch):
     assert not with_reference.logprob_passes.must_score_old(first=False)
 
 
-@pytest.mark.quick("extra1")
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", [(), ("algo.tis_cap=2.0", "algo.tokens_per_microbatch=600")])
 def test_first_update_takes_old_logprobs_from_its_training_pass(extra, tmp_path, monkeypatch):
     options = ("algo.old_logprobs=trainer", "algo.updates=4", *extra)

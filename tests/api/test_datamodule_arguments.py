@@ -178,6 +178,7 @@ def test_seed_follows_seed_everything_unless_given():
         assert (RolloutDataModule().seed, RolloutDataModule(seed=0).seed) == (7, 0)
 
 
+@pytest.mark.slow
 def test_arguments_are_logged_and_loaded_from_a_checkpoint(tmp_path):
     logger = CSVLogger(tmp_path)
     trainer = plain_trainer(tmp_path, logger=logger, max_epochs=1, limit_val_batches=0)

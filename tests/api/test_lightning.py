@@ -38,6 +38,7 @@ class Steps(Callback):
             self.rewards.append(float(trainer.callback_metrics["reward"]))
 
 
+@pytest.mark.slow
 def test_example_trains_validates_and_keeps_the_best_policy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     trainer = runpy.run_path(str(EXAMPLE))["main"](max_epochs=1, **SIZES)

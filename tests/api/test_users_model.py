@@ -83,6 +83,7 @@ def runs(request, tmp_path_factory):
     shutil.rmtree(folder)  # a checkpoint of SmolLM2 has 1.6 GB
 
 
+@pytest.mark.slow
 def test_supervised_training_makes_the_solution_more_likely(runs):
     start = len(render(runs.tokenizer, chat(ROWS[0]), add_generation_prompt=True)) - 1
     before = logprobs(load(runs.model), runs.final.ids)[start:].sum()

@@ -44,6 +44,7 @@ def test_a_trial_reports_on_one_step_and_leaves_the_directory_to_the_run(tmp_pat
     assert {"rollouts", "metrics.csv"} <= files and "checkpoints" not in files
 
 
+@pytest.mark.slow
 def test_another_template_is_tried_where_nothing_can_be_learned(tmp_path):
     """The tiny policy knows the question alone, without a letter before it."""
     told = warm.passed(tmp_path, "trial=true", "data.template.user_prefix=xxxxxxxxxxxxxxxx")

@@ -359,7 +359,7 @@ def stretched_positions() -> Phi3ForCausalLM:
     return Phi3ForCausalLM(config)
 
 
-@pytest.mark.quick("learned_positions")
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [learned_positions, stretched_positions])
 def test_rows_that_have_ended_take_no_place_beyond_the_limit(make):
     """They stay in the batch for a while, beside rows that were begun later."""

@@ -238,6 +238,7 @@ def test_stop_strings_end_responses_and_abort_requests(engine):
     engine.load_weights(make_policy(3).named_parameters(), version=6)  # needs an unused cache
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release, expected", [((0, 33), None), ((0, 34), False)])
 def test_an_extensible_cache_is_turned_off(release, expected, folder, tmp_path, monkeypatch):
     settings = {"max_prompt_tokens": 8, "max_response_tokens": 8, "log_file": tmp_path / "log"}

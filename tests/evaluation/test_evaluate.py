@@ -115,6 +115,7 @@ def test_two_evaluations_are_compared_question_by_question(whole, tmp_path):
         assert scores["arithmetic"] == pytest.approx(figures["avg_at_4"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["question", "answer"])
 def test_comparison_names_questions_with_other_content(column, whole, tmp_path):
     other = shutil.copytree(whole, tmp_path / "other")

@@ -26,6 +26,7 @@ def gvm_run(tmp_path_factory):
     return run_dir, output, budgets
 
 
+@pytest.mark.slow
 def test_terminal_has_the_budgets_of_an_allocation(gvm_run):
     run_dir, output, budgets = gvm_run
     assert LINE.findall(output) == [("0", str(budgets.max()), str(sum(budgets == 0)), "8")]

@@ -55,6 +55,7 @@ def copy(one_step: Path, tmp_path: Path) -> Path:
 # --- a run that has ended -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_that_has_ended_is_left_as_it_is(copy):
     before = contents(copy)
     for ckpt_path, limit in (

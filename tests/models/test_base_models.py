@@ -67,6 +67,7 @@ def test_sizes_follow_data_and_model(run):
     assert run.summary["responses"] == 3 * 8 * 8
 
 
+@pytest.mark.slow
 def test_prompts_are_the_texts_alone(run):
     run, _ = run
     table = pyarrow.parquet.read_table(run.path / "rollouts" / "step_000000.parquet")

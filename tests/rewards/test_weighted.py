@@ -202,6 +202,7 @@ def test_the_docs_list_every_reward():
 CUSTOM = "+reward.parts.custom={_target_: tests.rewards.graded.custom, weight: 0.5}"
 
 
+@pytest.mark.slow
 def test_a_run_logs_each_part_and_the_answers_read(tmp_path):
     warm.passed(tmp_path, CUSTOM, "reward=accuracy_format", "limits.max_responses=16")
     with open(tmp_path / "metrics.csv") as file:

@@ -263,6 +263,7 @@ def whole(tmp_path_factory):
     return run_dir, warm.passed(run_dir, *RUN, "sampler=auto")
 
 
+@pytest.mark.slow
 def test_pandas_reads_the_rollouts_of_a_run_whose_first_step_has_none(whole):
     run_dir, _ = whole
     responses = pd.read_parquet(run_dir / "rollouts")

@@ -281,8 +281,8 @@ def fit_and_test(folder: Path) -> None:
     assert 0 < data.engine.other_bytes < 0.01 * state_bytes(algo)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [KeyboardInterrupt, torch.OutOfMemoryError])
-@pytest.mark.quick("KeyboardInterrupt")
 def test_error_during_generation_loses_no_weight(error, tmp_path):
     run_on_simulated_gpu(fail_in_generation, error, tmp_path)
 

@@ -25,6 +25,7 @@ with open(Path(__file__).parents[2] / "docs/architectures.csv") as table:
     PACKED = [row["family"] for row in csv.DictReader(table) if "packed" in row["attention"]]
 
 
+@pytest.mark.slow
 def test_heads_that_the_kernel_refuses_are_packed(tmp_path):
     families = {
         "llama": {"head_dim": 12},
