@@ -42,7 +42,7 @@ help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
 	@echo "make lint                        set up .venv and check style, format and types"
 	@echo "make docs                        set up .venv and build the documentation as a site"
-	@echo "make test                        set up .venv and try every feature: 5 minutes on 2 cores"
+	@echo "make test                        set up .venv and try every feature: 5 to 8 minutes on 2 cores"
 	@echo "make test-slow                   set up .venv and run the tests that make test leaves out"
 	@echo "make test-all                    both"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"

@@ -205,11 +205,11 @@ def row_of(page: str, name: str, width: int) -> list[str]:
 def quote_formulas(what: str, cell: str) -> str:
     """A table cell, and the first paragraph of each section of docs/formulas.md that it names."""
     text = (ROOT / "docs/formulas.md").read_text()
-    numbers = re.findall(r"\d\.\d", cell)
+    numbers = re.findall(r"(?<=\()\d\.\d(?=\))", cell)
     begins = [re.search(rf"^### {n} (.+)\n\n(.+)$", text, re.MULTILINE) for n in numbers]
     quoted = [f"> {found[1]}: {found[2]}" for found in begins if found]
     where = f" ([Formulas](../formulas.md) {' and '.join(numbers)})" if numbers else ""
-    plain = re.sub(r"(?: and )?\d\.\d", "", cell).strip(" ,") if numbers else cell
+    plain = re.sub(r" \(\d\.\d\)", "", cell)
     return "\n\n".join([f"**{what}**{where}{': ' * bool(plain)}{plain}", *quoted])
 
 
