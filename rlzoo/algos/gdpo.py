@@ -63,11 +63,14 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
     Args:
         part_weights: empty without a data module; then all columns count equally.
     """
-    weights = {}
+    scores = {}
     for name in rollouts.parts:
         is_of_agent = name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
-        weights[name] = part_weights.get(name, float(is_of_agent or not part_weights))
-    return {x: counted_scores(rollouts.parts, x, weights[x]) for x in weights if weights[x]}
+        is_part = name in part_weights or is_of_agent or not part_weights
+        weight = part_weights.get(name, 1.0)
+        if is_part and weight != 0:
+            scores[name] = counted_scores(rollouts.parts, name, weight)
+    return scores
 
 
 def decoupled_advantages(

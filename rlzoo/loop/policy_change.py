@@ -72,7 +72,7 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
 
 def trained_entropy(rollouts: Rollouts) -> float:
     """The entropy of a whole response, estimated from the log-probs of the responses that train."""
-    trained = rollouts.with_stored or rollouts
+    trained = rollouts if rollouts.with_stored is None else rollouts.with_stored
     logprobs = trained.engine_logprobs
     masks = trained.masks
     surprisals = [-float(logprobs[i][masks[i]].sum()) for i in trained.forward_indices]

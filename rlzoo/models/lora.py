@@ -96,7 +96,11 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
         target_modules = default_targets(policy)
     head = policy.get_output_embeddings()
     kind = Conv1D if has_transposed_weights(dict(policy.named_parameters())) else nn.Linear
-    modules = (x for x in policy.named_modules() if not type(x[1]).__name__.endswith(NOT_LINEAR))
+    modules = [
+        (name, module)
+        for name, module in policy.named_modules()
+        if not type(module).__name__.endswith(NOT_LINEAR)
+    ]
     layers = [n for n, layer in modules if isinstance(layer, kind) and layer is not head]
     if reads_images(policy) or (
         takes_images(policy.config) and not has_causal_class(policy.config)
@@ -107,7 +111,7 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     for ending in endings:
         if not any(f".{name}".endswith(ending) for name in layers):
             available = ", ".join(sorted({name.rpartition(".")[2] for name in layers})) or "none"
-            hint = " For the experts, set model.lora.experts=true." * bool(expert_names(policy))
+            hint = " For the experts, set model.lora.experts=true." if expert_names(policy) else ""
             raise UserError(
                 f"model.lora.target_modules={target_modules}: {type(policy).__name__} has no linear"
                 f" layer {ending.removeprefix('.')} that can have an adapter. They are:"
@@ -209,7 +213,10 @@ def check_adapted(policy: PreTrainedModel, targets: list[str], experts: list[str
     mixtures it takes the name of a dense MLP's layer for the joined weights of all experts."""
     adapted = {*map(plain_name, adapted_names(policy))}
     expected = {*targets, *experts}
-    if others := (adapted ^ expected) if experts else (adapted - expected):
+    others = adapted - expected
+    if experts:
+        others |= expected - adapted
+    if others:
         usable = sorted({name.rpartition(".")[2] for name in adapted.intersection(targets)})
         raise UserError(
             f"model.lora.target_modules: peft takes the names of dense layers for the experts of"
