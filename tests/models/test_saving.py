@@ -193,7 +193,8 @@ def test_large_model_is_written_in_several_files(family, tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_adapters_that_peft_moves_to_experts_are_refused(tmp_path):
     path = directory(tiny_model("glm4_moe"), tmp_path / "model")
-    with pytest.raises(UserError, match=r"experts, .* 'q_proj'"):
+    message = r"mlp\.experts would not train as set\. Set target_modules to .*'q_proj'"
+    with pytest.raises(UserError, match=message):
         load_policy(path, lora=LORA)
     algo = updated(GRPO(path, lora={"target_modules": ["q_proj", "v_proj"]}))
     algo.save_pretrained(tmp_path / "out")
