@@ -1,4 +1,4 @@
-"""GRPO (arXiv:2402.03300) in one file of plain PyTorch and transformers.
+"""GRPO (arXiv:2402.03300) as one plain PyTorch loop over rlzoo's loss, data and verifier.
 
     python examples/grpo_in_one_file.py
 
