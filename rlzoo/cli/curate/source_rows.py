@@ -32,7 +32,6 @@ SCALAR_TYPES = {
     frozenset({bool}): pyarrow.bool_(),
     frozenset({int}): pyarrow.int64(),
     frozenset({float}): pyarrow.float64(),
-    frozenset({int, float}): pyarrow.float64(),
 }
 Cells = tuple[Row, Columns]  # a row, and where it has the parts of its prompt
 

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+from pyarrow.parquet import read_table
 
 from rlzoo.cli.curate.__main__ import configuration, curate
 from rlzoo.config.texts import text
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
+from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.targets import build
 from rlzoo.types import Prompt
@@ -42,6 +44,7 @@ QUESTIONS = {  # the columns of question i, and the settings that they need
 }
 ANSWERS = {
     "numbers": (lambda i: {"answer": [7, 0.25, "DIGITS", 2**70, "x"][i % 5]}, {}),
+    "decimals": (lambda i: {"answer": [1, 0.25, 2.5, 3, 4.0, 2**53][i]}, {}),
     "hashes": (lambda i: {"answer": f"So <<1+1=2>>2.\n#### {i}"}, {}),
     "any of": (lambda i: {"answer": [str(i), f"-{i}"]}, {"answer_format": "any_of"}),
     "all": (lambda i: {"answer": [i, i + 1]}, {"answer_format": "all"}),
@@ -53,7 +56,7 @@ ANSWERS = {
     "named": (lambda i: {"y": i, "answer": "other"}, {"answer_column": "y"}),
     "none": (lambda i: {}, {"answer_column": None}),
     "options": (lambda i: {"choices": ["x", "y", "z"], "label": 0 if i == 1 else 1}, {}),
-    "tolerance": (lambda i: {"answer": str(i), "eps": 0.5}, {"tolerance_column": "eps"}),
+    "tolerance": (lambda i: {"answer": str(i), "eps": i / 4 or 0}, {"tolerance_column": "eps"}),
 }
 OTHERS = {
     "tests": lambda i: [f"assert f({i})"],
@@ -61,6 +64,8 @@ OTHERS = {
     "mixed": lambda i: [1, "a", None, True][i % 4],
     "info": lambda i: {f"k{i}": [1.5, {}]},
     "level": lambda i: i % 3,
+    "score": lambda i: [1, 0.5, 2**53 + 1, 0.5, 2.0, None][i],
+    "weight": lambda i: [1, 2.5][i % 2],
 }
 
 
@@ -74,7 +79,8 @@ def write_source(folder: Path, question: str, answer: str) -> dict:
     ]
     path = folder / "source.jsonl"
     path.write_text("\n\n".join(map(json.dumps, rows)).replace('"DIGITS"', "1.50"))
-    if answer != "numbers" and "mixed" not in others and rng.random() < 0.7:
+    needs_json = {answer, *others} & {"numbers", "decimals", "mixed", "score"}
+    if not needs_json and rng.random() < 0.7:
         path = save_rows(rows, folder)
     return {"path": str(path)} | QUESTIONS[question][1] | ANSWERS[answer][1]
 
@@ -102,6 +108,16 @@ def changed_values(before: Prompt, after: Prompt) -> list[str]:
     return changed + [x for x, cell in before.row.items() if cell not in (after.row.get(x), 1.5)]
 
 
+def stored_rows(path: str) -> list[dict[str, str]]:
+    """The cells of a file as texts, in which 1 differs from 1.0."""
+    if path.endswith(".jsonl"):
+        lines = Path(path).read_text().replace("1.50", '"1.50"').split("\n\n")
+        rows = [*map(json.loads, lines)]
+    else:
+        rows = [row for batch in read_table(path).to_batches() for row in parse(batch)]
+    return [{name: repr(cell) for name, cell in row.items()} for row in rows]
+
+
 PAIRS = [
     (question, answer)
     for i, question in enumerate(QUESTIONS)
@@ -109,7 +125,7 @@ PAIRS = [
 ]
 
 
-@pytest.mark.quick("named-hashes", "chat-named")
+@pytest.mark.quick("named-decimals", "chat-named")
 @pytest.mark.parametrize(("question", "answer"), PAIRS)
 def test_prompts_of_the_result_equal_those_of_the_source(question, answer, tmp_path):
     settings = write_source(tmp_path, question, answer)
@@ -117,6 +133,8 @@ def test_prompts_of_the_result_equal_those_of_the_source(question, answer, tmp_p
     expected = load(**settings)[::2]
     for prompts in (load(path=path), load(**settings | {"path": path})):
         assert [changed_values(*pair) for pair in zip(expected, prompts, strict=True)] == [[]] * 3
+    for before, after in zip(stored_rows(settings["path"])[::2], stored_rows(path), strict=True):
+        assert {name: after[name] for name in before} == before
 
 
 @pytest.mark.slow
@@ -154,6 +172,17 @@ def test_a_stage_cannot_add_a_column_whose_name_is_taken(column, tmp_path):
         curated(tmp_path, settings, f"curate.labelled.column={column}")
     frame = pd.read_parquet(curated(tmp_path, settings, "curate.labelled.column=label"))
     assert (frame["label"][0], frame["essay"][0]) == ("a", "long " * 50)
+
+
+@pytest.mark.slow
+def test_stages_compare_integers_and_decimals_of_a_result(tmp_path):
+    rows = [{"question": f"{i}?", "answer": "1", "level": i / 4 if i % 4 else i} for i in range(6)]
+    (source := tmp_path / "source.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    path = curated(tmp_path, {"path": str(source)})
+    bounds = ["curate.between.column=level", "curate.between.low=0.5", "curate.between.high=4"]
+    curate(configuration([f"data.path={path}", "curate=between", *bounds, f"run_dir={tmp_path}/b"]))
+    levels = [prompt.row["level"] for prompt in load(path=str(tmp_path / "b" / "rows.parquet"))]
+    assert repr(levels) == "[0.5, 4]"
 
 
 @pytest.mark.slow
