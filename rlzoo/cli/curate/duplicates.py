@@ -6,6 +6,7 @@ reworded question keeps its answer, its numbers and some of its rare words, whic
 """
 
 import json
+import logging
 import math
 import re
 import unicodedata
@@ -28,6 +29,7 @@ from rlzoo.cli.curate.shared_text import (
     MANY,
     SENTENCE_END,
     Question,
+    SharedParts,
     distinctive_mask,
     sentence_hash,
     shared_phrases,
@@ -43,6 +45,8 @@ from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash
 from rlzoo.values import AtLeast1, ShareAbove0
+
+log = logging.getLogger(__name__)
 
 Array = NDArray[Any]
 
@@ -218,29 +222,67 @@ def near_duplicates(
     exact = np.empty(len(rows), np.uint64)  # hashes of numbers and answer, which must be equal
     empty = datasketch.MinHash(NUM_PERMUTATIONS, hashfunc=xxhash.xxh32_intdigest)
     answers = answer_keys(rows)
-    shared = shared_sentences(split_questions(rows, "shared sentences"), answers)
+    sentences = shared_sentences(split_questions(rows, "shared sentences"), answers)
+    shared = sentences.hashes
     background = background_rows(rows)
     texts = (question.without(shared) for question in split_questions(background, "shared phrases"))
     phrases = shared_phrases(map(words, texts), answer_keys(background))
     for i, question in enumerate(split_questions(rows, "near duplicates")):
         tokens = words(question.without(shared))
         sketch = empty.copy()
-        distinctive = ngrams(tokens, together, distinctive_mask(tokens, phrases))
+        distinctive = ngrams(tokens, together, distinctive_mask(tokens, phrases.hashes))
         sketch.update_batch([ngram.encode() for ngram in distinctive])
         sketches[i] = sketch.hashvalues
         context = [x for x in question.context if sentence_hash(x) not in shared]
         counted = words("".join([*context, *question.rest]))
         exact[i] = text_hash(" ".join([*numbers_and_operators(counted), answers[i]]))
     bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
-    first = first_of_group(sketches, exact ^ row_hashes(rows), bands, likeness)
+    exact ^= row_hashes(rows)
+    first = first_of_group(sketches, exact, bands, likeness)
     differ = partial(differ_in_rest, together=together, likeness=likeness)
     keep_different_questions(first, rows, answers, shared, differ)
+    remaining = np.flatnonzero(first == np.arange(len(rows)))
+    warn_of_possible_copies(rows.select(remaining), exact[remaining], sentences, phrases)
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
     for i, original in zip(repeated, originals, strict=True):
         why[i] = f"nearly repeats a question: {short(original)}"
     return why
+
+
+def warn_of_possible_copies(
+    rows: Dataset, exact: Array, sentences: SharedParts, phrases: SharedParts
+) -> None:
+    """Names questions with equal numbers and answers whose text is mostly in ambiguous parts.
+
+    Args:
+        rows: the R rows that stay.
+        exact: [R] see `first_of_group`.
+    """
+    if not sentences.ambiguous and not phrases.ambiguous:
+        return
+    certain = [parts.hashes - parts.ambiguous for parts in (sentences, phrases)]
+    first = first_occurrences(exact)
+    candidates = np.flatnonzero(np.bincount(first)[first] > 1).tolist()
+    groups = defaultdict[int, list[int]](list)
+    for i, question in zip(candidates, split_questions(rows.select(candidates), ""), strict=True):
+        num_compared = num_distinctive_words(question, sentences.hashes, phrases.hashes)
+        if num_compared < num_distinctive_words(question, *certain) / 2:
+            groups[first[i]].append(i)
+    if copies := [group for group in groups.values() if len(group) > 1]:
+        a, b = rows[max(copies, key=len)[:2]]["prompt_id"]
+        log.warning(
+            f"near_duplicates keeps {sum(map(len, copies)):,} questions that may be copies, such as"
+            f" {a} and {b}. They agree with others in numbers, answer and most words, but so many"
+            " questions have these words that they count as an instruction. If they are copies,"
+            " remove them from the data."
+        )
+
+
+def num_distinctive_words(question: Question, sentences: set[int], phrases: set[int]) -> int:
+    """The number of words outside of some shared sentences and phrases."""
+    return sum(distinctive_mask(words(question.without(sentences)), phrases))
 
 
 def keep_different_questions(
@@ -463,8 +505,9 @@ class Overlap:
             loaded = load_suite(name, source)
             questions = [split_question(prompt.question, prompt.turns) for prompt in loaded]
             answers = [answer_key(prompt.answer) for prompt in loaded]
-            shared |= shared_sentences(questions, answers)
-            phrases |= shared_phrases((words(x.without(shared)) for x in questions), answers)
+            shared |= shared_sentences(questions, answers).hashes
+            tokens = (words(question.without(shared)) for question in questions)
+            phrases |= shared_phrases(tokens, answers).hashes
             prompts += [replace(prompt, id=f"{name}/{prompt.id}") for prompt in loaded]
         prompts = [
             replace(prompt, question=split_question(prompt.question, prompt.turns).without(shared))

@@ -30,6 +30,15 @@ class Question(NamedTuple):
         return own if own.strip() else "".join(sentences)
 
 
+class SharedParts(NamedTuple):
+    """The hashes of sentences or phrases that questions share."""
+
+    hashes: set[int]
+    # Those of `hashes` whose questions all have one answer. They may be an instruction, or the
+    # common text of many copies of one question: the text does not tell which.
+    ambiguous: set[int]
+
+
 def split_question(question: str, turns: Sequence[Mapping[str, Any]] | None) -> Question:
     """The sentences of a question, or of its chat if it has one, without figures."""
     split = Question([], [])
@@ -45,8 +54,8 @@ def sentence_hash(sentence: str) -> int:
     return text_hash("".join(sentence.lower().split()))
 
 
-def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> set[int]:
-    """The hashes of the sentences that are `shared_parts`, or in the contexts of two questions."""
+def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> SharedParts:
+    """The sentences that are `shared_parts`, or in the contexts of two questions."""
     distinct = set[int]()
     entries = array("Q")  # of each sentence: its hash, and its answer's
     num_contexts = Counter[int]()
@@ -60,11 +69,12 @@ def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> s
         for sentence in {*in_context, *map(sentence_hash, question.rest)}:
             entries.extend([sentence, text_hash(answer)])
     repeated = {sentence for sentence, count in num_contexts.items() if count > 1}
-    return repeated | shared_parts(entries, len(distinct), FEW)
+    shared = shared_parts(entries, len(distinct), FEW)
+    return SharedParts(shared.hashes | repeated, shared.ambiguous - repeated)
 
 
-def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -> set[int]:
-    """The hashes of the phrases that are `shared_parts` of some questions, given as words."""
+def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -> SharedParts:
+    """The phrases that are `shared_parts` of some questions, given as words."""
     distinct = dict(zip(map(tuple, questions), map(text_hash, answers), strict=True))
     entries = array("Q")
     for words, answer in distinct.items():
@@ -73,7 +83,7 @@ def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -
     return shared_parts(entries, len(distinct), SEVERAL)
 
 
-def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> set[int]:
+def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> SharedParts:
     """The parts that several different questions have, unless these may be versions of one
     question: a few of all, with one answer.
 
@@ -87,7 +97,9 @@ def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> set[
     )
     has_other_answer = np.bincount(ids, answers != answers[first][ids]) > 0
     is_common = (counts >= MANY) | ((counts >= FEW) & (counts > num_questions / 2))
-    return set(unique[is_common | (has_other_answer & (counts >= least))].tolist())
+    is_shared = is_common | (has_other_answer & (counts >= least))
+    is_ambiguous = is_common & ~has_other_answer
+    return SharedParts(set(unique[is_shared].tolist()), set(unique[is_ambiguous].tolist()))
 
 
 def phrase_hashes(words: Sequence[str]) -> list[int]:

@@ -1,5 +1,6 @@
 """Which questions count as repeated."""
 
+from string import ascii_lowercase
 from types import SimpleNamespace
 
 import numpy as np
@@ -146,6 +147,31 @@ def test_shared_instruction_makes_no_near_duplicate(place, num_others):
     prompts += [Prompt(str(i), f"What is {i}?", str(i)) for i in range(num_others)]
     why = near_duplicates(as_rows(prompts))
     assert [i for i, reason in enumerate(why) if reason] == [4]
+
+
+@pytest.mark.parametrize("num_copies, num_others", [(3, 1), (20, 30)])
+@pytest.mark.parametrize("passage", [SNAILS, SNAILS.replace(".", ",").replace("?", ",")])
+def test_copies_that_look_like_an_instruction_are_named(passage, num_copies, num_others, caplog):
+    copies = [(f"{passage} Thanks, {name}.", "2") for name in ascii_lowercase[:num_copies]]
+    others = [(f"What is {i}?", str(i)) for i in range(num_others)]
+    pairs = [(f"{INSTRUCTION} {question}", answer) for question, answer in [*others, *copies]]
+    assert not any(near_duplicates(rows(*pairs)))
+    (message,) = caplog.messages
+    assert f"keeps {num_copies} questions" in message
+    assert f"q{num_others} and q{num_others + 1}" in message
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_instruction_with_different_answers_is_not_named(place, caplog):
+    prompts = [instructed(place, fact) for fact in FACTS]
+    near_duplicates(as_rows([*prompts, instructed(place, "Pigs fly.", "false")]))
+    assert not caplog.messages
+
+
+def test_questions_that_differ_in_numbers_or_most_words_are_not_named(caplog):
+    near_duplicates(rows(*((f"{INSTRUCTION} Is {i} small?", "true") for i in range(4))))
+    near_duplicates(rows(*((f"Say. {fact}", "true") for fact in FACTS)))
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("place", ["system", "turns"])
