@@ -1,17 +1,11 @@
-"""Warnings of settings and loss terms that have no effect on an algorithm."""
+"""Warnings of settings that have no effect on an algorithm."""
 
-import inspect
 import logging
-import re
-from collections.abc import Iterable
 from typing import Literal, Protocol
 
 from rlzoo.learning.traits import Described, kl_in_reward
 
 log = logging.getLogger(__name__)
-
-HOOKS_WITH_SCORES = ("policy_scores", "auxiliary_loss", "total_loss")
-READS_ENTROPY = re.compile(r"""\[["']entropy["']\](?!\.detach\()""")
 
 
 class Shaping(Described, Protocol):
@@ -40,19 +34,3 @@ def warn_of_ignored_shaping(algo: Shaping, reason: str) -> None:
     if kl_in_reward(algo):
         fix = "The run has no KL penalty. Set algo.kl_in=loss."
         warn_of_ignored("algo.kl_in=reward", reason, fix)
-
-
-def warn_of_constant_entropy(classes: Iterable[type]) -> None:
-    """Names the hooks of these classes whose source reads the entropy without detaching it."""
-    for cls in classes:
-        for name in HOOKS_WITH_SCORES:
-            try:
-                source = inspect.getsource(vars(cls)[name])
-            except (KeyError, OSError, TypeError):  # no such hook, or no file with its source
-                continue
-            if READS_ENTROPY.search(source):
-                log.warning(
-                    f'{cls.__name__}.{name} reads scores["entropy"], which has no gradient. To'
-                    " train on it, set the class attribute `entropy_gradient = True`. To use it as"
-                    ' a constant, write scores["entropy"].detach().'
-                )

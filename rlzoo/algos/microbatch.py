@@ -1,5 +1,6 @@
 """The training pass of one microbatch, around the algorithm's `total_loss`."""
 
+import logging
 from typing import Protocol
 
 from torch import Tensor
@@ -7,9 +8,12 @@ from torch import Tensor
 from rlzoo.algos.passes import LogprobPasses
 from rlzoo.algos.protocols import ScoringAlgorithm
 from rlzoo.compatibility.moved_methods import honors_override
+from rlzoo.learning.dependents import Dependents
 from rlzoo.learning.losses import LossOutput, correct_off_policy
 from rlzoo.learning.optimization import WeightedMeans
 from rlzoo.types import RolloutBatch, Update
+
+log = logging.getLogger(__name__)
 
 
 class TrainedAlgorithm(ScoringAlgorithm, Protocol):
@@ -19,6 +23,7 @@ class TrainedAlgorithm(ScoringAlgorithm, Protocol):
     means: WeightedMeans
     divisor: float
     tis_min: float
+    entropy_gradient: bool
 
     def total_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput: ...
 
@@ -33,13 +38,35 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
-    loss = algo.total_loss(scores, batch)
+    if update.index == 0 and index == 0:  # once in each rollout step, since it takes time
+        loss = loss_with_entropy_check(algo, scores, batch)
+    else:
+        loss = algo.total_loss(scores, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
     algo.divisor = batch.divisor
     # The divisor is the sum of weights over all microbatches and ranks, and the strategy
     # averages over ranks: so an optimizer step has a weighted mean over all its tokens.
     scale = algo.trainer.world_size / batch.divisor if batch.divisor else 0.0
     return loss.loss_sum * scale
+
+
+def loss_with_entropy_check(
+    algo: TrainedAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
+) -> LossOutput:
+    """The algorithm's `total_loss`; warns, once, of a term in an entropy that has no gradient."""
+    is_constant = "entropy" in scores and not scores["entropy"].requires_grad
+    if not is_constant or algo.entropy_gradient or algo.logprob_passes.has_warned_of_entropy:
+        return algo.total_loss(scores, batch)
+    with Dependents(scores["entropy"]) as dependents:
+        loss = algo.total_loss(scores, batch)
+    if loss.loss_sum in dependents and algo.trainer.global_rank == 0:
+        algo.logprob_passes.has_warned_of_entropy = True
+        log.warning(
+            f'The loss of {type(algo).__name__} uses scores["entropy"], which has no gradient. To'
+            " train on it, set the class attribute `entropy_gradient = True`. To use it as a"
+            ' constant, write scores["entropy"].detach().'
+        )
+    return loss
 
 
 @honors_override("correct_off_policy")

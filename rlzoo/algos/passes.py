@@ -55,6 +55,7 @@ class LogprobPasses:
         self.is_first = True
         self.oversized: str | None = None
         self.has_warned_of_size = False
+        self.has_warned_of_entropy = False
 
     def begin_step(self, rollouts: Rollouts) -> None:
         self.has_old_tokens = rollouts.has_old_tokens

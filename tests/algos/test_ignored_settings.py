@@ -56,20 +56,78 @@ class OwnBonus(GRPO):
         return LossOutput(-0.5 * (batch.weights * scores["entropy"]).sum(), {})
 
 
-class OwnMetric(GRPO):
+def in_place(entropy, logprobs):
+    term = torch.zeros_like(logprobs)
+    term[:, 1:] = entropy[:, 1:]
+    return term
+
+
+def without_gradient(entropy, logprobs):
+    with torch.no_grad():
+        weights = entropy / entropy.mean()
+    return weights * logprobs
+
+
+TRAINED_TERMS = {  # [B, T] from entropy and log-probs
+    "bonus": lambda entropy, logprobs: -entropy,
+    "list": lambda entropy, logprobs: torch.stack(tensors=[entropy, logprobs]).max(0).values,
+    "in place": in_place,
+}
+CONSTANT_TERMS = {
+    "metric": lambda entropy, logprobs: logprobs,
+    "detached": lambda entropy, logprobs: (2 * entropy).detach() * logprobs + entropy.data,
+    "mask": lambda entropy, logprobs: (entropy > entropy.quantile(0.8)) * logprobs,
+    "number": lambda entropy, logprobs: float(entropy.numpy().max()) * logprobs,
+    "shape": lambda entropy, logprobs: torch.ones_like(entropy) + entropy.new_zeros(1),
+    "no_grad": without_gradient,
+}
+
+
+class OwnTerm(GRPO):
     def auxiliary_loss(self, scores, batch):
-        entropy = (batch.weights * scores["entropy"].detach()).sum()
-        return LossOutput(0 * entropy, {"own/entropy": entropy})
+        term = self.term(scores["entropy"], scores["logprobs"])
+        metrics = {"own/entropy": (batch.weights * scores["entropy"]).sum()}
+        return LossOutput((batch.weights * term).sum(), metrics)
 
 
-def test_loss_that_reads_an_entropy_without_gradient_is_named(caplog):
-    OwnMetric("tiny")
-    OwnBonus("tiny", entropy_coef=0.1)
-    type("Declared", (OwnBonus,), {"entropy_gradient": True})("tiny")
-    assert not caplog.messages
-    type("Child", (OwnBonus,), {})("tiny")
-    (message,) = caplog.messages
-    assert "OwnBonus.auxiliary_loss" in message and "entropy_gradient = True" in message
+def entropy_warnings(algo, caplog):
+    """Of two rollout steps."""
+    for _ in range(2):
+        gradient(algo, judged(recorded_rollouts((2,)), [1.0, 0.0]))
+    return [message for message in caplog.messages if "entropy_gradient = True" in message]
+
+
+def with_term(term, **options):
+    algo = build("grpo", max_logprob_gap=1e9, **options)
+    algo.__class__ = OwnTerm
+    algo.term = term
+    return algo
+
+
+@pytest.mark.quick("bonus", "mask")
+@pytest.mark.parametrize("name", [*TRAINED_TERMS, *CONSTANT_TERMS])
+def test_loss_term_in_an_entropy_without_gradient_is_named(name, caplog):
+    messages = entropy_warnings(with_term((TRAINED_TERMS | CONSTANT_TERMS)[name]), caplog)
+    assert ["OwnTerm" in x for x in messages] == ([True] if name in TRAINED_TERMS else [])
+
+
+@pytest.mark.slow
+def test_entropy_with_gradient_is_not_named(caplog):
+    assert not entropy_warnings(with_term(TRAINED_TERMS["bonus"], entropy_coef=0.1), caplog)
+
+
+@pytest.mark.slow
+def test_entropy_coef_raised_from_zero_is_named(caplog):
+    algo = build("grpo", max_logprob_gap=1e9)
+    assert not entropy_warnings(algo, caplog)
+    algo.entropy_coef = 0.1
+    assert len(entropy_warnings(algo, caplog)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_no_algorithm_trains_on_a_constant_entropy(name, caplog):
+    assert not entropy_warnings(build(name, max_logprob_gap=1e9), caplog)
 
 
 @pytest.mark.parametrize(

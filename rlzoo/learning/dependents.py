@@ -1,0 +1,56 @@
+"""Finds the tensors through which a gradient would reach a tensor that has none."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+WITHOUT_GRADIENT = {  # functions with a float result that pass no gradient to their argument
+    *(torch.detach, Tensor.detach, Tensor.data.__get__),  # type: ignore[attr-defined]
+    *(torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like),
+    *(torch.rand_like, torch.randn_like),
+    *(Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor),
+}
+
+
+class Dependents(TorchFunctionMode):
+    """A context that records the tensors which are computed from a source, differentiably.
+
+    It changes no tensor. `source.requires_grad_()` would let autograd find them, but would break
+    code that takes the source for a constant, such as `source.numpy()` or a running mean. Code
+    under `torch.compile` is not recorded.
+    """
+
+    def __init__(self, source: Tensor) -> None:
+        super().__init__()
+        self.tensors = {id(source): source}  # a reference keeps each id unique
+
+    def __contains__(self, tensor: Tensor) -> bool:
+        return id(tensor) in self.tensors
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or func in WITHOUT_GRADIENT:
+            return result
+        if any(tensor in self for tensor in float_tensors([*args, *kwargs.values()])):
+            outputs = args[0] if func is Tensor.__setitem__ else result
+            self.tensors |= {id(tensor): tensor for tensor in float_tensors(outputs)}
+        return result
+
+
+def float_tensors(value: Any) -> Iterator[Tensor]:
+    """The floating-point tensors of a value, also inside its lists and tuples."""
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from float_tensors(item)
+    elif isinstance(value, Tensor) and value.is_floating_point():
+        yield value
