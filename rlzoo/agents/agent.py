@@ -26,9 +26,9 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.environments.failures import check_failures
 from rlzoo.environments.record import EpisodeRecord
 from rlzoo.errors import UserError
-from rlzoo.introspection import checked
+from rlzoo.introspection import VARIADIC, checked
 from rlzoo.ranks import world
-from rlzoo.rewards.inputs import copy_containers, copy_prompt
+from rlzoo.rewards.inputs import copy_containers
 from rlzoo.rewards.threads import replaced_functions
 from rlzoo.rng import derive_seed
 from rlzoo.types import Episode, Prompt
@@ -227,19 +227,29 @@ class Agent:
         return first
 
     def _arguments(self, prompt: Prompt) -> dict[str, Any]:
-        """The columns of a row that the function takes, each as its own copy."""
+        """The columns of a row that the function takes, each as its own copy.
+
+        `question` and `answer` are those that the reward grades by, whatever cells have these
+        names. A parameter `row` gets all cells unchanged.
+        """
         template = self._renderer(prompt).template.of_source(prompt.source)
-        row = {"question": prompt.question, "answer": prompt.answer, **copy_prompt(prompt).row}
-        row["prompt"] = copy_containers(template.messages(prompt))
+        row = {"answer": "", **prompt.row, "question": prompt.question}
+        if prompt.answer:
+            row["answer"] = prompt.reference
+        row["prompt"] = template.messages(prompt)
         signature = inspect.signature(self.target)
         client, *parameters = signature.parameters.values()
+        named = [x.name for x in parameters if x.kind not in VARIADIC]
+        if "row" in named:
+            row.setdefault("row", dict(prompt.row))
+        row = copy_containers(row)
         if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
             row = {name: value for name, value in row.items() if name in signature.parameters}
         row.pop(client.name, None)
         try:
             signature.bind(None, **row)
         except TypeError as error:
-            columns = ", ".join(["question", "answer", "prompt", *prompt.row])
+            columns = ", ".join(dict.fromkeys(["question", "answer", "prompt", *prompt.row]))
             raise UserError(
                 f"agent={self.name} cannot be called for prompt {prompt.id}: {error}. After the"
                 f" client, it can take these columns: {columns}."

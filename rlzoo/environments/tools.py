@@ -149,6 +149,7 @@ class ToolRunner:
         if self.target is None:
             return None, None
         prompt = copy_prompt(prompt)
+        # Cells stay unchanged, also one named `answer`: classes written for TRL parse them.
         row = {"question": prompt.question, "answer": prompt.answer, **prompt.row}
         row["prompt"] = [*(prompt.turns or ({"role": "user", "content": prompt.question},))]
         instance = None

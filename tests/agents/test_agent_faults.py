@@ -17,9 +17,11 @@ import pytest
 
 from rlzoo.agents import Agent, set_reward
 from rlzoo.config.choices import tool_choice
+from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
-from tests.agents.scripted import RIGHT, ScriptedEngine, ask, is_right, play, say
+from rlzoo.types import Prompt
+from tests.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine, ask, is_right, play, say
 
 
 def by_response(prompts, texts, truncated):
@@ -148,6 +150,41 @@ def test_an_agent_gets_the_columns_that_it_names():
     assert play(agent, row={"level": 3, "other": 1}).correct.all()
     with pytest.raises(UserError, match="'level'.*columns: question, answer, prompt, other"):
         play(agent, row={"other": 1})
+
+
+def test_an_agent_gets_question_and_answer_as_rlzoo_reads_them():
+    cells = {"question": "without its options", "answer": "557 + 583 = 1140\n#### 1140"}
+    calls = []
+
+    def agent(client, question, answer, row):
+        calls.append((question, answer, row))
+        return say(client, question)
+
+    def with_keywords(client, **row):
+        calls.append((row["question"], row["answer"], sorted(row)))
+        return say(client, row["question"])
+
+    play(agent, row=cells, count=1)
+    play(with_keywords, row=cells, count=1)
+    assert calls == [
+        ("What is 557 + 583?", "1140", cells),
+        ("What is 557 + 583?", "1140", ["answer", "prompt", "question"]),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("prompt", "expected"),
+    [
+        (Prompt("p", "q", "7", row={"answer": 7}), "7"),
+        (Prompt("p", "q", "[1]", row={"label": [1]}, ground_truth=[1]), [1]),
+        (Prompt("p", "q", "", row={"answer": "not read"}), "not read"),
+        (Prompt("p", "q", ""), ""),
+    ],
+)
+def test_answer_is_the_reference_answer_or_else_the_cell(prompt, expected):
+    agent = Agent(lambda client, answer: None)
+    agent.prepare(PromptTemplate(), TOKENIZER, [TOKENIZER.eos_token_id])
+    assert agent._arguments(prompt) == {"answer": expected}
 
 
 def generator(client):

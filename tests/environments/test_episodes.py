@@ -391,6 +391,20 @@ def test_an_openenv_server_is_an_environment():
         generate(answer, environment, "environment", "1.", seed=1)
 
 
+def test_reset_gets_cells_unchanged_as_in_trl():
+    class Echo:
+        def reset(self, answer: str, **row: Any) -> str:
+            return answer
+
+        def wait(self) -> str:
+            """Does nothing."""
+            return ""
+
+    environment = Environment(target=Echo)
+    assert environment.observe(Prompt("p", "q", "2", row={"answer": "#### 2"})) == "#### 2"
+    assert environment.observe(Prompt("p", "q", "2", row={"label": "#### 2"})) == "2"
+
+
 def test_rows_with_the_same_question_are_different_episodes(tmp_path):
     def load(seeds: Iterable[int]) -> list[Prompt]:
         file = tmp_path / f"{max(seeds)}.jsonl"
