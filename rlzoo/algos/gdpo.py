@@ -6,7 +6,7 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
-from rlzoo.rewards.agent_outcomes import AGENT
+from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.failures import counted_scores
 from rlzoo.types import Rollouts
 

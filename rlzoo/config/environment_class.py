@@ -14,7 +14,7 @@ METHODS = (
     " return text for the question; with public methods, which the policy calls as tools and which"
     " have type annotations and a docstring; and optionally with get_reward(self)."
 )
-AGENT = (
+AGENT_USAGE = (
     "An agent is a function such as solve(client, question, **row), which calls the policy with"
     " client.chat.completions.create and returns the final answer as text, or the reward as a"
     " number. Choose it with agent=MODULE.FUNCTION."
@@ -59,13 +59,13 @@ def check_agent(target: Any) -> None:
             f"agent= needs the package {missing[0]}. Install it: {install_command('agents')}"
         )
     if inspect.isclass(target) or not callable(target):
-        raise UserError(f"agent={target!r:.80} is no function. {AGENT}")
+        raise UserError(f"agent={target!r:.80} is no function. {AGENT_USAGE}")
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
-        raise UserError(f"agent={tool_name(target)} yields instead of returning. {AGENT}")
+        raise UserError(f"agent={tool_name(target)} yields instead of returning. {AGENT_USAGE}")
     try:
         inspect.signature(target).bind_partial(None)
     except TypeError:
-        raise UserError(f"agent={tool_name(target)} takes no client. {AGENT}") from None
+        raise UserError(f"agent={tool_name(target)} takes no client. {AGENT_USAGE}") from None
 
 
 def check_target(environment: Mapping[str, Any]) -> None:

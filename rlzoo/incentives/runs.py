@@ -24,8 +24,9 @@ from rlzoo.incentives.analysis import (
 )
 from rlzoo.incentives.behaviours import Behaviour, Pattern, printable
 from rlzoo.incentives.files import RunSample, read_sample, step_files
-from rlzoo.incentives.sample import AGENT, WHOLE, Group, Response
+from rlzoo.incentives.sample import WHOLE, Group, Response
 from rlzoo.logs.run_settings import latest_settings, resume_files
+from rlzoo.logs.scores import AGENT
 
 MAX_SHOWN = 400  # characters of a response on the terminal
 IN_PROGRAM = "rlzoo.config.local."  # begins the `_target_` of an object that only its program has

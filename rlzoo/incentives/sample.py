@@ -17,7 +17,6 @@ MAX_RESPONSES = 4096  # of a sample
 MAX_TOKENS = 4_000_000
 MAX_GROUP = 16  # responses of a larger group are left out
 WHOLE = "reward"  # the name of a reward that has no parts
-AGENT = "agent"  # the name of what an agent adds to the parts, with the weight 1
 CHARACTERS_PER_TOKEN = 8  # an upper estimate
 END_TOKEN = re.compile(r"(<[|\uff5c][^<>]*[|\uff5c]>|</s>|<eos>|<end_of_turn>)\s*\Z")
 

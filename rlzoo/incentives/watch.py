@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rlzoo.incentives.analysis import LEVEL, Analysis, Incentive
-from rlzoo.incentives.sample import AGENT, WHOLE, Window, sample_rollouts
+from rlzoo.incentives.sample import WHOLE, Window, sample_rollouts
+from rlzoo.logs.scores import AGENT
 
 if TYPE_CHECKING:
     from rlzoo.types import Rollouts

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from statistics import fmean
 from typing import Any, NamedTuple
 
+AGENT = "agent"  # the column of an agent's own reward, beside those of the parts; its weight is 1
+
 
 def scored_mean(scores: Any, unscored: Any) -> float:
     """The mean over the responses or questions that have a score; NaN if none has.

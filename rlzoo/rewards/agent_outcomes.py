@@ -5,11 +5,11 @@ from typing import NamedTuple
 
 import torch
 
+from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.base import Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.types import Rollouts
 
-AGENT = "agent"  # the column of the agent's own reward, beside those of the parts
 BY_AGENT = -1.0  # in `ScoreTable.deciders`: no part scores the response
 
 

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.introspection import checked
+from rlzoo.logs.scores import AGENT
 from rlzoo.outages import is_outage
-from rlzoo.rewards.agent_outcomes import AGENT, BY_AGENT, write_outcomes
+from rlzoo.rewards.agent_outcomes import BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable

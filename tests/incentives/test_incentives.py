@@ -22,9 +22,9 @@ from rlzoo.incentives.analysis import LEVEL, Analysis, Point, describe_trend
 from rlzoo.incentives.sample import Response
 from rlzoo.incentives.statistics import Grouping
 from rlzoo.incentives.watch import IncentiveWatch, look_level
+from rlzoo.logs.scores import AGENT
 from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.runs import Run
-from rlzoo.rewards.agent_outcomes import AGENT
 from tests.helpers.released import FIXTURES
 from tests.incentives.made_up import SHORTCUT, has_shortcut, make_groups, write_run
 
