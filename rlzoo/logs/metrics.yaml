@@ -391,7 +391,8 @@ sections:
       meaning: >-
         tokens in forward and backward passes of the trainer's models, prompts included. In
         `training`, `scoring` and `policy_change`, a prompt that several responses share in one pass
-        counts once
+        counts once. `planning` is GVM's gradient norms, which need no backward pass with
+        `sampler.norm_of=head`
     - names: [saved/training]
       meaning: >-
         tokens that needed no forward pass, because their response had no advantage or their prompt

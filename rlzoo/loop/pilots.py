@@ -58,7 +58,8 @@ def response_norms(
 ) -> list[float]:
     """[P] mean gradient norm of each prompt's correct responses; needs as much memory as logits."""
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
-    run.ledger.record_passes("planning", sum(rollouts.num_tokens(i) for i in indices.tolist()))
+    tokens = sum(rollouts.num_tokens(i) for i in indices.tolist())
+    run.ledger.record_passes("planning", tokens, backward=sampler.norm_of != "head")
     with run.ledger.phase("planning"), algo.trainer.precision_plugin.forward_context():
         norms = gradient_norms(
             algo.policy,

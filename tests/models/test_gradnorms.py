@@ -105,6 +105,18 @@ def test_norms_are_of_the_sum_or_the_mean_of_logprobs():
     assert min(norms[0]) > 0
 
 
+@pytest.mark.parametrize(("norm_of", "has_backward"), [("head", False), ("last_layer", True)])
+def test_passes_for_norms_are_counted(norm_of, has_backward):
+    algo = build("grpo")
+    rollouts = judged(recorded_rollouts((1, 1, 1)), 1.0)
+    prepared(algo, rollouts)
+    run = SimpleNamespace(ledger=Ledger(), generator=SimpleNamespace(params=SamplingParams()))
+    response_norms(run, GVM(pilots=1, norm_of=norm_of), algo, rollouts)
+    tokens = sum(map(rollouts.num_tokens, range(3)))
+    assert run.ledger.counts["forward/planning"] == tokens
+    assert run.ledger.counts["backward/planning"] == tokens * has_backward
+
+
 @pytest.mark.parametrize("norm_of", ["embed_tokens", "lm_head", "last_layer", "full"])
 def test_norms_by_a_backward_pass_are_of_the_parameters_named(norm_of):
     policy, rollouts = make_tiny_model(), recorded_rollouts(longest=20)
