@@ -75,6 +75,7 @@ STRICT = ConfigDict(strict=True, allow_inf_nan=False, arbitrary_types_allowed=Tr
 
 # Settings that several algorithms share.
 FixedRate = Annotated[float, Ge(0), IS_RATE]
+PositiveRate = Annotated[float, Gt(0), IS_RATE]
 LearningRate = FixedRate | Literal["auto"]  # see `rlzoo.learning.auto_lr`
 Singleton = Literal["zero", "reward"]  # the advantage of a group of one
 ClipLow = Annotated[  # below 1, since 1 - clip_low has to stay positive

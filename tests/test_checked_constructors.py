@@ -143,6 +143,7 @@ def test_every_number_is_converted_or_refused(cls):
         ("data.levels=[1.0,2]", [1, 2]),
         ("trainer.precision=32.0", 32),
         ("lr='1e-6'", 1e-6),
+        ("critic_lr='1e-5'", 1e-5),
     ],
 )
 @pytest.mark.quick("limits", "data")

@@ -30,7 +30,7 @@ from rlzoo.values import (
     AtLeast0,
     LearningRate,
     PathText,
-    Positive,
+    PositiveRate,
     Seed,
     Threads,
     WrongValueError,
@@ -76,7 +76,7 @@ TOP: dict[str, Any] = {  # keys of train.yaml, and those that model= adds
     "val_every": AtLeast0 | Literal["auto"],
     "pipeline": Literal["none", "one_step"],
     "lr": LearningRate,
-    "critic_lr": Positive,
+    "critic_lr": PositiveRate,
 }
 # Groups that are one node with a `_target_`, and groups that hold such nodes by name.
 ONE = (

@@ -7,6 +7,7 @@ import torch
 from lightning.pytorch.plugins.precision import Precision
 
 from rlzoo.algos import PPO
+from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
 from rlzoo.models.lora import engine_weights
 from rlzoo.types import Rollouts, Update
@@ -187,3 +188,9 @@ def test_values_far_from_the_old_ones_are_judged_at_the_clip(clip, judged):
         / batch.weights.sum()
     )
     assert float(loss.detach()) == pytest.approx(0.5 * (judged - 1) ** 2, rel=1e-4)
+
+
+def test_critic_lr_may_be_text_as_yaml_reads_it():
+    assert PPO("tiny", critic_lr="1e-5").critic_lr == 1e-5
+    with pytest.raises(UserError, match="critic_lr must be a number, above 0"):
+        PPO("tiny", critic_lr="0")
