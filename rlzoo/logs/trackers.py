@@ -239,6 +239,15 @@ class WandB(Tracker):
         self._run = None
 
 
+def turn_off_mlflow_telemetry() -> None:
+    """Keeps MLflow from sending usage statistics to its makers, unless the user has chosen.
+
+    MLflow reads the variable when it is imported, and again for each event.
+    """
+    if not os.environ.get("MLFLOW_DISABLE_TELEMETRY"):
+        os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
+
+
 @checked
 class MLflow(Tracker):
     """MLflow. A run that has none yet logs to that of MLFLOW_RUN_ID, if the variable is set.
@@ -267,6 +276,7 @@ class MLflow(Tracker):
         self.experiment_name = experiment_name or variable or "rlzoo"
 
     def start_run(self, run_id: str | None) -> tuple[Any, str]:
+        turn_off_mlflow_telemetry()
         from mlflow import MlflowClient
 
         client = MlflowClient(self.server or self._local_uri())

@@ -2,9 +2,11 @@
 
 import json
 import logging
+import os
 import sys
 import types
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -201,6 +203,25 @@ def test_mlflow_logs_to_the_run_of_its_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_RUN_ID", "other")
     with pytest.raises(UserError, match="MLFLOW_RUN_ID=other cannot be opened"):
         MLflow(tmp_path).start_run(None)
+
+
+@pytest.mark.parametrize(("value", "expected"), [(None, "true"), ("", "true"), ("false", "false")])
+def test_mlflow_telemetry_is_off_unless_wanted(value, expected, tmp_path, monkeypatch):
+    """MLflow reads the variable when it is imported, and again for each event."""
+    at_import = []
+
+    class Module(types.ModuleType):
+        @property
+        def MlflowClient(self):  # noqa: N802
+            at_import.append(os.environ.get("MLFLOW_DISABLE_TELEMETRY"))
+            return FakeClient
+
+    monkeypatch.setitem(sys.modules, "mlflow", Module("mlflow"))
+    monkeypatch.setattr(rlzoo.logs.trackers, "find_spec", lambda name: name)
+    variables = {} if value is None else {"MLFLOW_DISABLE_TELEMETRY": value}
+    with mock.patch.dict(os.environ, variables, clear=True):
+        MLflow(tmp_path).start_run(None)
+    assert at_import == [expected]
 
 
 def test_mlflow_uses_a_database_by_default(tmp_path, monkeypatch):
