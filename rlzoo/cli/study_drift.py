@@ -13,6 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from rlzoo.config.placeholders import is_supervised
 from rlzoo.data.rollout_files import read_rollouts
 from rlzoo.engines.base import Request
 from rlzoo.engines.transformers import TransformersEngine
@@ -30,6 +31,7 @@ from rlzoo.types import BatchRow, collate
 
 NUM_PROMPTS = 256  # for entropy and KL of the final policy
 MAX_TOKENS = 4096  # of a forward pass, with padding; a longer row has one of its own
+SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}  # such a run has no settings
 
 
 class TokenScores(NamedTuple):
@@ -58,10 +60,12 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     Those of the final policy are means over the tokens of a response to each of 256 validation
     prompts. The KL divergence is the mean log-ratio of the sampled tokens (k1). Those after earlier
     steps are estimated from all training rollouts of the next step; their entropy is the mean of
-    -log pi.
+    -log pi. A supervised run has no rollouts, and so only final values.
     """
     transformers.utils.logging.disable_progress_bar()
     config = OmegaConf.create(latest_settings(run_dir))
+    if is_supervised(config):
+        config.datamodule.update(SUPERVISED_SAMPLING)
     trust = config.model.trust_remote_code
     rows = validation_rows(run_dir, config)
     load = partial(load_policy, trust_remote_code=trust, images=config.model.get("images", "auto"))
@@ -86,6 +90,8 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     sizes = config.datamodule
     tokenizer = load_tokenizer(path, tokenizer_path=OmegaConf.select(config, "tokenizer"))
     source = instantiate(config.data)
+    if is_supervised(config) and hasattr(source, "require"):  # as `SFTDataModule` reads files
+        source.require(solution=sizes.get("corpus") is None and sizes.get("rollouts") is None)
     questions = source.load("val")
     encoded = source.template.encode(
         questions, tokenizer, sizes.max_prompt_tokens, sizes.on_too_long
@@ -95,7 +101,7 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     images = config.model.get("images", "auto")
     engine = TransformersEngine(
         lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust, images=images),
-        eos_token_ids(path, tokenizer),
+        eos_token_ids(str(run_dir / "policy"), tokenizer),  # supervised training may add some
         tokenizer.pad_token_id,
         precision=config.trainer.precision,
     )

@@ -363,3 +363,20 @@ def test_drift_is_of_the_prompts_and_responses_that_the_run_has(tmp_path, monkey
     assert whole["final"]["kl_to_start"] != 0
     assert in_parts["final"] == pytest.approx(whole["final"], abs=1e-5)
     assert in_parts["along"]["2"] == pytest.approx(whole["along"]["2"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_a_supervised_run_has_a_final_drift(tmp_path):
+    """Its chats have no reference answers, and its settings none for sampling."""
+    rows = [
+        {"messages": [{"role": "user", "content": f"{i}+1"}, {"role": "assistant", "content": "a"}]}
+        for i in range(12)
+    ]
+    settings = {"batch_size": 4, "updates_per_step": 2, "max_updates": 4, "lr": 1e-2}
+    settings |= {"num_threads": 1, "logger": "csv", "report": False, "data.val_prompts": 4}
+    run = rlzoo.train(algo="sft", data=rows, run_dir=tmp_path / "run", **settings).path
+    drift = study_drift.read_drift(run)
+    assert drift["along"] == {}
+    assert drift["final"]["entropy"] > 0
+    assert drift["final"]["kl_to_start"] != 0
+    assert read_result(run, ("SFT",)).totals.items() >= drift["final"].items()
