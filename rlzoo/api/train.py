@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -81,7 +81,8 @@ def train(
         algo: a name of conf/algo, or a class.
         sampler: a name of conf/sampler, a class or an instance.
         model: a name of conf/model, a directory, a name on the Hugging Face hub, an earlier run, or
-            a loaded model, which is saved to the run directory.
+            a loaded model, which is saved to the run directory. A peft model is saved with its
+            adapters merged, and trains new ones of the same shape.
         tokenizer: of the model; None loads the one that belongs to it.
         data: a name of conf/data, a file, a name on the hub, a `datasets.Dataset`, a DataFrame, a
             list of dicts, or a list of prompts as text. Rows are saved to the run directory.
@@ -202,15 +203,7 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
     """Saves a loaded model and rows to the run directory, where the configuration can name them."""
     folder = Path(str(cfg.run_dir)) / INPUTS
     if not isinstance(model, str | os.PathLike | None):
-        from rlzoo.models.loaded import check_all_quantized, check_trainable
-        from rlzoo.models.quantization import quantization_of
-
-        if quantization := quantization_of(model):  # its copy is dequantized
-            check_all_quantized(model)
-            cfg.model.quantization = cfg.model.get("quantization") or quantization
-        elif cfg.model.get("lora") is None:
-            check_trainable(model)
-        cfg.model.path = str(save_model(model, tokenizer, folder))
+        add_model(cfg, model, tokenizer, folder)
     elif isinstance(tokenizer, str | os.PathLike):
         cfg.tokenizer = os.fspath(tokenizer)
     elif tokenizer is not None:
@@ -226,12 +219,32 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
     expand_sources(cfg, mixed_sources(data), folder)
 
 
+def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: Path) -> None:
+    """Saves a loaded model, and sets `model` to its copy, its quantization and its adapters."""
+    from rlzoo.models.from_peft import adapter_settings, has_adapters, unwrap
+    from rlzoo.models.loaded import check_all_quantized, check_merge, check_trainable
+    from rlzoo.models.quantization import quantization_of
+
+    model = cast("PreTrainedModel", unwrap(given))
+    if has_adapters(model):  # its copy has them merged
+        check_merge(model)
+        if cfg.model.get("lora") is None:
+            cfg.model.lora = adapter_settings(model)
+    if quantization := quantization_of(model):  # its copy is dequantized
+        check_all_quantized(model)
+        cfg.model.quantization = cfg.model.get("quantization") or quantization
+    elif cfg.model.get("lora") is None:
+        check_trainable(model)
+    cfg.model.path = str(save_model(model, tokenizer, folder))
+
+
 def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
     """Saves a loaded model, its tokenizer, its template and the names of its frozen weights;
     returns the directory."""
     from transformers import AutoTokenizer
 
     from rlzoo.models.from_peft import has_adapters
+    from rlzoo.models.loaded import write_merged
     from rlzoo.models.model_files import copy_processor, declare_defaults
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
@@ -250,7 +263,9 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
     if path.exists() and (folder.parent / "checkpoints").exists():
         return path  # of a run that is resumed, or refused because it has ended
     shutil.rmtree(path, ignore_errors=True)
-    if quantization_of(model) and not has_adapters(model):
+    if has_adapters(model):
+        write_merged(model, tokenizer, path)
+    elif quantization_of(model):
         prepare_quantized(model)
         save_policy(model, tokenizer, path)
     else:

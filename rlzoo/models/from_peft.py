@@ -116,6 +116,11 @@ def has_adapters(model: PreTrainedModel) -> bool:
     return any(hasattr(module, "base_layer") for module in model.modules())
 
 
+def has_trained_adapters(model: PreTrainedModel) -> bool:
+    """Whether its adapters change the output of a model; new ones have B = 0."""
+    return any(layer.lora_B[ADAPTER].weight.any() for layer in lora_layers(model))
+
+
 def check_adapters(policy: PreTrainedModel) -> None:
     """Raises a UserError unless rlzoo can train and merge the adapters that peft has added."""
     configs: dict[str, Any] = policy.peft_config
@@ -157,8 +162,13 @@ def adapter_settings(policy: PreTrainedModel) -> dict[str, Any]:
 
 def adopt_adapters(policy: PreTrainedModel) -> None:
     """Prepares the adapters that a model has for training, as if `add_lora` had added them."""
-    if policy._hf_peft_config_loaded:  # by transformers' `load_adapter`
-        # Otherwise `save_pretrained` writes the adapters alone, or all weights under their prefix.
-        vars(policy).update(_hf_peft_config_loaded=False, _weight_conversions=None)
+    forget_loaded_adapter(policy)
     prepare_adapters(policy, adapter_settings(policy))
     keep_initial_adapters(policy)
+
+
+def forget_loaded_adapter(model: PreTrainedModel) -> None:
+    """Removes the marks of transformers' `load_adapter`, with which `save_pretrained` writes the
+    adapters alone, or all weights under their prefix."""
+    if model._hf_peft_config_loaded:
+        vars(model).update(_hf_peft_config_loaded=False, _weight_conversions=None)

@@ -1,25 +1,37 @@
 """A model that a program has loaded or built itself, as a policy."""
 
+import copy
+import logging
 from contextlib import suppress
 from pathlib import Path
 
 import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
-from transformers import PreTrainedModel
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from transformers.initialization import no_init_weights
 from transformers.pytorch_utils import Conv1D
 
 from rlzoo.errors import UserError
-from rlzoo.models.from_peft import check_adapters, has_adapters, unwrap
+from rlzoo.models.from_peft import (
+    adapter_settings,
+    check_adapters,
+    forget_loaded_adapter,
+    has_adapters,
+    has_trained_adapters,
+    unwrap,
+)
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.loading import NOISE, disable_noise, explain_errors
-from rlzoo.models.lora import merged_weights
+from rlzoo.models.lora import PolicyWeights, is_adapter, merged_weights
 from rlzoo.models.model_files import copy_processor, saved_config, write_generation_config
-from rlzoo.models.quantization import quantization_of
-from rlzoo.models.saving import write_template
+from rlzoo.models.origin import trained_generation_config
+from rlzoo.models.quantization import prepare_quantized, quantization_of, replaces_conv1d
+from rlzoo.models.saving import Description, write_directory, write_template
 from rlzoo.models.tokenizer import adopt_processor_template, read_tokenizer
 from rlzoo.models.trained_template import trained_template
+
+log = logging.getLogger(__name__)
 
 
 def check_model(model: nn.Module) -> PreTrainedModel:
@@ -70,12 +82,46 @@ def check_all_quantized(model: PreTrainedModel) -> None:
     """Raises a UserError if `load_policy` would quantize layers that a model has left out."""
     skipped = getattr(model.config.quantization_config, "llm_int8_skip_modules", None)
     head = model.get_output_embeddings()
-    plain = [x for x in model.modules() if type(x) in (nn.Linear, Conv1D) and x is not head]
+    layers = [x for name, x in model.named_modules() if not is_adapter(name)]
+    plain = [x for x in layers if type(x) in (nn.Linear, Conv1D) and x is not head]
     if skipped and plain:
         raise UserError(
             f"The model has llm_int8_skip_modules={skipped}, but rlzoo.train would quantize these"
             " layers too. Load it without that, or train it in a Trainer: GRPO(model, lora=...)."
         )
+
+
+def check_merge(model: PreTrainedModel) -> None:
+    """Warns if `rlzoo.train` merges adapters that have learned something into its copy of a model.
+
+    Raises:
+        UserError: rlzoo cannot merge them, or quantization would undo it.
+    """
+    check_adapters(model)
+    if not has_trained_adapters(model):
+        return
+    in_trainer = "To go on training these adapters, use a Trainer: GRPO(model)."
+    if quantization_of(model):
+        raise UserError(
+            "The model has trained adapters on weights in 4 bits. rlzoo.train would merge them and"
+            f" quantize the result, which rounds most of their training away. {in_trainer}"
+        )
+    log.warning(
+        "The model's adapters are merged into the run's copy of it, inputs/model. The run trains"
+        f" new adapters, whose base is that copy. {in_trainer}"
+    )
+
+
+def write_merged(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
+    """Writes a model that has peft's adapters as a plain model, to a new folder."""
+    prepare_quantized(model)
+    weights = PolicyWeights(stored_weights(model), adapter_settings(model), replaces_conv1d(model))
+    dtype = weights.merged_dtype if has_trained_adapters(model) else weights.dtype
+    view = copy.copy(model)
+    forget_loaded_adapter(view)
+    generation = trained_generation_config(model, tokenizer, {})
+    description = Description(view, tokenizer, generation, template=None)
+    write_directory(description, weights.merged(dtype), dtype, folder)
 
 
 def disable_module_noise(model: PreTrainedModel) -> None:
