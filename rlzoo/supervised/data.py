@@ -35,8 +35,8 @@ from rlzoo.introspection import checked
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
-from rlzoo.ranks import world
-from rlzoo.rng import derive_seed, shuffled
+from rlzoo.ranks import all_gather, world
+from rlzoo.rng import default_seed, derive_seed, shuffled
 from rlzoo.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.supervised.targets import AssistantTurns, EndOfTurn, TargetEncoder
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
@@ -81,6 +81,8 @@ class SFTDataModule(lightning.LightningDataModule):
         max_response_tokens: limit of solutions, from the first trained token to the end token.
         on_too_long: "error" or "drop" for longer examples.
         on_overlap: "warn", "drop" or "error" for prompts of the train split that are in validation.
+        seed: of the order of the examples. None is `seed_everything`'s seed on rank 0, or 0; in a
+            resumed run, the seed that it began with.
 
     Attributes:
         rollout_step: blocks of `updates_per_step` updates begun in the run.
@@ -121,7 +123,7 @@ class SFTDataModule(lightning.LightningDataModule):
         max_response_tokens: AtLeast1 = 512,
         on_too_long: Literal["error", "drop"] = "error",
         on_overlap: Literal["warn", "drop", "error"] = "warn",
-        seed: Seed = 0,
+        seed: Seed | None = None,
     ) -> None:
         super().__init__()
         for name, value in {"source": source, "tokenizer": tokenizer}.items():
@@ -154,7 +156,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self.max_response_tokens = max_response_tokens
         self.on_too_long = on_too_long
         self.on_overlap = on_overlap
-        self.seed = seed
+        self.seed = default_seed() if seed is None else seed
+        self._is_seed_given = seed is not None
         self._pool: tuple[int, list[Pair]] = (-1, [])  # its number, and its examples
         self._orders: dict[int, Array] = {}  # of the corpus, by pass over it
         self._mixed_order: MixedCorpusOrder | None = None  # in their place, if sources have weights
@@ -182,6 +185,8 @@ class SFTDataModule(lightning.LightningDataModule):
     # Examples
 
     def setup(self, stage: str) -> None:
+        if not self._is_seed_given:  # ranks share the examples of each update
+            self._set_seed(all_gather(self.seed)[0])
         train = self.source.load("train") if self.uses_train_split else None
         val = self.source.load("val")  # later: the first file has the columns of the settings
         self.has_images = has_images(val) or has_images(train or ())
@@ -375,6 +380,14 @@ class SFTDataModule(lightning.LightningDataModule):
         self._orders = {number: self._orders[number] for number in passes}
         return [int(self._orders[i // size][i % size]) for i in range(start, stop)]
 
+    def _set_seed(self, seed: int) -> None:
+        """Replaces the seed, and the orders that follow from it."""
+        self.seed = seed
+        self._pool = (-1, [])
+        self._orders = {}
+        if self._mixed_order is not None:
+            self._mixed_order.set_seed(seed)
+
     def exhausted(self) -> str | None:
         return None  # the corpus wraps
 
@@ -391,14 +404,33 @@ class SFTDataModule(lightning.LightningDataModule):
         return self.rollout_step
 
     def state_dict(self) -> dict[str, Any]:
-        return {"rollout_step": self.rollout_step, "fingerprint": self.fingerprint()}
+        return {
+            "rollout_step": self.rollout_step,
+            "fingerprint": self.fingerprint(),
+            "seed": self.seed,
+        }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
         upgrade_data_state(state)
         now = self.fingerprint()
         before = state["fingerprint"] or {}
         check_changes([f"the {DIGESTS[key]} differ" for key in before if before[key] != now[key]])
+        self._restore_seed(state.get("seed"))
         self.rollout_step = state["rollout_step"]
+
+    def _restore_seed(self, saved: int | None) -> None:
+        """Keeps the order of a resumed run. Released versions saved no seed: their default was 0.
+
+        Raises:
+            UserError: another seed is given.
+        """
+        if not self._is_seed_given:
+            self._set_seed(saved or 0)
+        elif saved not in (None, self.seed):
+            raise UserError(
+                f"SFTDataModule: seed={self.seed} would change the order of the examples in the"
+                f" resumed run. Pass seed={saved}, which it began with."
+            )
 
     def fingerprint(self) -> dict[str, Any]:
         """Digests of the data, by which a resumed run recognizes them."""

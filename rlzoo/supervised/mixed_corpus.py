@@ -27,6 +27,10 @@ class MixedCorpusOrder:
             self.counts[source] += 1
         self.orders: dict[int, tuple[int, Array]] = {}  # by source: its last pass, and that order
 
+    def set_seed(self, seed: int) -> None:
+        self.seed = seed
+        self.orders.clear()
+
     def index(self, position: int) -> int:
         """The corpus index of the example at a position of the run."""
         period, offset = divmod(position, PERIOD)

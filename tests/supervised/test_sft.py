@@ -3,10 +3,12 @@
 import functools
 import json
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
@@ -19,6 +21,7 @@ from tests.supervised.sft_runs import (
     PAIRS,
     SMALL,
     data_of,
+    letter_tokenizer,
     module,
     sft_gradient,
 )
@@ -74,6 +77,54 @@ def test_resumed_supervised_loader_continues_in_place():
     second.load_state_dict(first.state_dict())
     assert begun + fed(second) == expected
     assert fed(data_of(PAIRS, batch_size=3, updates_per_step=8), budget=1) == expected[:8]
+
+
+def test_seed_follows_seed_everything_unless_given(monkeypatch):
+    monkeypatch.setenv("PL_GLOBAL_SEED", "7")
+    assert data_of(PAIRS).examples(0) == data_of(PAIRS, seed=7).examples(0)
+    assert data_of(PAIRS).examples(0) != data_of(PAIRS, seed=0).examples(0)
+
+
+def test_ranks_take_the_seed_of_the_first(monkeypatch):
+    """Programs call `seed_everything(seed + rank)`, but ranks share the examples of an update."""
+    monkeypatch.setenv("PL_GLOBAL_SEED", "8")
+    monkeypatch.setattr("rlzoo.supervised.data.all_gather", lambda seed: [7, seed], raising=False)
+    data = data_of(PAIRS)
+    data.setup("fit")
+    assert data.examples(0) == data_of(PAIRS, seed=7).examples(0)
+
+
+@pytest.mark.parametrize("weights", [None, {"a": 1.0, "b": 3.0}])
+@pytest.mark.parametrize("has_seed", [True, False])
+def test_resume_keeps_its_order_whatever_the_global_seed(weights, has_seed, monkeypatch):
+    """Released versions stored no seed, and had the default 0."""
+    prompts = [Prompt(f"{i}", f"q{i}", "", "s", source="ab"[i % 2]) for i in range(8)]
+    splits = {"train": prompts, "val": []}
+    source = SimpleNamespace(template=PromptTemplate(), load=splits.get, source_weights=weights)
+
+    def start(global_seed):
+        monkeypatch.setenv("PL_GLOBAL_SEED", str(global_seed))
+        data = SFTDataModule(source, letter_tokenizer(), batch_size=4)
+        data.setup("fit")
+        return data
+
+    first = start(3 if has_seed else 0)
+    state = {key: x for key, x in first.state_dict().items() if has_seed or key != "seed"}
+    resumed = start(7)
+    assert resumed.examples(0) != first.examples(0)
+    resumed.load_state_dict(state)
+    assert resumed.examples(0) == first.examples(0)
+    assert resumed.state_dict() == first.state_dict()
+
+
+def test_resume_refuses_another_given_seed():
+    state = data_of(PAIRS, seed=3).state_dict()
+    with pytest.raises(UserError, match="seed=4.*Pass seed=3"):
+        data_of(PAIRS, seed=4).load_state_dict(state)
+    del state["seed"]
+    released = data_of(PAIRS, seed=3)
+    released.load_state_dict(state)
+    assert released.seed == 3
 
 
 def test_what_is_too_long_is_refused_or_dropped_with_a_count(caplog):
