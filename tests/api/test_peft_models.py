@@ -10,8 +10,7 @@ from rlzoo.api.train import add_inputs
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from tests.helpers import number_run
-from tests.models.loaded_models import logits, tiny, with_trained_adapters
-from tests.models.test_quantization import load_in_4_bits
+from tests.models.loaded_models import load_in_4_bits, logits, tiny, with_trained_adapters
 
 
 def model_settings(model, run_dir, lora=None):

@@ -445,7 +445,7 @@
 # Loaded models and save_pretrained
 - [a loaded model is its own reference, PolicySource.another_model, return copy.deepcopy(first), return first, tests/models/test_loaded.py]
 - [a loaded model keeps its dropout, disable_module_noise, "isinstance(module, nn.Dropout)", "False", tests/models/test_loaded.py]
-- [the reference lacks the trained adapters, adopt_adapters, keep_initial_adapters(policy), pass, tests/models/test_loaded.py]
+- [the reference lacks the trained adapters, keep_initial_adapters, "(a, b) if b.any() else None", "None", tests/models/test_loaded.py]
 - [rsLoRA is merged with the scale of LoRA, from_peft.translate, config.lora_alpha * math.sqrt(config.r), config.lora_alpha, tests/models/test_loaded.py]
 - [a saved policy forgets its template, pretrained.write_policy, policy_template(algo), None, tests/algos/test_save_pretrained.py]
 - [saving rounds merged adapters to bfloat16, PolicyWeights.merged_dtype, "torch.promote_types(self.dtype, torch.float32)", self.dtype, tests/models/test_saving.py]

@@ -2,7 +2,7 @@
 
 import torch
 from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig, GPT2Config, GPT2LMHeadModel
 
 from rlzoo.models.loading import TINY
 
@@ -14,6 +14,13 @@ def tiny(**options):
     model = AutoModelForCausalLM.from_pretrained(TINY, **options)
     model.model.norm.weight.data *= 0.9
     return model
+
+
+def load_in_4_bits(path=TINY, dtype="float32", **settings):
+    config = BitsAndBytesConfig(load_in_4bit=True, **{"bnb_4bit_quant_type": "nf4"} | settings)
+    return AutoModelForCausalLM.from_pretrained(
+        path, dtype=dtype, quantization_config=config, device_map="cpu"
+    )
 
 
 def gpt2(vocab_size=128):

@@ -6,7 +6,6 @@ import pytest
 import torch
 from lightning.pytorch.strategies import DDPStrategy
 from peft import PeftModel, prepare_model_for_kbit_training
-from transformers import BitsAndBytesConfig
 
 import rlzoo
 from rlzoo import GRPO, PPO, RolloutDataModule
@@ -16,13 +15,19 @@ from rlzoo.export import export
 from rlzoo.memory.forecast import forecast_line
 from rlzoo.models.flops import trunk_flops
 from rlzoo.models.loaded import merged_copy
-from rlzoo.models.loading import TINY
 from rlzoo.models.lora import engine_weights, merged_weights, model_name
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
-from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
+from tests.models.loaded_models import (
+    TOKENS,
+    gpt2,
+    load_in_4_bits,
+    logits,
+    tiny,
+    with_trained_adapters,
+)
 from tests.models.saved_policies import (
     FEW,
     LORA,
@@ -40,11 +45,6 @@ from tests.models.saved_policies import (
 )
 
 QLORA = {"lora": LORA, "quantization": "nf4"}
-
-
-def load_in_4_bits(path=TINY, dtype="float32", **settings):
-    config = BitsAndBytesConfig(load_in_4bit=True, **{"bnb_4bit_quant_type": "nf4"} | settings)
-    return load(path, dtype=dtype, quantization_config=config, device_map="cpu")
 
 
 def after_a_pass(model):
