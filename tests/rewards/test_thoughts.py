@@ -66,6 +66,11 @@ def test_thoughts_that_never_end_have_no_answer(response):
     assert grade("7", response.partition("{}")[0] + r"I try \boxed{7}.").answer is None
 
 
+@pytest.mark.parametrize("stop", ".!?。！？")
+def test_thoughts_may_begin_after_the_end_of_a_sentence(stop):
+    assert grade("7", rf"好{stop}<think> \boxed{{7}}").result == "wrong"
+
+
 @pytest.mark.parametrize(
     "response",
     [r"I use <think> tags. \boxed{7}", r"Here is my thought process: 3 + 4 is \boxed{7}."]

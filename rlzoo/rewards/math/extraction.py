@@ -117,7 +117,7 @@ def without_thoughts(text: str) -> str:
 def _begins_thoughts(tag: re.Match[str]) -> bool:
     """Whether a tag is one, and not mentioned as in "I used <think> tags"."""
     before = tag.string[max(0, tag.start() - 2) : tag.start()].rstrip(" ")
-    return not before or before[-1] in "\n.!?>" or "|" in tag[0]
+    return not before or before[-1] in "\n.!?。！？>" or "|" in tag[0]
 
 
 def last_tag(text: str) -> str | None:
