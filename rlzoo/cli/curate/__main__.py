@@ -30,6 +30,8 @@ from rlzoo.launch.run_dir import claim
 from rlzoo.run import INTERRUPTED, explain
 from rlzoo.values import PathText, Text
 
+log = logging.getLogger(__name__)
+
 ROWS = "rows.parquet"
 REPORT = "report.markdown"
 SETTINGS: dict[str, Any] = {  # of curate.yaml itself
@@ -91,6 +93,11 @@ def curate(cfg: DictConfig) -> None:
     """
     if not cfg.curate:
         raise UserError("curate= names no stage. Set 'curate=[exact_duplicates,overlap]'.")
+    if cfg.data.get("max_prompts") is not None:
+        log.warning(
+            f"data.max_prompts={cfg.data.max_prompts} has no effect on rlzoo curate, which reads"
+            " all rows. Set it when you train on the result."
+        )
     run_dir = Path(cfg.run_dir)
     with claim(run_dir, resuming=True):
         source = instantiate(cfg.data)

@@ -437,7 +437,8 @@ class EvaluationIndex:
     def matches(
         self, questions: Sequence[str], answers: Sequence[str | None]
     ) -> list[Match | None]:
-        """[B] the evaluation question that each question repeats, the most similar one, or None."""
+        """[B] the evaluation question that each question repeats, or None. Of several it is the
+        most similar one, and a copy counts as more similar than any rewording."""
         batch = [features(question) for question in questions]
         for question, own in zip(questions, batch, strict=True):
             own.ngrams.update(short_sentences(question))
@@ -455,10 +456,12 @@ class EvaluationIndex:
             & (weight >= SAME_WEIGHT * larger)
             & (weight >= MIN_WEIGHT)
         )
-        is_match = (shares >= COPIED) | (same_answer & ((shares >= PARTLY_COPIED) | same_words))
-        best = np.where(is_match, 1 + shares + weight / (1 + larger), 0).argmax(1)  # [B]
+        is_copy = shares >= COPIED
+        is_match = is_copy | (same_answer & ((shares >= PARTLY_COPIED) | same_words))
+        similarity = (shares + weight / (1 + larger)) / 2  # in [0, 1)
+        best = np.where(is_match, 1 + is_copy + similarity, 0).argmax(1)  # [B]
         return [
-            Match(self.prompts[q], bool(shares[i, q] >= COPIED)) if is_match[i, q] else None
+            Match(self.prompts[q], bool(is_copy[i, q])) if is_match[i, q] else None
             for i, q in enumerate(best)
         ]
 

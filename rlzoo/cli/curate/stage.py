@@ -94,11 +94,13 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
         table, reader = source.open_split("train")
         stamp: object = [table.stamp, reader.columns]
         rows = read_table(table, reader)
+        by_row = reader.needs_row
     else:
         prompts = source.load("train")
         stamp = hash_prompts(prompts)
         rows = map(to_row, prompts)
-    description = json.dumps(stamp).encode()
+        by_row = False
+    description = {b"source": json.dumps(stamp).encode(), b"by_row": json.dumps(by_row).encode()}
     if not path.exists():
         texts = []
         others = list[Row]()
@@ -114,18 +116,33 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
             values = [row.get(name) for row in others]
             if ... not in values:
                 columns = columns.append_column(name, typed(values))
-        columns = columns.replace_schema_metadata({"source": description})
+        columns = columns.replace_schema_metadata(description)
         with atomic_write(path) as partial:
             with pyarrow.ipc.new_stream(str(partial), columns.schema) as sink:
                 sink.write_table(columns, BATCH)
+    check_same_source(path, description)
+    return Dataset.from_file(str(path))
+
+
+def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:
+    """Raises a UserError if a file of `load_rows` was written for another description.
+
+    Args:
+        description: `source` identifies the data and its columns. `by_row`, which files of earlier
+            versions lack, says whether `row_hash` depends on all columns.
+    """
     with pyarrow.memory_map(str(path)) as file:
-        metadata = pyarrow.ipc.open_stream(file).schema.metadata
-    if without_last_nulls(metadata[b"source"]) != without_last_nulls(description):
+        stored = description | pyarrow.ipc.open_stream(file).schema.metadata
+    if without_last_nulls(stored[b"source"]) != without_last_nulls(description[b"source"]):
         raise UserError(
             f"run_dir={path.parent} contains other data, or the data file has changed. Set another"
             " run_dir."
         )
-    return Dataset.from_file(str(path))
+    if stored[b"by_row"] != description[b"by_row"]:
+        raise UserError(
+            f"run_dir={path.parent} was curated with another data.environment, which decides"
+            " whether rows with the same question are duplicates. Set another run_dir."
+        )
 
 
 def without_last_nulls(description: bytes) -> bytes:
@@ -157,7 +174,7 @@ def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
             f"Prompt {prompt.id!r} has images, which rlzoo curate does not support: it compares"
             " rows by their text. To curate them so, set data.image_column=null."
         )
-    others = {name: cell for name, cell in prompt.row.items() if name not in used}
+    others = {name: cell for name, cell in prompt.row.items() if name not in (*used, *TEXTS)}
     texts = {name: getattr(prompt, name) for name in ("question", "answer", "solution")}
     turns = prompt.turns and json.dumps(prompt.turns)
     return (

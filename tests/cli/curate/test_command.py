@@ -10,6 +10,7 @@ from hydra.utils import instantiate
 
 import rlzoo.cli.curate.rules
 from rlzoo.cli.curate.__main__ import configuration, curate
+from rlzoo.cli.curate.stage import STAGE_ONLY
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
@@ -180,3 +181,25 @@ def test_every_stage_can_be_built_and_is_documented():
         assert f"`{path.stem}`" in page
         cfg = configuration([f"curate={path.stem}", "data.path=a", *required.get(path.stem, [])])
         assert all(callable(instantiate(node)) for node in cfg.curate.values())
+
+
+@pytest.mark.parametrize("name", STAGE_ONLY)
+def test_a_column_with_the_name_of_an_internal_one_removes_no_row(name, tmp_path):
+    rows = [{"question": question, "answer": "1", name: "bearing"} for question in SUMS[:3]]
+    path = tmp_path / "raw.jsonl"
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    curate(configuration([f"data.path={path}", f"run_dir={tmp_path}", "curate=[exact_duplicates]"]))
+    result = pyarrow.parquet.read_table(tmp_path / "rows.parquet")
+    assert result[name].to_pylist() == ["bearing"] * 3
+
+
+def test_duplicates_are_not_taken_from_a_run_without_the_environment(data):
+    overrides = [*data, "curate=[exact_duplicates]"]
+    curate(configuration(overrides))
+    with pytest.raises(UserError, match=r"with another data\.environment"):
+        curate(configuration([*overrides, "data.environment=collections.Counter"]))
+
+
+def test_a_limit_of_prompts_is_named_as_having_no_effect(data, caplog):
+    curate(configuration([*data, "curate=[exact_duplicates]", "data.max_prompts=5"]))
+    assert "data.max_prompts=5 has no effect" in caplog.text

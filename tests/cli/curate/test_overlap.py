@@ -8,6 +8,7 @@ import json
 import random
 from collections.abc import Sequence
 from pathlib import Path
+from string import ascii_lowercase
 
 import pytest
 from datasets import Dataset
@@ -102,6 +103,18 @@ def test_reworded_questions_are_found():
     ]
     reasons = Overlap({"suite": suite}, reworded=False)(Dataset.from_dict(rows))
     assert reasons[0] is None and reasons[2] is not None
+
+
+def test_a_copy_is_removed_even_if_it_is_more_like_another_question_that_it_rewords():
+    copied = "Find the smallest prime factor of the number 91 by trial division."
+    story = " ".join(a + b for a in ("sun", "moon", "star", "rain") for b in ascii_lowercase)
+    question = f"{story}. {copied.replace('by trial division', 'by hand')}"
+    reworded = " ".join(reversed(question.split()))
+    others = [Prompt(str(i), f"Tom walks {i} miles to school. How far?", "0") for i in range(90)]
+    suite = ListSource([Prompt("a", copied, "7"), Prompt("b", reworded, "7"), *others])
+    rows = Dataset.from_dict({"question": [question], "answer": ["7"]})
+    (reason,) = Overlap({"suite": suite}, reworded=False)(rows)
+    assert reason.startswith("copies a question of suite: Find the smallest")
 
 
 def test_an_unreadable_evaluation_set_is_named_by_its_setting():
