@@ -11,7 +11,6 @@ import subprocess
 import sys
 import time
 import zlib
-from collections.abc import Iterator
 
 import psutil
 import pytest
@@ -25,24 +24,8 @@ from rlzoo.rewards.code.reward import CodeReward, last_program
 from rlzoo.rewards.code.runner import Outcome
 from rlzoo.tasks.code import CodePrompts
 from rlzoo.types import Prompt
-
-SECONDS = 1.0  # limit of processor time
-
-
-@pytest.fixture(scope="module")
-def reward() -> Iterator[CodeReward]:
-    try:
-        reward = CodeReward(num_workers=1, seconds_per_program=SECONDS, memory_mb=256, partial=True)
-    except UserError as error:
-        pytest.skip(str(error))
-    yield reward
-    reward.close()
-
-
-def graded(reward: CodeReward, program: str, tests: object) -> tuple[float, str]:
-    prompt = Prompt("a", "?", "", row={"tests": tests})
-    scores = reward([prompt], [f"```python\n{program}\n```"], [False])
-    return float(scores.rewards[0]), scores.answers[0]
+from tests.helpers.programs import ADD, SECONDS, graded
+from tests.helpers.programs import reward as reward
 
 
 def printed(reward: CodeReward, program: str, expected: str) -> tuple[float, str]:
@@ -50,7 +33,6 @@ def printed(reward: CodeReward, program: str, expected: str) -> tuple[float, str
     return graded(reward, program, {"inputs": [""], "outputs": [expected]})
 
 
-ADD = "def f(a, b): return a + b"
 METHOD = "class Solution:\n    def f(self, a: int, b: Optional[int]): return a + b"
 INVERT = "def f(a): return {value: key for key, value in a.items()}"
 POWER = "def f(a): return 10**9131"
@@ -106,6 +88,8 @@ def test_f(a, b, total):
         ("class TestF:\n    def test_f(self):\n        assert f(1, 2) == 3", ADD),
         (f"{UNITTEST}\nif __name__ == '__main__':\n    unittest.main()", ADD),
         (PARAMETRIZED, ADD),
+        ("async def test_f():\n    assert f(1, 2) == 3", ADD),
+        (["import math", "assert f(1, 2) == 3"], ADD),
         ("test_cases = [(1, 2)]\nassert f(*test_cases[0]) == 3", ADD),
         (["assert f(1, 2) == 3"], f"{ADD}\nif __name__ == '__main__': print(f(*input()))"),
     ],
@@ -122,10 +106,16 @@ def test_each_test_has_its_own_limit_of_time(monkeypatch):
     monkeypatch.setattr(sandbox, "run", lambda *_: outcome)
     tests = [sandbox.Test("", None, "7")] * 20
     assert json.loads(sandbox.grade("", tests[:10], LIMITS)) == [10, ""]
-    assert json.loads(sandbox.grade("", tests, LIMITS)) == [
-        12,
-        "all tests: over the limit of 10 seconds",
-    ]
+    for count in (12, 20):  # the twelfth test ends after 10.8 seconds
+        report = sandbox.grade("", tests[:count], LIMITS)
+        assert json.loads(report) == [11, "all tests: over the limit of 10 seconds"]
+
+
+def test_last_test_over_its_own_limit_fails(monkeypatch):
+    """The kernel stops a program only after whole seconds."""
+    monkeypatch.setattr(sandbox, "run", lambda *_: Outcome(True, 1.8, "7", "", True))
+    report = sandbox.grade("", [sandbox.Test("", None, "7")], LIMITS._replace(seconds=1.5))
+    assert json.loads(report) == [0, "test 1: over the limit of 1.5 seconds"]
 
 
 def test_tests_that_other_columns_complete(reward):

@@ -15,7 +15,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from rlzoo.rewards.code.runner import canonical
+from rlzoo.rewards.code.runner import PASSED, canonical
 from rlzoo.rewards.code.sandbox import Test
 from rlzoo.rewards.math.extraction import without_thoughts
 
@@ -29,6 +29,8 @@ FENCE = re.compile("```+")
 MARK = re.compile("\"{3}|'{3}|```+")
 INPUT = {"input", "stdin", "open", "fileinput"}
 OUTPUT = {"print", "stdout", "write"}
+# Functions that raise an exception if a check fails, such as np.testing.assert_equal
+ASSERTING = re.compile(r"(?:.*\.)?assert\w*|pytest\.(?:raises|warns)")
 
 
 def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
@@ -140,6 +142,8 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     if isinstance(value, str):
         if entry_point := row.get("entry_point"):
             check = f"check({entry_point})" if "def check(" in value else ""
+            if "async def check(" in value:
+                check = f"import asyncio\nasyncio.run({check})"
             value = f"{entry_point}\n{value}\n{check}"
         yield from read_code(value)
         return
@@ -214,10 +218,16 @@ def read_code(code: str) -> Iterator[Test]:
             "the code defines `check` and never calls it; add the call, or a column entry_point"
             " with the name of the function to check"
         )
-    statements = module.body
+    if all(isinstance(statement, ast.Import | ast.ImportFrom) for statement in module.body):
+        return
+    statements = [*map(as_assertion, module.body)]
+    if len(statements) == 1 and is_predicate(statements[0]):
+        yield Test("", ast.unparse(statements[0]), canonical(True))
+        return
     asserted = [statement.test for statement in statements if isinstance(statement, ast.Assert)]
     if len(asserted) < len(statements):
-        yield Test("", code, canonical(True))
+        script = code if statements == module.body else "\n".join(map(ast.unparse, statements))
+        yield Test("", script, PASSED, is_script=True)
         return
     for test in asserted:
         call = f"bool({ast.unparse(test)})"
@@ -227,6 +237,22 @@ def read_code(code: str) -> Iterator[Test]:
                 expected = ast.literal_eval(test.comparators[0])
                 call = ast.unparse(test.left)
         yield Test("", call, canonical(expected))
+
+
+def as_assertion(statement: ast.stmt) -> ast.stmt:
+    """`assert a == b` for the statement `a == b`, which would check nothing; others unchanged."""
+    if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Compare):
+        return ast.Assert(statement.value, None)
+    return statement
+
+
+def is_predicate(statement: ast.stmt) -> bool:
+    """Whether a statement is an expression that tests by its value, such as `is_even(2)`. None is
+    no success there: a function without a body returns it."""
+    if not isinstance(statement, ast.Expr):
+        return False
+    value = statement.value
+    return not (isinstance(value, ast.Call) and ASSERTING.fullmatch(ast.unparse(value.func)))
 
 
 def has_only_uncalled_check(module: ast.Module) -> bool:

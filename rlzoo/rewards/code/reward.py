@@ -45,11 +45,12 @@ class CodeReward:
     """1 for a program that passes all its tests, else 0 or the share of passed tests.
 
     The program is the last one in a code block of the response. It runs in `sandbox.py`. A
-    response without a program gets 0, and one to a question without readable tests no reward.
+    response without a program gets 0, and one to a question whose tests cannot be read or run gets
+    no reward.
 
     Attributes:
         unparsed_references: the prompt id of each response of the last call whose tests cannot be
-            read.
+            read or run.
 
     Raises:
         UserError: the machine cannot isolate programs.
@@ -77,6 +78,7 @@ class CodeReward:
     def __post_init__(self) -> None:
         self.columns = COLUMNS if self.column == "auto" else (self.column,)
         self.unparsed_references: list[str] = []
+        self.has_warned_of_tests = False
         seconds = self.seconds_per_program
         workers = self.num_workers
         sizes = (self.memory_mb, self.max_processes, self.output_kb, self.files_mb)
@@ -123,10 +125,26 @@ class CodeReward:
                 rewards[i] = torch.nan
                 continue
             passed, error = json.loads(report)
+            if passed is None:
+                rewards[i] = torch.nan
+                results[i] = error
+                self.report_unrunnable(prompts[i], error)
+                continue
             count = len(tests[prompts[i].id])
             rewards[i] = passed / count if self.partial else float(passed == count)
             results[i] = f"{passed} of {count} tests" if passed == count else error
         return Scores(rewards, is_correct(rewards).char(), results)
+
+    def report_unrunnable(self, prompt: Prompt, reason: str) -> None:
+        """Counts a response whose tests cannot be run, and warns of the first one."""
+        self.unparsed_references.append(prompt.id)
+        if not self.has_warned_of_tests:
+            self.has_warned_of_tests = True
+            log.warning(
+                f"reward=code, prompt {prompt.id!r}: {reason}. Such responses are excluded from"
+                " training, and the column answer_read of the rollout files has the reason for"
+                " each. Correct or remove these tests."
+            )
 
     def tests(self, prompt: Prompt) -> tuple[Test, ...]:
         """The tests of a question; () without any.

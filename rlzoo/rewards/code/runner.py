@@ -7,7 +7,6 @@ process for each test. The kernel ends all of them with it, and removes their fi
 import atexit
 import builtins
 import gc
-import itertools
 import json
 import math
 import multiprocessing
@@ -21,7 +20,7 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
@@ -33,9 +32,12 @@ from typing import Any, NamedTuple, NoReturn
 
 from rlzoo.rewards.code import isolation
 from rlzoo.rewards.code.isolation import Limits
+from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE
+from rlzoo.rewards.code.scripts import run_script
 from rlzoo.rewards.worker import MAX_SLOWDOWN
 
 ERROR_CHARS = 200
+PASSED = "passed"  # the result of a test script that finds no fault
 # What graders of LiveCodeBench, APPS and TACO import before a program, in an order in which later
 # names replace earlier ones
 MODULES = (
@@ -56,6 +58,7 @@ class Job(NamedTuple):
     call: str | None  # Python that is run after the program
     from_json: bool  # see `canonical`
     output_kb: int  # KiB that it may print
+    is_script: bool  # whether `call` is a test script, not an expression
 
 
 class Outcome(NamedTuple):
@@ -82,6 +85,10 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         code = f"{job.program}\n{job.call}"
         for name in PACKAGES.findall(code.replace("np.", "numpy.")):
             import_package(name.replace(" import ", "."))
+        if job.is_script and "def test" in code:  # fixtures such as `capsys` need no import
+            import_package("pytest")
+        if job.is_script and "async def" in code:
+            import_package("asyncio")
         stdin, stdout, result = map(os.memfd_create, ("stdin", "stdout", "result"))
         errors, write_errors = os.pipe()  # a file would have a limit
         os.write(stdin, job.stdin.encode(errors="replace"))
@@ -184,15 +191,15 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
             stream = open(number, mode, encoding="utf-8", errors="replace", closefd=False)
             for owner, key in ((sys, name), (sys, f"__{name}__"), (builtins, name)):
                 setattr(owner, key, stream)
-        sys.argv = ["program.py"]
+        sys.argv = [PROGRAM_FILE]
         # As in other graders, calls do not run what follows `if __name__ == "__main__"`. Tests of
         # KodCode import the program as `solution`.
         main = types.ModuleType("solution" if job.call else "__main__")
         sys.modules["__main__"] = sys.modules["solution"] = main
-        main.__file__ = "program.py"
-        exec(compile(job.program, "program.py", "exec", dont_inherit=True), vars(main))
+        main.__file__ = PROGRAM_FILE
+        exec(compile(job.program, PROGRAM_FILE, "exec", dont_inherit=True), vars(main))
         if job.call is not None:
-            result = canonical(run_call(job.call, vars(main)), job.from_json)
+            result = run_call(job.call, job, vars(main))
             os.write(3, result.encode(errors="replace"))
         status = 0
     except SystemExit as end:
@@ -209,52 +216,13 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
         os._exit(status)
 
 
-def run_call(call: str, names: dict[str, Any]) -> object:
-    """The value of an expression; True for statements that raise nothing, nor do their tests, which
-    are found as by pytest."""
-    try:
-        code = compile(call, "test.py", "eval", dont_inherit=True)
-    except SyntaxError:
-        call = re.sub(r"unittest\.main\(.*\)", "None", call)  # would end the process
-        others = {**names}
-        names["__name__"] = "__main__"
-        exec(compile(call, "test.py", "exec", dont_inherit=True), names)
-        for name, value in [*names.items()]:
-            if value is others.get(name):
-                continue
-            if isinstance(value, type) and hasattr(value, "assertEqual"):
-                import_module("unittest").defaultTestLoader.loadTestsFromTestCase(value).debug()
-            elif isinstance(value, type) and name.startswith("Test"):
-                for method in dir(value):
-                    if method.startswith("test"):
-                        run_test(getattr(value(), method), getattr(value, "pytestmark", ()))
-            elif isinstance(value, types.FunctionType) and name.startswith("test"):
-                run_test(value)
-        return True
-    return eval(code, names)
-
-
-def run_test(test: Callable[..., object], marks: Iterable[Any] = ()) -> None:
-    """Calls a test, once for each choice of arguments by `pytest.mark.parametrize`.
-
-    Args:
-        marks: of its class.
-    """
-    choices: list[list[dict[str, Any]]] = []
-    for mark in [*marks, *getattr(test, "pytestmark", ())]:
-        if mark.name == "parametrize":
-            given = dict(zip(("argnames", "argvalues"), mark.args, strict=False)) | mark.kwargs
-            names = given["argnames"]
-            values = given["argvalues"]
-            if isinstance(names, str):
-                names = re.findall(r"\w+", names)
-                values = [
-                    (x,) if len(names) == 1 and not hasattr(x, "marks") else x for x in values
-                ]
-            rows = [x.values if hasattr(x, "marks") else x for x in values]  # `pytest.param`
-            choices.append([dict(zip(names, row, strict=True)) for row in rows])
-    for choice in itertools.product(*choices):
-        test(**{name: value for arguments in choice for name, value in arguments.items()})
+def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
+    """The value of an expression, as `canonical` writes it. For a script, `PASSED` or why it cannot
+    be run."""
+    if job.is_script:
+        return run_script(call, names) or PASSED
+    code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
+    return canonical(eval(code, names), job.from_json)
 
 
 def canonical(value: object, from_json: bool = False) -> str:

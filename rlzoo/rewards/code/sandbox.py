@@ -15,7 +15,7 @@ from multiprocessing import Pipe
 from typing import NamedTuple
 
 from rlzoo.rewards.code.isolation import Limits
-from rlzoo.rewards.code.runner import Outcome
+from rlzoo.rewards.code.runner import ERROR_CHARS, Outcome
 from rlzoo.rewards.worker import MAX_SLOWDOWN
 
 # Libraries start a thread for each core when they are imported, more than a program may have.
@@ -39,6 +39,7 @@ class Test(NamedTuple):
     expected: str  # printed text, or the value of `call` as `canonical` writes it
     from_json: bool = False  # see `rlzoo.rewards.code.runner.canonical`
     may_be_listed: bool = False  # APPS and TACO have some values in a list of their own
+    is_script: bool = False  # whether `call` is a test script, not an expression
 
 
 class Sandbox:
@@ -68,7 +69,8 @@ class Sandbox:
 
     def run(self, program: str, test: Test) -> Outcome:
         output_kb = max(self.limits.output_kb, len(test.expected) // 256)
-        self.connection.send((program, test.stdin, test.call, test.from_json, output_kb))
+        job = (program, test.stdin, test.call, test.from_json, output_kb, test.is_script)
+        self.connection.send(job)
         if not self.connection.poll(MAX_SLOWDOWN * (self.limits.seconds + 5)):
             raise TimeoutError("The runner of programs does not answer.")
         return Outcome(*json.loads(self.connection.recv_bytes()))
@@ -101,6 +103,8 @@ def grade(
 ) -> bytes:
     """The number of passed tests and the first error, as JSON. Without a program, `check`.
 
+    The number is None if a test cannot be run, whatever the program is.
+
     Args:
         tests: None for what the program prints, in place of a number.
         all_tests: whether to continue after a failed test.
@@ -113,21 +117,33 @@ def grade(
         return json.dumps([outcome.output, error]).encode()
     num_passed = 0
     error = ""
-    seconds = MAX_RUNS * limits.seconds
+    total_seconds = 0.0
     for number, test in enumerate(tests, 1):
         outcome = run(program, test, limits)
-        is_passed = outcome.ended and is_expected(outcome.output, test)
-        num_passed += is_passed
-        if not is_passed:
-            problem = "wrong result" if outcome.ended else "the program ended early"
-            error = error or f"test {number}: {outcome.error or problem}"
-            if not all_tests:
-                break
-        seconds -= outcome.seconds
-        if seconds <= 0 or outcome.seconds >= limits.seconds:  # all other tests fail
-            error = error or f"all tests: over the limit of {MAX_RUNS * limits.seconds:g} seconds"
+        total_seconds += outcome.seconds
+        if timeout := time_error(number, outcome.seconds, total_seconds, limits):
+            error = error or timeout
+            break  # all other tests fail too
+        if outcome.ended and is_expected(outcome.output, test):
+            num_passed += 1
+            continue
+        if outcome.ended and test.is_script:
+            problem = f"test {number} cannot be run: {outcome.output[:ERROR_CHARS]}"
+            return json.dumps([None, problem]).encode()
+        problem = "wrong result" if outcome.ended else "the program ended early"
+        error = error or f"test {number}: {outcome.error or problem}"
+        if not all_tests:
             break
     return json.dumps([num_passed, error]).encode()
+
+
+def time_error(number: int, seconds: float, total_seconds: float, limits: Limits) -> str | None:
+    """The limit that a test has exceeded, alone or with the tests before it."""
+    if seconds >= limits.seconds:
+        return f"test {number}: over the limit of {limits.seconds:g} seconds"
+    if total_seconds > MAX_RUNS * limits.seconds:
+        return f"all tests: over the limit of {MAX_RUNS * limits.seconds:g} seconds"
+    return None
 
 
 def run(program: str, test: Test, limits: Limits) -> Outcome:

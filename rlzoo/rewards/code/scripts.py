@@ -1,0 +1,245 @@
+"""Runs a test script after a program, in its process (docs/code_rewards.md).
+
+unittest runs test cases and plain functions. pytest, which is optional and takes longer, runs
+scripts that use any more of it.
+"""
+
+import ast
+import inspect
+import re
+import sys
+import traceback
+import unittest
+from collections.abc import Callable, Iterator, Mapping
+from functools import wraps
+from typing import Any
+
+from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE, Results, UnrunnableTest, has_frame
+from rlzoo.rewards.code.with_pytest import run_with_pytest
+
+USES_PYTEST = re.compile(
+    r"\bpytest(?:\.\w| import | as )|\b__test__\b"
+    r"|\b(?:setup|teardown)_(?:module|function|class|method)\b"
+)
+EXIT = re.compile(r"\b(?:exit|quit|SystemExit)\b")
+RUNNERS = ("unittest", "pytest")  # whose `main` would end the process
+DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
+
+
+def run_script(script: str, names: dict[str, Any]) -> str | None:
+    """Runs a script, then the tests that it defines.
+
+    Args:
+        names: of the program. Tests among them are not run.
+
+    Returns:
+        Why the script says nothing about the program; None if the program passes.
+
+    Raises:
+        BaseException: the program fails.
+    """
+    try:
+        tree = without_main(ast.parse(script))
+        code = compile(tree, SCRIPT_FILE, "exec", dont_inherit=True)
+    except SyntaxError as error:
+        return f"SyntaxError: {error}"
+    names["__name__"] = "__main__"
+    program_names = {**names}
+    results = Results()
+    try:
+        exec(code, names)
+    except BaseException as error:
+        if not is_successful_exit(error, script):
+            results.add_exception(error)
+            return results.conclude()
+    members = {name: x for name, x in names.items() if x is not program_names.get(name)}
+    tests = prepare_tests(members)
+    if not tests:
+        results.num_passed += has_checks(tree)
+    elif USES_PYTEST.search(ast.unparse(tree)) or not all(map(is_plain, tests.values())):
+        others = {name: x for name, x in members.items() if not isinstance(x, type)}
+        run_with_pytest(others | tests, results)
+    else:
+        suite = unittest.TestSuite(case for test in tests.values() for case in cases_of(test))
+        suite.run(CaseResults(results))
+    return results.conclude()
+
+
+def without_main(tree: ast.Module) -> ast.Module:
+    """A script without the statements that call `main` of unittest or pytest."""
+    mains = {f"{runner}.main" for runner in RUNNERS}
+    defined = {node.name for node in tree.body if isinstance(node, DEFINITIONS)}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            mains |= {f"{x.asname}.main" for x in node.names if x.name in RUNNERS and x.asname}
+        elif isinstance(node, ast.ImportFrom) and node.module in RUNNERS:
+            mains |= {x.asname or "main" for x in node.names if x.name in ("main", "*")} - defined
+
+    class Remover(ast.NodeTransformer):
+        def generic_visit(self, node: ast.AST) -> ast.AST:
+            if not isinstance(node, ast.Expr | ast.Raise | ast.Assign):
+                return super().generic_visit(node)
+            called = {ast.unparse(x.func) for x in ast.walk(node) if isinstance(x, ast.Call)}
+            return ast.copy_location(ast.Pass(), node) if called & mains else node
+
+    Remover().visit(tree)
+    return tree
+
+
+def is_successful_exit(error: BaseException, script: str) -> bool:
+    """Whether the script has ended itself with the exit code 0. The program must not end it, not
+    even by giving `sys.exit` the name of the tested function."""
+    if not isinstance(error, SystemExit) or error.code or has_frame(error, PROGRAM_FILE):
+        return False
+    frames = traceback.walk_tb(error.__traceback__)
+    numbers = [number for frame, number in frames if frame.f_code.co_filename == SCRIPT_FILE]
+    return EXIT.search(script.split("\n")[numbers[-1] - 1]) is not None
+
+
+def has_checks(tree: ast.Module) -> bool:
+    """Whether a script checks anything by itself, outside of its functions and classes."""
+    statements = [node for node in tree.body if not isinstance(node, DEFINITIONS)]
+    nodes = (node for statement in statements for node in ast.walk(statement))
+    return any(isinstance(node, ast.Assert | ast.Call | ast.Raise) for node in nodes)
+
+
+# Finding tests
+
+
+def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
+    """The test functions and classes among a script's names, with each test as `completed`."""
+    tests: dict[str, Any] = {}
+    for name, value in members.items():
+        if is_test_function(name, value):
+            tests[name] = completed(value)
+        elif is_test_class(name, value):
+            complete_methods(value)
+            tests[name] = value
+    return tests
+
+
+def is_test_function(name: str, value: object) -> bool:
+    return name.startswith("test") and (inspect.isfunction(value) or inspect.ismethod(value))
+
+
+def is_test_class(name: str, value: object) -> bool:
+    if not isinstance(value, type) or value.__module__.startswith("unittest"):
+        return False
+    is_candidate = name.startswith("Test") or issubclass(value, unittest.TestCase)
+    return is_candidate and bool(method_names(value) or nested_classes(value))
+
+
+def method_names(owner: type) -> list[str]:
+    """The names of the tests of a class."""
+    names = [name for name in dir(owner) if is_test_function(name, getattr(owner, name, None))]
+    return names or [name for name in ["runTest"] if hasattr(owner, name)]
+
+
+def nested_classes(owner: type) -> list[type]:
+    return [value for name, value in vars(owner).items() if is_test_class(name, value)]
+
+
+def complete_methods(owner: type) -> None:
+    """Replaces each test of a class by its `completed` form."""
+    for name in method_names(owner):
+        method = inspect.getattr_static(owner, name)
+        if isinstance(method, staticmethod | classmethod):
+            setattr(owner, name, type(method)(completed(method.__func__)))
+        elif not is_awaited_by(owner, method):
+            setattr(owner, name, completed(method))
+    for nested in nested_classes(owner):
+        complete_methods(nested)
+
+
+def is_awaited_by(owner: type, method: object) -> bool:
+    if not inspect.iscoroutinefunction(method):
+        return False
+    return issubclass(owner, unittest.IsolatedAsyncioTestCase)
+
+
+def completed(test: Callable[..., object]) -> Callable[..., None]:
+    """A test that returns only if its body has run to the end, and has not returned False."""
+
+    @wraps(test)
+    def run(*arguments: Any, **keywords: Any) -> None:
+        result = test(*arguments, **keywords)
+        if inspect.iscoroutine(result):
+            import asyncio
+
+            result = asyncio.run(result)
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise UnrunnableTest(f"{test.__name__} is a generator; use assert in place of yield")
+        if result is False:
+            raise AssertionError(f"{test.__name__} returned False")
+
+    return run
+
+
+# With unittest
+
+
+def is_plain(test: Any) -> bool:
+    """Whether a test function or class needs no arguments from pytest."""
+    if not isinstance(test, type):
+        return not needs_arguments(test)
+    if issubclass(test, unittest.TestCase):
+        return True
+    if needs_arguments(test) or nested_classes(test):
+        return False
+    instance = test()
+    return not any(needs_arguments(getattr(instance, name)) for name in method_names(test))
+
+
+def needs_arguments(function: Callable[..., object]) -> bool:
+    """Whether a function has required parameters that no `mock.patch` fills."""
+    patches = getattr(function, "patchings", ())
+    mocks = [x for x in patches if x.new is sys.modules["unittest.mock"].DEFAULT]
+    try:
+        inspect.signature(function).bind(*mocks)
+    except TypeError:
+        return True
+    return False
+
+
+class FunctionCase(unittest.FunctionTestCase):
+    __module__ = "__main__"  # where unittest looks for the script's `setUpModule`
+
+
+def cases_of(test: Any) -> Iterator[unittest.TestCase]:
+    """The cases of a test function or class for which `is_plain` holds."""
+    if not isinstance(test, type):
+        yield FunctionCase(test)
+    elif issubclass(test, unittest.TestCase):
+        yield from map(test, method_names(test))
+    else:
+        yield from (FunctionCase(getattr(test(), name)) for name in method_names(test))
+
+
+class CaseResults(unittest.TestResult):
+    """Passes the results of unittest on, and stops at the first failure."""
+
+    def __init__(self, results: Results) -> None:
+        super().__init__()
+        self.results = results
+
+    def addSuccess(self, test: unittest.TestCase) -> None:
+        self.results.num_passed += 1
+
+    def addError(self, test: unittest.TestCase, err: Any) -> None:
+        self.results.add_exception(err[1])
+        if self.results.failures:
+            self.stop()
+
+    def addFailure(self, test: unittest.TestCase, err: Any) -> None:
+        self.addError(test, err)
+
+    def addSubTest(self, test: unittest.TestCase, subtest: unittest.TestCase, err: Any) -> None:
+        if err is not None:
+            self.addError(test, err)
+
+    def addSkip(self, test: unittest.TestCase, reason: str) -> None:
+        error = sys.exception() or unittest.SkipTest(reason)  # a decorator raises nothing
+        self.results.add_exception(error)
+
+    def addUnexpectedSuccess(self, test: unittest.TestCase) -> None:
+        self.results.failures.append(AssertionError(f"unexpected success of {test}"))

@@ -1,0 +1,94 @@
+"""Runs the tests of a script with pytest, in the process of a program."""
+
+import os
+import tempfile
+from collections.abc import Generator, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE, Results, has_frame, is_skip
+
+if TYPE_CHECKING:
+    from pytest import CallInfo, CollectReport, Session
+
+OPTIONS = (
+    *("-c", os.devnull, "--noconftest"),  # the settings of the working directory do not apply
+    *("-p", "no:cacheprovider", "-p", "no:faulthandler"),
+    *("--assert=plain", "--capture=no", "--tb=line", "--exitfirst"),
+    *("-W", "error::pytest.PytestCollectionWarning"),  # pytest would leave these tests out
+)
+
+
+def run_with_pytest(members: Mapping[str, Any], results: Results) -> None:
+    """Runs the tests among the names that a script has defined."""
+    try:
+        import pytest
+    except ImportError:
+        results.problems.append("the script needs pytest: pip install pytest")
+        return
+    pytest.hookimpl(hookwrapper=True)(ScriptPlugin.pytest_runtest_makereport)
+    os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    with tempfile.TemporaryDirectory() as folder:
+        arguments = [*OPTIONS, f"--rootdir={folder}", f"--basetemp={folder}/tmp"]
+        plugin = ScriptPlugin(members, results)
+        status = pytest.main(arguments, plugins=[plugin])
+    if status not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+        if not results.problems:
+            results.failures.append(AssertionError(f"pytest ended with exit code {int(status)}"))
+
+
+class ScriptPlugin:
+    """Gives pytest a script that has run already, and notes the results of its tests."""
+
+    def __init__(self, members: Mapping[str, Any], results: Results) -> None:
+        self.members = members
+        self.results = results
+
+    def pytest_collection(self, session: "Session") -> bool:
+        from pytest import Module
+
+        script = ModuleType("script")
+        vars(script).update(self.members)
+        node = Module.from_parent(session, path=Path(session.path, SCRIPT_FILE))
+        node.obj = script
+        marks = self.members.get("pytestmark", [])
+        for mark in marks if isinstance(marks, list) else [marks]:
+            node.add_marker(mark)
+        session.items = [*session.genitems(node)]
+        session.testscollected = len(session.items)
+        return True
+
+    def pytest_collectreport(self, report: "CollectReport") -> None:
+        if report.failed:
+            self.results.problems.append(report.longreprtext.strip().rpartition("\n")[2])
+
+    def pytest_keyboard_interrupt(self, excinfo: Any) -> None:
+        """`pytest.exit` leaves tests out, and may do so with the exit code of a success."""
+        if not self.results.problems:
+            self.results.failures.append(excinfo.value)
+
+    def pytest_runtest_makereport(self, call: "CallInfo[None]") -> Generator[None, Any, None]:
+        raised = call.excinfo  # pytest replaces the SkipTest of a function
+        outcome = yield
+        report = outcome.get_result()
+        raised = raised or call.excinfo  # and adds the exceptions of a TestCase
+        if raised is None:
+            self.results.num_passed += report.passed and call.when == "call"
+        elif report.failed and call.when == "setup" and is_from_pytest(raised.value):
+            self.results.problems.append(setup_problem(raised.value))
+        elif report.failed or is_skip(raised.value):  # not a failure that the script expects
+            self.results.add_exception(raised.value)
+
+
+def is_from_pytest(error: BaseException) -> bool:
+    return not has_frame(error, SCRIPT_FILE) and not has_frame(error, PROGRAM_FILE)
+
+
+def setup_problem(error: BaseException) -> str:
+    """Why pytest cannot give a test its arguments."""
+    from pytest import FixtureLookupError
+
+    if isinstance(error, FixtureLookupError):
+        return f"pytest finds no fixture {error.argname!r}"
+    return f"{type(error).__name__}: {error}"
