@@ -59,6 +59,7 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
     """The [N] unweighted scores of each part whose weight is not 0; none for a single part.
 
     Other columns of `rollouts.parts` are values that a part only logs, such as a judge's tokens.
+    A part of a mixture counts even if its source has no responses in these rollouts.
 
     Args:
         part_weights: empty without a data module; then all columns count equally.
@@ -70,7 +71,8 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
         weight = part_weights.get(name, 1.0)
         if is_part and weight != 0:
             scores[name] = counted_scores(rollouts.parts, name, weight)
-    return scores
+    weighted = {name for name, weight in part_weights.items() if weight != 0}
+    return scores if len(weighted | scores.keys()) > 1 else {}
 
 
 def decoupled_advantages(

@@ -177,3 +177,14 @@ def test_gdpo_does_not_train_on_values_that_a_part_only_logs(names, logged):
     rollouts.parts = {**rollouts.parts, logged: torch.arange(8.0)}
     assert expected.any()
     assert algo.compute_advantages(rollouts).tolist() == expected.tolist()
+
+
+@pytest.mark.parametrize("logged", ["judge/tokens", "accuracy"])
+def test_gdpo_with_one_weighted_part_equals_grpo(logged, caplog):
+    algo = build("gdpo", max_logprob_gap=1e9, scale_by_std=False)
+    algo.part_weights = {"judge": 1.0} | ({logged: 0.0} if logged == "accuracy" else {})
+    rollouts = judged(recorded_rollouts((4,)), [1.0, 0.0, 0.0, 0.0])
+    rollouts.parts = {"judge": rollouts.rewards, logged: torch.arange(4.0)}
+    algo.shape_rewards(rollouts)
+    assert algo.compute_advantages(rollouts).tolist() == [0.75, -0.25, -0.25, -0.25]
+    assert not caplog.messages
