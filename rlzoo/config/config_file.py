@@ -4,7 +4,7 @@ import argparse
 import io
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -88,7 +88,7 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
     known, others = parser.parse_known_args(arguments)
     for file in reversed(known.config):
         others = with_file(file, others)
-    return [*expand_rewards(others)]
+    return expand_rewards(others)
 
 
 def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
@@ -111,15 +111,21 @@ def group_of(key: str) -> str:
     return TEMPLATE if is_template else path.partition("/")[0]
 
 
-def expand_rewards(overrides: Iterable[str]) -> Iterator[str]:
+def expand_rewards(overrides: Iterable[str]) -> list[str]:
+    """Overrides with single ones for `reward=[NAME,NAME]`. These come first, so that other settings
+    of the reward take precedence wherever they stand, as they do over a file of conf/reward."""
+    defaults = []
+    others = []
     for override in overrides:
         key, _, value = override.partition("=")
         names = value.strip("'\"")
         if key.lstrip("+") != "reward" or not names.startswith("["):
-            yield override
+            others.append(override)
             continue
-        for setting, value in sum_rewards(yaml.safe_load(names)).items():
-            yield f"{'++' if '.' in setting else ''}{setting}={text(value)}"
+        settings = sum_rewards(yaml.safe_load(names))
+        others.append(f"reward={text(settings.pop('reward'))}")
+        defaults += [f"++{setting}={text(x)}" for setting, x in settings.items()]
+    return [*defaults, *others]
 
 
 def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str, Any]:
@@ -135,7 +141,7 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
         nodes, verdict = part_nodes(reward, f"reward_{i}")
         for key, node in nodes.items():
             name = key if key not in parts else f"{key}_{i}"
-            parts[name] = node
+            parts[name] = node if node or name == key else verifier_node()
             if verdict in (key, ""):
                 functions[name] = function_of(node or {"_target_": VERIFIER})
             if key == verdict:
@@ -145,6 +151,12 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
     if "accuracy" not in parts:
         settings["reward.parts.accuracy"] = None
     return settings | {f"reward.parts.{name}": node for name, node in parts.items() if node}
+
+
+def verifier_node() -> dict[str, Any]:
+    """The part of `reward=math`, for a sum in which another part has its name."""
+    node: dict[str, Any] = to_container(compose_node("reward", "math"), resolve=False)
+    return dict(node["parts"]["accuracy"])
 
 
 def function_of(node: Mapping[str, Any]) -> Any:

@@ -143,6 +143,21 @@ def test_explicit_verdict_has_precedence():
     assert "if reward.parts.format_reward gives" in describe_verdict(reward)
 
 
+def test_settings_before_a_list_of_rewards_apply():
+    settings = ["reward.verdict=boxed", "++reward.parts.overlong.weight=0.5"]
+    cfg = compose_config(expand_config_file([*settings, "reward=[dapo,boxed]"]), "train")
+    assert cfg.reward.verdict == "boxed"
+    assert cfg.reward.parts.overlong.weight == 0.5
+
+
+@pytest.mark.quick("hashes")
+@pytest.mark.parametrize("first", ["hashes", "dapo", "math"])
+def test_math_after_a_reward_with_accuracy_is_a_part(first):
+    cfg = compose_config(expand_config_file([f"reward=[{first},math]"]), "train")
+    assert {*cfg.reward.verdict} <= {*cfg.reward.parts}
+    assert cfg.reward.parts.accuracy_1 == compose_config([], "train").reward.parts.accuracy
+
+
 def test_log_names_the_deciding_part_and_the_setting():
     message = describe_verdict(as_reward([format_reward, check_answer, check_numbers]))
     assert message == (
