@@ -12,14 +12,16 @@ from rlzoo.types.prompts import get_cell
 BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")  # as in Jinja, or in Python
 NAME = re.compile(r"[^\W\d][\w.-]*")
 SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")  # info[topic] and info['topic']
-# What stands before an argument in LaTeX: \boxed{N}, \frac{a}{b}, x^{n}
-LATEX = re.compile(r"(?:\\[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
+# What stands before an argument in LaTeX: \boxed{N}, \frac{a}{b}, x^{n}. \n, \r and \t are no
+# commands, but white space that a shell or YAML has left as typed.
+LATEX = re.compile(r"(?:\\(?![nrt]\b)[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
 ABSENT = object()
 
 
 def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str) -> str:
     """A template with the value of a field or of a column for each `{NAME}` or `{{ NAME }}`.
-    Braces in the values, in JSON and in LaTeX stay.
+    Braces in the values, in JSON and in LaTeX stay. An argument in LaTeX is filled only if it names
+    a field.
 
     Args:
         setting: that has the template, for the error.
@@ -30,9 +32,11 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
 
     def value(braces: re.Match[str]) -> str:
         name = braces[1] or braces[2]
+        latex = LATEX.search(template[: braces.start()])
         if name in fields:
-            return fields[name]
-        if LATEX.search(template[: braces.start()]):
+            is_argument = latex is not None and latex[0] != "_"  # which is emphasis in Markdown
+            return f"{{{fields[name]}}}" if is_argument else fields[name]
+        if latex:
             return braces[0]
         cell = get_cell(prompt.row, name, ABSENT)
         if cell is ABSENT and name.partition("[")[0] in prompt.row:

@@ -259,6 +259,8 @@ def with_row(**row) -> Prompt:
             r"\boxed{N} \frac{a}{level} x^{n} \boxed{{answer}}",
             r"\boxed{N} \frac{a}{level} x^{n} \boxed{7}",
         ),
+        (r"\boxed{answer} \frac{1}{answer} 2^{answer}", r"\boxed{7} \frac{1}{7} 2^{7}"),
+        (r"\n{answer}\n{level} _{answer}_ \nu{level}", r"\n7\n3 _7_ \nu{level}"),
         ('{"score": 1} {0, 1} { other }', '{"score": 1} {0, 1} { other }'),
     ],
 )
