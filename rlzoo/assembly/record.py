@@ -139,7 +139,8 @@ def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:
 def describe_algorithm(algo: Algorithm) -> dict[str, Any]:
     """The node of an algorithm that a program has constructed."""
     arguments = algorithm_arguments(algo)
-    arguments["optimizer"] = algo.optimizer_factory
+    optimizer = algo.optimizer_factory
+    arguments["optimizer"] = partial(optimizer) if isinstance(optimizer, type) else optimizer
     arguments["scheduler"] = algo.scheduler_factory
     node = describe_object(type(algo), arguments)
     if algo.lr_choice.configured == "auto" and "optimizer" in node:

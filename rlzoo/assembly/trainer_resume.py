@@ -1,39 +1,96 @@
 """Compares the settings of a program that resumes in a Trainer with those in its checkpoint."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 from lightning import Trainer
 
+from rlzoo.assembly.dependencies import (
+    DEPENDENCIES,
+    Dependencies,
+    code_digests,
+    code_warnings,
+    describe_other_weights,
+    difference_warnings,
+    has_other_weights,
+    model_warnings,
+    saved_dependencies,
+)
 from rlzoo.assembly.protocols import Algorithm
-from rlzoo.assembly.record import class_name, describe_algorithm, recorded_lr
+from rlzoo.assembly.record import algorithm_arguments, class_name, describe_algorithm, recorded_lr
+from rlzoo.assembly.reward_record import describe_reward, with_instances
 from rlzoo.compatibility.checkpoints import settings_from_hyperparameters
 from rlzoo.compatibility.defaults import released_lr
-from rlzoo.config.changes import changed_settings, describe_changes
+from rlzoo.config.changes import changed_values, describe_changes, with_fixed_arguments
+from rlzoo.config.omitted import fill_omitted
+from rlzoo.config.source_nodes import MIXTURE, REWARDS
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import run_state
+from rlzoo.models.weight_digests import weight_digests
+from rlzoo.rewards.by_source import RewardBySource
 
 log = logging.getLogger(__name__)
 
 SETTINGS = "rlzoo_settings"  # key of a Trainer's checkpoint
-GROUPS = ("algo", "sampler", "datamodule", "reward")  # of the record; others are compared as built
+GROUPS = ("sampler", "datamodule")  # of the record that are compared as they are
+REWARD_GROUPS = ("reward", REWARDS)
 
 
-def trainer_record(trainer: Trainer) -> dict[str, Any]:
-    """The settings of a Trainer's run that a resume compares."""
+def initial_record(trainer: Trainer) -> dict[str, Any]:
+    """The part of a Trainer's record that is taken at the start: during the run, files may be
+    edited and the objects of a reward may change."""
     data = vars(trainer)["datamodule"]
-    resolved = getattr(data, "resolved", None)
-    settings = {} if resolved is None else resolved.record.to_dict()
-    record = {name: settings[name] for name in GROUPS if name in settings}
+    settings = data_settings(data)
+    reward = getattr(data, "reward", None)
+    record = {name: with_instances(settings[name]) for name in REWARD_GROUPS if settings.get(name)}
+    if "reward" not in record and reward is not None:  # the program has built it
+        default = reward.rewards[None] if isinstance(reward, RewardBySource) else reward
+        record["reward"] = describe_reward(default)
+    source = cast(Algorithm, trainer.lightning_module).policy_source
+    has_files = source.loads_by_name and source.options.get("init_from") is None
+    record[DEPENDENCIES] = Dependencies(
+        model=source.name,
+        weights=weight_digests(source.find_path()) if has_files else None,
+        code=code_digests(reward),
+    )
+    return record
+
+
+def trainer_record(trainer: Trainer, initial: Mapping[str, Any]) -> dict[str, Any]:
+    """The settings of a Trainer's run that a resume compares.
+
+    Args:
+        initial: see `initial_record`.
+    """
+    data = vars(trainer)["datamodule"]
+    settings = data_settings(data)
+    record = {name: settings[name] for name in GROUPS if name in settings} | dict(initial)
     if "sampler" in record:
         record["sampler"] |= getattr(data, "released_defaults", None) or {}
+    if settings.get("environment") or getattr(data, "environment", None) is None:  # not a built one
+        record["environment"] = settings.get("environment")
+    if settings.get("data"):
+        record["data"] = source_weights(settings["data"])
     record["algo"] = describe_algorithm(cast(Algorithm, trainer.lightning_module))
     record["trainer"] = {
         "precision": str(trainer.precision),
         "gradient_clip_val": trainer.gradient_clip_val,
     }
     return record
+
+
+def data_settings(data: Any) -> dict[str, Any]:
+    """The settings that a data module has built its parts from; empty if it got them all."""
+    resolved = getattr(data, "resolved", None)
+    return {} if resolved is None else resolved.record.to_dict()
+
+
+def source_weights(data: Mapping[str, Any]) -> dict[str, Any]:
+    """The keys of the node `data` that the fingerprint of the prompts does not cover."""
+    if data["_target_"] == MIXTURE:
+        return {"sources": {key: {"weight": x["weight"]} for key, x in data["sources"].items()}}
+    return {name: data[name] for name in ("_target_", "weights") if name in data}
 
 
 def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
@@ -54,28 +111,77 @@ def keep_released_lr(algo: Algorithm, checkpoint: dict[str, Any]) -> None:
         algo.lr_choice.fix(lr)
 
 
-def check_trainer_resume(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-    """Warns of changed settings that take effect.
+def check_trainer_resume(
+    trainer: Trainer, checkpoint: dict[str, Any], initial: Mapping[str, Any]
+) -> None:
+    """Warns of changes that take effect.
+
+    Args:
+        initial: see `initial_record`.
 
     Raises:
         UserError: a changed setting would be overwritten by the checkpoint, or contradicts it.
     """
-    before = by_class_names(saved_settings(checkpoint))
-    changed = changed_settings(before, by_class_names(trainer_record(trainer)))
-    texts = describe_changes(changed, vars(trainer)["datamodule"])
+    algo = cast(Algorithm, trainer.lightning_module)
+    record = trainer_record(trainer, initial)
+    texts = describe_changes(changes_since(checkpoint, record, algo), vars(trainer)["datamodule"])
     if refused := texts["fixed"] + texts["optimizer"]:
         lines = "".join(f"\n  {text}" for text in refused)
-        algorithm = type(trainer.lightning_module).__name__
+        algorithm = type(algo).__name__
         raise UserError(
             f"The run of {trainer.ckpt_path} cannot be resumed, because these settings have"
             f" changed:{lines}\nUse the values on the left, or start a new fit from the weights"
             f" alone, without ckpt_path: {algorithm}.load_from_checkpoint(FILE, lr=...)."
         )
-    if texts["weights"] and trainer.is_global_zero:
-        log.warning(
-            f"Resumed with {', '.join(texts['weights'])}: the run differs from an uninterrupted"
-            " one."
-        )
+    if trainer.is_global_zero:
+        for message in change_warnings(checkpoint, texts["weights"], record[DEPENDENCIES]):
+            log.warning(message)
+
+
+def changes_since(
+    checkpoint: dict[str, Any], record: Mapping[str, Any], algo: Algorithm
+) -> dict[str, tuple[Any, Any]]:
+    """`changed_settings` if either the checkpoint or this run is of a Trainer.
+
+    Args:
+        record: of this run, whose node `algo` is from `describe_algorithm`.
+    """
+    before = as_in_trainer(saved_settings(checkpoint), algo)
+    before.pop(DEPENDENCIES, None)
+    before, after = fill_omitted(before, record)
+    return changed_values(by_class_names(before), by_class_names(after))
+
+
+def change_warnings(
+    checkpoint: dict[str, Any], changes: Sequence[str], dependencies: Dependencies
+) -> list[str]:
+    """The warnings for changed settings that take effect, and for changed dependencies."""
+    record = checkpoint.get(SETTINGS) or run_state(checkpoint)["record"] or {}
+    saved = saved_dependencies(record, checkpoint)
+    if has_other_weights(saved, dependencies):
+        changes = [*changes, describe_other_weights(saved, dependencies)]
+    warnings = code_warnings(saved, dependencies) + model_warnings(saved, dependencies)
+    return warnings + difference_warnings(changes)
+
+
+def as_in_trainer(record: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
+    """A saved record in the form of `trainer_record`.
+
+    `rlzoo run` has no nodes for an optimizer and a schedule that it leaves to the class, and then
+    has the learning rate as an argument of the algorithm.
+    """
+    converted = with_fixed_arguments(record)
+    if converted.get("reward") is None:  # released versions did not describe a built one
+        converted.pop("reward", None)
+    node = converted["algo"]
+    arguments = algorithm_arguments(algo)
+    for name in ("optimizer", "scheduler"):
+        if name in node and node[name] == arguments[name]:
+            del node[name]
+    optimizer = node.get("optimizer", {})
+    if node.get("lr") and optimizer is not None and "lr" not in describe_algorithm(algo):
+        node["optimizer"] = {"lr": node["lr"], **optimizer}
+    return converted
 
 
 def by_class_names(node: Mapping[str, Any]) -> dict[str, Any]:
@@ -83,4 +189,14 @@ def by_class_names(node: Mapping[str, Any]) -> dict[str, Any]:
     named = {key: by_class_names(x) if isinstance(x, Mapping) else x for key, x in node.items()}
     if "_target_" in node:
         named["_target_"] = class_name(node)
+    if isinstance(environment := named.get("environment"), dict):
+        for key in environment.keys() & {"target", "tools"}:
+            environment[key] = without_modules(environment[key])
     return named
+
+
+def without_modules(paths: Any) -> Any:
+    """The last name of an import path, or of each one in a list."""
+    if isinstance(paths, list):
+        return [without_modules(path) for path in paths]
+    return paths.rpartition(".")[2] if isinstance(paths, str) else paths

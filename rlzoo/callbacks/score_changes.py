@@ -5,8 +5,9 @@ from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
 from rlzoo.config.changes import change_rule
+from rlzoo.config.omitted import fill_omitted
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
-from rlzoo.values import leaves
+from rlzoo.values import leaves, value_at
 
 SCORE_SETTINGS = (  # prefixes of the settings that a score depends on
     "reward.",
@@ -61,13 +62,22 @@ def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> dict[str
 
 
 def changed_keys(before: dict[str, Any], now: dict[str, Any], only_verdicts: bool) -> list[str]:
-    """Keys with different values. A key that only one side has counts if it names a class; other
-    such keys come from another version of rlzoo."""
-    old = comparable_values(normalize_rewards(before, only_verdicts))
-    new = comparable_values(normalize_rewards(now, only_verdicts))
+    """Keys with different values. A key that one side lacks even after `fill_omitted` counts if it
+    names a class; other such keys come from another version of rlzoo."""
+    before, now = fill_omitted(before, now)
+    before = normalize_rewards(before, only_verdicts)
+    now = normalize_rewards(now, only_verdicts)
+    old = comparable_values(before)
+    new = comparable_values(now)
     changed = {key for key in old.keys() & new.keys() if old[key] != new[key]}
     classes = {key for key in old.keys() ^ new.keys() if key.endswith("._target_")}
-    return sorted(changed | classes)
+    mappings = {key for key in old.keys() - new.keys() if is_plain_mapping(value_at(now, key))}
+    mappings |= {key for key in new.keys() - old.keys() if is_plain_mapping(value_at(before, key))}
+    return sorted(changed | classes | mappings)
+
+
+def is_plain_mapping(value: Any) -> bool:
+    return isinstance(value, Mapping) and "_target_" not in value
 
 
 def normalize_rewards(node: Any, only_verdicts: bool) -> Any:

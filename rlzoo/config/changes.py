@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from rlzoo.compatibility import present_name
+from rlzoo.config.omitted import fill_omitted
 from rlzoo.values import leaves, value_at
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts. A data
@@ -35,7 +36,7 @@ RULES = (
     ("free", "reward*.seconds_per_answer|reward*.memory_mb|reward*.recycle_after|reward*.seconds"),
     ("free", "reward.on_verifier_trouble|reward.max_unverifiable|reward*.seconds_per_program"),
     ("free", "reward*.address|reward*.cache|reward*.concurrency|reward*.timeout|reward*.api_key_*"),
-    ("free", "reward*.max_requests|reward*.max_tokens"),
+    ("free", "reward*.max_requests|reward*.max_tokens|environment.processes"),
     # Compared once they are built.
     ("free", "engine*|strategy._target_|strategy.stage|strategy.timeout"),
 )
@@ -103,11 +104,21 @@ def changed_settings(
 ) -> dict[str, tuple[Any, Any]]:
     """Old and new values of the keys that differ between the records of two runs.
 
-    A key that only one record has counts if an override of the command line names it. Otherwise
-    only the version of rlzoo differs, or one record is of a Trainer.
+    A key that only one record has counts if `fill_omitted` knows what its absence stands for, or if
+    an override of the command line names it. Otherwise only the version of rlzoo differs, or one
+    record is of a Trainer.
     """
-    before = with_fixed_arguments(before)
-    after = with_fixed_arguments(after)
+    before, after = fill_omitted(with_fixed_arguments(before), with_fixed_arguments(after))
+    return changed_values(before, after, old_overrides, overrides)
+
+
+def changed_values(
+    before: Mapping[str, Any],
+    after: Mapping[str, Any],
+    old_overrides: Sequence[str] = (),
+    overrides: Sequence[str] = (),
+) -> dict[str, tuple[Any, Any]]:
+    """`changed_settings` of records that are filled already."""
     both = (old_overrides, overrides)
     old_deleted, deleted = ([x for x in each if x.startswith("~")] for each in both)
     changed = {}

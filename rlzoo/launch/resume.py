@@ -9,12 +9,27 @@ from typing import Any
 
 from omegaconf import DictConfig
 
+from rlzoo.assembly.dependencies import (
+    DEPENDENCIES,
+    Dependencies,
+    code_digests,
+    code_warnings,
+    describe_other_weights,
+    has_other_weights,
+    model_warnings,
+    object_warnings,
+    saved_dependencies,
+)
 from rlzoo.assembly.given import Given
 from rlzoo.assembly.memory import describe_workload
+from rlzoo.assembly.record import describe_algorithm
 from rlzoo.assembly.resolve import Resolved
+from rlzoo.assembly.reward_record import with_instances
+from rlzoo.assembly.trainer_resume import SETTINGS, change_warnings, changes_since
 from rlzoo.config.changes import changed_settings, describe_changes, refusal, without_followers
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
+from rlzoo.config.source_nodes import REWARDS
 from rlzoo.data.rollout_files import hash_file, rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -31,6 +46,7 @@ from rlzoo.models.checkpoints import (
 from rlzoo.models.defaults import DECLARED
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.lora import check_same_lora
+from rlzoo.models.weight_digests import weight_digests
 from rlzoo.targets import target_of
 
 log = logging.getLogger(__name__)
@@ -57,7 +73,11 @@ def check_resume(resolved: Resolved, checkpoint: Path, state: dict[str, Any], ex
     check_same_lora(options.get("lora"), checkpoint, state.get("lora"))
     if exact:
         check_strategy(cfg, checkpoint, saved)
-    for message in check_changes(cfg, checkpoint, state, exact, resolved.record.to_dict()):
+    if SETTINGS in state:
+        warnings = check_trainer_changes(resolved, checkpoint, state, exact)
+    else:
+        warnings = check_changes(cfg, checkpoint, state, exact, resolved.record.to_dict())
+    for message in warnings:
         log.warning(message)
 
 
@@ -96,11 +116,24 @@ def strategy_kind(cfg: DictConfig) -> str:
 
 
 def checkpoint_record(config: dict[str, Any]) -> dict[str, Any]:
-    """The configuration and the model's fingerprint, for checkpoints."""
+    """The configuration and the fingerprints of model and reward, for checkpoints."""
     return {
         "config": config,
         "overrides": overrides_given(),
         "model": model_fingerprint(config["model"]["path"]),
+        DEPENDENCIES: find_dependencies(config),
+    }
+
+
+def find_dependencies(config: dict[str, Any]) -> Dependencies:
+    path = config["model"]["path"]
+    is_loaded = config.get("init_from") is None  # else the weights at `path` are not downloaded
+    rewards = {name: config.get(name) for name in ("reward", REWARDS)}
+    return {
+        "model": path,
+        "weights": weight_digests(path) if is_loaded else None,
+        "code": code_digests(rewards),
+        "rewards": with_instances(rewards),
     }
 
 
@@ -145,7 +178,8 @@ def check_changes(
         record: of this run; None: its configuration alone.
 
     Returns:
-        A warning if changes affect rounding.
+        Warnings for changes that affect rounding, for edited rewards, and for a model that may be
+        another one.
 
     Raises:
         UserError: settings differ that may not change; the message lists them.
@@ -158,13 +192,36 @@ def check_changes(
     changed = without_followers(changed, to_container(cfg, resolve=False))
     texts = describe_changes(changed, target_of(cfg.datamodule))
     model = model_fingerprint(cfg.model.path)
-    if model and before["model"] and model != before["model"]:
+    are_folders = bool(model and before["model"])
+    old = saved_dependencies(before, state)
+    new = find_dependencies(after)
+    if are_folders and model != before["model"]:
         texts["fixed"].append(f"the weights or config.json at model.path={cfg.model.path}")
+    elif has_other_weights(old, new):
+        texts["fixed"].append(describe_other_weights(old, new))
     if message := refusal(texts, checkpoint, exact):
         raise UserError(message)
-    if not texts["rounding"] or not exact:
-        return []
-    return [f"Resumed with {', '.join(texts['rounding'])}: results are the same up to rounding."]
+    warnings = code_warnings(old, new) + object_warnings(old, new)
+    if not are_folders:
+        warnings += model_warnings(old, new)
+    if texts["rounding"] and exact:
+        changes = ", ".join(texts["rounding"])
+        warnings.append(f"Resumed with {changes}: results are the same up to rounding.")
+    return warnings
+
+
+def check_trainer_changes(
+    resolved: Resolved, checkpoint: Path, state: dict[str, Any], exact: bool
+) -> list[str]:
+    """`check_changes` for the checkpoint of a Trainer. As there, changes that take effect are only
+    warned of: a program may describe the same reward or tools in another way."""
+    config = resolved.record.to_dict()
+    record = config | {"algo": describe_algorithm(resolved.algo)}
+    changed = changes_since(state, record, resolved.algo)
+    texts = describe_changes(changed, target_of(config["datamodule"]))
+    if message := refusal(texts | {"weights": []}, checkpoint, exact):
+        raise UserError(message)
+    return change_warnings(state, texts["weights"], find_dependencies(config))
 
 
 def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:

@@ -503,3 +503,4 @@
 - [the tokens of an image attend causally in Gemma, ImagePass.__call__, "arguments[token_types_name(self.model)] = self.is_image.long()", "arguments[token_types_name(self.model)] = 0 * self.is_image.long()", tests/vision/test_image_families.py -k "pixels and gemma3"]
 - [deepstack features are dropped, join_features, "[x.to(device) for x in layer]", "[0 * x.to(device) for x in layer]", tests/vision/test_image_families.py -k "pixels and qwen3_vl-"]
 - [a sampled placeholder is read as padding, ImagePass.__call__, "inputs[0][self.is_image][0]", "inputs[0]", tests/vision/test_image_families.py -k sampled_placeholder]
+- [a resume accepts an added part of the reward, fill_node, dict.fromkeys(omitted), "{}", tests/launch/test_resume_dependencies.py -k one_sided]

@@ -1,0 +1,74 @@
+"""Recognizes the weights of a model directory or hub model, however they are stored.
+
+A copy that `save_pretrained` has written may have other files, tensor names and dtypes, and lack
+buffers and tied weights. So only the first values of each tensor count, as bfloat16.
+"""
+
+import hashlib
+import json
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import torch
+from safetensors import safe_open
+from torch import Tensor
+
+from rlzoo.errors import UserError
+from rlzoo.models.loading import explain_errors, model_file
+from rlzoo.models.paths import model_directory
+
+FILE_NAMES = ("model.safetensors", "pytorch_model.bin")  # in the order that transformers prefers
+NUM_VALUES = 4096  # of each tensor; fine-tuning may leave most values in bfloat16 as they are
+
+
+def weight_digests(path: str) -> list[str] | None:
+    """A digest of each different tensor. A hub model is downloaded, as for loading it.
+
+    Returns:
+        None if the files cannot be read. If that matters, loading the model reports it.
+    """
+    try:
+        return explain_errors(path, lambda: read_digests(path)) or None
+    except UserError:
+        return None
+
+
+def read_digests(path: str) -> list[str]:
+    files = weight_files(model_directory(path))
+    return sorted({tensor_digest(tensor) for file in files for tensor in leading_rows(file)})
+
+
+def are_same_weights(digests: Collection[str], others: Collection[str]) -> bool:
+    """Whether two results of `weight_digests` are of one model; either may have more tensors."""
+    return {*digests} <= {*others} or {*others} <= {*digests}
+
+
+def weight_files(directory: str) -> list[Path]:
+    """The files that transformers loads."""
+    for name in FILE_NAMES:
+        if file := model_file(directory, name):
+            return [file]
+        if index := model_file(directory, f"{name}.index.json"):
+            names = {*json.loads(index.read_bytes())["weight_map"].values()}
+            shards = [model_file(directory, shard) for shard in sorted(names)]
+            return [shard for shard in shards if shard is not None]
+    return []
+
+
+def leading_rows(file: Path) -> Iterator[Tensor]:
+    """Each tensor of a file that is no scalar, or as many of its first rows as a digest needs."""
+    if file.suffix == ".bin":
+        tensors = torch.load(file, map_location="cpu", weights_only=True, mmap=True)
+        yield from (x for x in tensors.values() if isinstance(x, Tensor) and x.dim())
+        return
+    with safe_open(file, framework="pt") as stored:
+        for name in stored.keys():  # noqa: SIM118, it is no dict
+            tensor = stored.get_slice(name)
+            shape = torch.Size(tensor.get_shape())
+            if shape and shape.numel():
+                yield tensor[: min(shape[0], NUM_VALUES // shape[1:].numel() + 1)]
+
+
+def tensor_digest(tensor: Tensor) -> str:
+    values = tensor.detach().flatten()[:NUM_VALUES].bfloat16().float()
+    return hashlib.blake2b(values.numpy().tobytes(), digest_size=6).hexdigest()
