@@ -18,11 +18,19 @@ from rlzoo.models.paths import TINY
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.parts import boxed
 from rlzoo.rewards.weighted import WeightedReward
-from tests.assembly.test_record import DATA, ONE_STEP, Penalized
 from tests.helpers import warm
 from tests.lightning_table.programs import checksum, make_trainer
 
 pytestmark = pytest.mark.slow
+DATA = {  # one rollout step in an epoch
+    **{"num_train": 12, "num_val": 2, "max_response_tokens": 8, "engine": "transformers"},
+    **{"prompts_per_epoch": 4, "responses_per_prompt": 2, "responses_per_step": 8},
+}
+
+
+class Penalized(GRPO):
+    def __init__(self, *args, strength: float = 0.25, **kwargs):
+        super().__init__(*args, **kwargs)
 
 
 @dataclass
@@ -57,7 +65,7 @@ def fit(folder, *callbacks, ckpt_path=None, model="tiny", optimizer=None, **sett
         folder, *callbacks, max_epochs=epochs, limit_val_batches=0, enable_checkpointing=saves
     )
     algo = settings.pop("algo", Penalized)(model, optimizer, lr=settings.pop("lr", 1e-4))
-    data = RolloutDataModule(**DATA | ONE_STEP | settings)
+    data = RolloutDataModule(**DATA | settings)
     with warm.process_kept():
         trainer.fit(algo, datamodule=data, ckpt_path=ckpt_path)
     return trainer
@@ -155,7 +163,7 @@ def test_weights_of_sources_and_tool_settings_are_named(resume, tmp_path):
 
 def command(algo, *overrides):
     """The overrides for the run of `fit`."""
-    sizes = [f"{name}={value}" for name, value in (DATA | ONE_STEP).items()]
+    sizes = [f"{name}={value}" for name, value in DATA.items()]
     name = "grpo" if algo is GRPO else f"{algo.__module__}.{algo.__name__}"
     others = ("sampler=uniform", "report=false", "trainer.gradient_clip_val=null")
     return (f"algo={name}", *sizes, *others, *overrides)

@@ -7,6 +7,7 @@ import shutil
 from functools import partial
 from pathlib import Path
 
+import hydra
 import pytest
 import torch
 from omegaconf import OmegaConf
@@ -18,6 +19,7 @@ from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.config import local
 from rlzoo.config.changes import change_rule, changed_settings
 from rlzoo.config.choices import option_names
+from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.launch.resume import check_changes, checkpoint_record
 from rlzoo.logs.loggers import RESTARTED
@@ -26,7 +28,6 @@ from rlzoo.models.paths import TINY
 from rlzoo.models.weight_digests import are_same_weights, weight_digests
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.values import value_at
-from tests.launch.test_resume_changes import compose
 
 PARTS = "rlzoo.rewards.parts"
 CONFIG = {
@@ -102,11 +103,17 @@ def resume(state: dict, config: dict, exact: bool = True) -> list[str]:
     return check_changes(OmegaConf.create(config), Path("step_000001.ckpt"), state, exact)
 
 
+def compose(overrides) -> dict:
+    with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
+        cfg = hydra.compose("train", ["run_dir=somewhere", *overrides])
+    return OmegaConf.to_container(cfg, resolve=True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("group", ["reward", "environment"])
 def test_every_other_choice_of_a_group_is_a_change(group):
     choices = [(), *([f"{group}={name}"] for name in option_names(group) if name != "math")]
-    configs = [OmegaConf.to_container(compose(*x), resolve=True) for x in choices]
+    configs = [compose(x) for x in choices]
     for before, after in itertools.product(configs, repeat=2):
         rules = {change_rule(key, None) for key in changed_settings(before, after)}
         assert rules - {"free"} == (set() if before is after else {"weights"})
