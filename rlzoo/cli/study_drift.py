@@ -60,7 +60,7 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     Those of the final policy are means over the tokens of a response to each of 256 validation
     prompts. The KL divergence is the mean log-ratio of the sampled tokens (k1). Those after earlier
     steps are estimated from all training rollouts of the next step; their entropy is the mean of
-    -log pi. A supervised run has no rollouts, and so only final values.
+    -log pi. Steps without a rollout file, as all of a supervised run, have no values.
     """
     transformers.utils.logging.disable_progress_bar()
     config = OmegaConf.create(latest_settings(run_dir))
@@ -76,6 +76,8 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     along = {}
     for step in read_run(run_dir).history().steps[:-1]:
         file = run_dir / "rollouts" / f"step_{step:06d}.parquet"
+        if not file.exists():  # see `rollouts_every`; a branch lacks those of its trunk
+            continue
         rows = read_rollouts(file, step, model=config.model.path).rows()
         if not rows:  # with partial rollouts, no group may have ended
             continue

@@ -366,6 +366,15 @@ def test_drift_is_of_the_prompts_and_responses_that_the_run_has(tmp_path, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("every", "steps"), [(0, []), (2, ["1"])])
+def test_drift_leaves_out_steps_without_a_rollout_file(tmp_path, every, steps):
+    run = number_run.train(tmp_path / "run", **{"callbacks.rollout_log.rollouts_every": every})
+    drift = study_drift.read_drift(run)
+    assert [*drift["along"]] == steps
+    assert read_result(run, ("A",)).totals["entropy"] == drift["final"]["entropy"] > 0
+
+
+@pytest.mark.slow
 def test_a_supervised_run_has_a_final_drift(tmp_path):
     """Its chats have no reference answers, and its settings none for sampling."""
     rows = [
