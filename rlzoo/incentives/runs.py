@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import yaml
@@ -25,16 +25,13 @@ from rlzoo.incentives.analysis import (
 from rlzoo.incentives.behaviours import Behaviour, Pattern, printable
 from rlzoo.incentives.files import RunSample, read_sample, step_files
 from rlzoo.incentives.sample import WHOLE, Group, Response
+from rlzoo.logs.part_settings import PartSetting, part_settings
 from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.logs.scores import AGENT
+from rlzoo.values import leaves, value_at
 
 MAX_SHOWN = 400  # characters of a response on the terminal
 IN_PROGRAM = "rlzoo.config.local."  # begins the `_target_` of an object that only its program has
-
-
-class PartSetting(NamedTuple):
-    key: str  # of its node
-    weight: float
 
 
 @dataclass(frozen=True, repr=False)
@@ -100,13 +97,13 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
         raise UserError(f"The pattern must be a text or a function, got {pattern!r:.60}.")
     run_dir = Path(location).expanduser()
     settings = read_settings(run_dir)
-    sample = read_sample(run_dir, (settings.get("reward") or {}).get("truncated") == "drop")
+    sample = read_sample(run_dir, value_at(settings, "reward.truncated") == "drop")
     if not sample.groups:
         raise UserError(
             f"{run_dir}/rollouts has no prompt with two scored responses to compare."
             + (unreadable_files(sample) or " Train with responses_per_prompt=2 or more.")
         )
-    parts = part_settings(settings)
+    parts = read_parts(settings)
     weights = part_weights(sample.groups, parts)
     analysis = Analysis(sample.groups, weights)
     if pattern is None:
@@ -136,23 +133,18 @@ def read_settings(run_dir: Path) -> dict[str, Any]:
         return {}
     try:
         settings = latest_settings(run_dir) or {}
-        part_settings(settings)
+        read_parts(settings)
     except (OSError, ValueError, TypeError, AttributeError, yaml.YAMLError) as error:
         raise UserError(f"The settings of {run_dir} cannot be read: {one_line(error)}") from error
     return settings
 
 
-def part_settings(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
+def read_parts(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
     """The parts that the settings list, by their names in the rollout files."""
-    rewards = {("", "reward"): settings.get("reward")}
-    for source, reward in (settings.get("reward_by_source") or {}).items():
-        rewards[f"{source}.", f"reward_by_source.{source}"] = reward
-    return {
-        f"{prefix}{name}": PartSetting(f"{key}.parts.{name}", float(node.get("weight", 1.0)))
-        for (prefix, key), reward in rewards.items()
-        for name, node in ((reward or {}).get("parts") or {}).items()
-        if node
-    }
+    if not isinstance(settings.get("reward") or {}, Mapping):
+        raise TypeError("reward is no mapping")
+    parts = part_settings(dict(leaves(settings)))
+    return {name: part._replace(weight=float(part.weight)) for name, part in parts.items()}
 
 
 def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> dict[str, float]:

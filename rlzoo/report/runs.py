@@ -23,6 +23,7 @@ from rlzoo.logs.loggers import (
     validated_ks,
 )
 from rlzoo.logs.panels import COST_COLUMNS, phase_group
+from rlzoo.logs.part_settings import PART_KEY, part_settings
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.report.comparison.results import COST_NAMES, Labels, Result
@@ -44,7 +45,6 @@ READ_BY = {  # settings whose value counts, the later one first, and the setting
 }
 IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "resume", "report", "debug")  # not compared
 SUMMARY_TOTALS = ("responses", "tokens", "updates", "seconds", "planning_share", "pilot_share")
-PART_KEY = re.compile(r"reward\.parts\.[^.]+")  # the beginning of the settings of a reward's part
 MAX_RANK_STEPS = 50  # rollout steps with seconds by rank
 
 Column = list[float | None]  # a value for each row of metrics.csv, None where a cell is empty
@@ -136,13 +136,8 @@ class Run(NamedTuple):
 
     @property
     def part_weights(self) -> dict[str, float]:
-        """The weight of each part of the reward, by the latest settings."""
-        keys = dict.fromkeys(match[0] for key in self.config if (match := PART_KEY.match(key)))
-        return {
-            key.rpartition(".")[2]: self.config.get(f"{key}.weight", 1.0)
-            for key in keys
-            if key not in self.config  # a part that was set to null
-        }
+        """The weight of each part of the run's rewards, by the latest settings."""
+        return {name: part.weight for name, part in part_settings(self.config).items()}
 
     @property
     def choices(self) -> dict[str, str]:

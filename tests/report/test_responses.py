@@ -116,3 +116,29 @@ def test_part_stands_out_where_it_pays_more_than_in_the_group(tmp_path, weight, 
     parts = [x for row in rollout_data(run)["rows"] for x in row["parts"]]
     assert [x["is_above"] for x in parts if x["name"] == "a"] == above
     assert not any(x["is_above"] for x in parts if x["name"] == "b")
+
+
+@pytest.mark.parametrize(
+    ("settings", "part", "other"),
+    [
+        ({"reward.parts.a.weight": -1.0}, "a", "agent"),
+        (
+            {"reward_by_source.code.parts.a.weight": -1.0, "reward_by_source.code.parts.b.x": 1},
+            "code.a",
+            "code.b",
+        ),
+        (
+            {"reward_by_source.s.parts.a.weight": -1.0, "data.sources.s.name": "my code"},
+            "my_code.a",
+            "my_code.agent",
+        ),
+    ],
+    ids=["beside an agent", "of a source", "of a renamed source"],
+)
+def test_penalty_stands_out_where_it_spares_a_response(tmp_path, settings, part, other):
+    scores = torch.tensor([1.0, 0.0])
+    fields = {"rewards": 3 - scores, "parts": {part: scores, other: torch.full((2,), 3.0)}}
+    run = read_run(write_episodes(tmp_path / "run", [[Call(0, "", "1")]] * 2, **fields))
+    run.config.update(settings)
+    parts = [x for row in rollout_data(run)["rows"] for x in row["parts"] if x["name"] == part]
+    assert [(x["weight"], x["is_above"]) for x in parts] == [(-1.0, False), (-1.0, True)]
