@@ -20,6 +20,7 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.errors import UserError, atomic_write
+from rlzoo.incentives.files import DROP_TRUNCATED
 from rlzoo.models.loading import limits_of
 from rlzoo.rewards.base import Verdict, is_correct
 from rlzoo.types import Prompt, Rollouts
@@ -89,7 +90,8 @@ class RolloutWriter:
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
     """Writes one row per rollout, in order. The file is complete or absent."""
-    table = rollouts_table(rollouts, tokenizer)
+    metadata = {DROP_TRUNCATED: json.dumps(bool(rollouts.drop_truncated))}
+    table = rollouts_table(rollouts, tokenizer).replace_schema_metadata(metadata)
     with atomic_write(path) as partial:
         pyarrow.parquet.write_table(table, partial)
 

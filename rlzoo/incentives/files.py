@@ -25,6 +25,7 @@ MAX_STEPS = 32  # files that are read
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
 OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by")
 PART = "reward/"  # begins the column of a part
+DROP_TRUNCATED = b"drop_truncated"  # in the metadata of a file: `Rollouts.drop_truncated` as JSON
 
 
 class RunSample(NamedTuple):
@@ -52,7 +53,8 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
     """Groups from all over a run.
 
     Args:
-        drops_truncated: whether the run has excluded truncated responses from training.
+        drops_truncated: whether the run has excluded truncated responses from training; for files
+            that do not say so themselves.
 
     Raises:
         UserError: the folder has no rollout files.
@@ -78,6 +80,9 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
     with pq.ParquetFile(path) as file:
         names = [x for x in file.schema_arrow.names if x in OPTIONAL or x.startswith(PART)]
         table = file.read([*REQUIRED, *names]).select([*REQUIRED, *names])
+        metadata = file.schema_arrow.metadata or {}
+    if DROP_TRUNCATED in metadata:
+        drops_truncated = json.loads(metadata[DROP_TRUNCATED])
     parts = [name for name in names if name.startswith(PART)]
     is_counted = np.array([x != "unverifiable" for x in table["verdict"].to_pylist()], bool)
     is_counted &= ~has_failed({name: table[name].to_numpy() for name in parts}, len(table))

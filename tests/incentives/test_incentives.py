@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 import pytest
+import torch
 
 import rlzoo
 from rlzoo.cli import why as command
@@ -27,6 +28,7 @@ from rlzoo.report.diagnosis import diagnose
 from rlzoo.report.runs import Run
 from tests.helpers.released import FIXTURES
 from tests.incentives.made_up import SHORTCUT, has_shortcut, make_groups, write_run
+from tests.report.generated import Call, write_episodes
 
 
 def bonus_incentives(groups: list[list[Response]], weight: float = 1.0):
@@ -264,6 +266,14 @@ def test_long_transcripts_stay_within_the_limit_of_tokens(tmp_path, monkeypatch)
     groups = [[x._replace(text="read " * 160) for x in group] for group in make_groups(len)]
     monkeypatch.setattr(sample, "MAX_TOKENS", 1300)  # each text counts as 100
     assert [*map(len, files.read_sample(write_run(tmp_path, groups)).groups)] == [3] * 4
+
+
+@pytest.mark.parametrize(("was_dropped", "size"), [(True, 2), (False, 3)])
+def test_sample_drops_truncated_responses_as_the_step_did(tmp_path, was_dropped, size):
+    """Whatever the settings say: a Trainer has none, and a resume may have changed them."""
+    fields = {"truncated": torch.tensor([False, True, False]), "drop_truncated": was_dropped}
+    run = write_episodes(tmp_path / "run", [[Call(0, "", "1")]] * 3, **fields)
+    assert [*map(len, files.read_sample(run, not was_dropped).groups)] == [size]
 
 
 def test_sample_stays_within_its_limits(hacked, monkeypatch):
