@@ -116,16 +116,38 @@ class PromptOrder:
         unused = (p for chunk in chunks for p in chunk.values() if p.id not in used)
         return list(itertools.islice(unused, count))
 
-    def check_available(self, expected: int, available: int) -> None:
-        """Raises a UserError if there are fewer prompts than an epoch needs."""
-        if available < expected:
+    def check_epoch_size(self, prompts_per_epoch: int) -> None:
+        """Raises a UserError if the data has fewer prompts than an epoch."""
+        available = len(self.prompts)
+        if available < prompts_per_epoch:
             raise UserError(
-                f"datamodule.prompts_per_epoch={expected}, but the data has only {available}"
-                f" training prompts. Set datamodule.prompts_per_epoch={available} and"
-                f" datamodule.responses_per_step={available * self.responses_per_prompt}, or add"
-                " data (data.max_prompts, datamodule.on_too_long and on_overlap may leave prompts"
-                " out)."
+                f"datamodule.prompts_per_epoch={prompts_per_epoch}, but the data has only"
+                f" {available} training prompts. Set {self.sizes_for(available)}, or add data"
+                " (data.max_prompts, datamodule.on_too_long and on_overlap may leave prompts out)."
             )
+
+    def check_available(self, expected: int, available: int) -> None:
+        """Raises a UserError if a whole pass has fewer prompts than an allocation needs."""
+        if available >= expected:
+            return
+        total = len(self.prompts)
+        cause = f"datamodule.max_prompt_tokens={self.max_prompt_tokens}"
+        fix = "Raise that limit"
+        if len(self.select(np.arange(total))) < min(expected, total):
+            cause = "a curriculum or another callback"
+            fix = "Add prompts that it selects, such as those of the lowest level"
+        sizes = f", or set {self.sizes_for(available)}" if available else ""
+        raise UserError(
+            f"The sampler takes {expected} prompts at once, but {cause} leaves only {available} of"
+            f" the {total} training prompts. {fix}{sizes}."
+        )
+
+    def sizes_for(self, num_prompts: int) -> str:
+        """The settings for epochs of one rollout step with this many prompts."""
+        return (
+            f"datamodule.prompts_per_epoch={num_prompts} and"
+            f" datamodule.responses_per_step={num_prompts * self.responses_per_prompt}"
+        )
 
     def state_dict(self) -> dict[str, Any]:
         indices = torch.from_numpy(self.chosen.indices)

@@ -493,7 +493,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.num_train = len(self.train_prompts)
         check_same_on_ranks(self.train_prompts, val)
         self.order = self.make_order()
-        self.order.check_available(self.prompts_per_epoch, self.num_train)
+        self.order.check_epoch_size(self.prompts_per_epoch)
         if world()[0] == 0:
             log_prompts(self.order, self.val_prompts, self.tokenizer)
 

@@ -1,5 +1,8 @@
 """Training on easy prompts first (docs/tasks.md)."""
 
+import logging
+import re
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -7,12 +10,17 @@ from lightning import Callback, LightningModule, Trainer
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.callbacks.state import Run
+from rlzoo.cluster.processes import is_first
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from rlzoo.values import ShareAbove0, Text
+
+log = logging.getLogger(__name__)
+
+NUMBER = re.compile(r"((?:^-)?\d+(?:\.\d+)?)")  # in a level; a later hyphen is no sign
 
 
 @checked
@@ -24,14 +32,21 @@ class Curriculum(Callback):
         threshold: accuracy on the prompts of the highest level, in one rollout step, at which the
             next level is added.
         column: of the data, with the level of each prompt.
+        order: the levels from easy to hard; None sorts them, texts by the numbers in them.
 
     Attributes:
         highest: index of the highest level that is trained on.
     """
 
-    def __init__(self, threshold: ShareAbove0 = 0.7, column: Text = "level") -> None:
+    def __init__(
+        self,
+        threshold: ShareAbove0 = 0.7,
+        column: Text = "level",
+        order: Sequence[Any] | None = None,
+    ) -> None:
         self.threshold = threshold
         self.column = column
+        self.order = order
         self.highest = 0
         self.levels: list[Any] = []  # in order
         self.level_of = np.zeros(0, int)  # [N] index of the level of each training prompt
@@ -45,9 +60,25 @@ class Curriculum(Callback):
                 f" Columns: {', '.join(data.train_prompts[values.index(None)].row) or 'none'}. For"
                 " data=reasoning_gym, set data.levels=[0,1,2]."
             )
-        levels, self.level_of = np.unique(values, return_inverse=True)
-        self.levels = levels.tolist()
+        self.levels = self.sort_levels([*dict.fromkeys(values)])
+        index_of = {level: i for i, level in enumerate(self.levels)}
+        self.level_of = np.array([index_of[value] for value in values], int)
         data.restrict(self.select)
+
+    def sort_levels(self, levels: Sequence[Any]) -> list[Any]:
+        """Distinct levels from easy to hard; warns if the alphabet decides."""
+        if self.order is not None:
+            return sort_by_order(levels, self.order)
+        if not any(isinstance(level, str) for level in levels):
+            return sorted(levels)
+        ordered = sorted(levels, key=natural_key)
+        if len({NUMBER.sub("", str(level)) for level in levels}) > 1 and is_first():
+            log.warning(
+                f"The curriculum adds the levels of the column {self.column} in alphabetical order:"
+                f" {', '.join(map(str, ordered)):.200}. List them from easy to hard in its"
+                " argument `order`."
+            )
+        return ordered
 
     def select(self, indices: Array) -> Array:
         """Those of some training prompts that are trained on."""
@@ -85,3 +116,20 @@ class Curriculum(Callback):
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         self.highest = state["highest"]
+
+
+def natural_key(level: object) -> list[str | float]:
+    """Texts and numbers alternately, so that "level 2" sorts before "level 10"."""
+    pieces = NUMBER.split(str(level))
+    return [float(piece) if i % 2 else piece for i, piece in enumerate(pieces)]
+
+
+def sort_by_order(levels: Sequence[Any], order: Sequence[Any]) -> list[Any]:
+    """Levels as a user has listed them; the text "1" and the number 1 are the same level."""
+    keys = [natural_key(level) for level in order]
+    if missing := [level for level in levels if natural_key(level) not in keys]:
+        raise UserError(
+            f"callbacks.curriculum.order={list(order)} lacks the level {missing[0]!r} of the"
+            " training prompts. List all levels, from easy to hard."
+        )
+    return sorted(levels, key=lambda level: keys.index(natural_key(level)))

@@ -47,7 +47,7 @@ NOT_SETTINGS = {  # `name=value` of something else
     ),  # arguments of Python functions
     *("srcdoc", "width", "height", "style"),  # of HTML
     "reward.parts.short",  # that `rlzoo init` creates
-    "callbacks.curriculum.column",  # of a callback that the user adds
+    *("callbacks.curriculum.column", "callbacks.curriculum.order"),  # of a callback that users add
     *("trainer.test", "trainer.validate", "trainer.predict"),  # methods of Lightning's Trainer
     *("key", "s", "n", "charset", "content", "report.html"),
 }

@@ -15,7 +15,7 @@ from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.tasks.curriculum import Curriculum
-from rlzoo.types import Rollouts
+from rlzoo.types import Prompt, Rollouts
 from tests.helpers import warm
 
 SETTINGS = (
@@ -24,9 +24,9 @@ SETTINGS = (
 )
 
 
-def make(callback: Curriculum) -> RolloutDataModule:
+def make(callback: Curriculum, num_train: int = 80) -> RolloutDataModule:
     """Plans of 8 prompts, each for one rollout step of 16 responses."""
-    source = ArithmeticPrompts(num_train=80, num_val=4)
+    source = ArithmeticPrompts(num_train=num_train, num_val=4)
     sizes = {"prompts_per_epoch": 8, "responses_per_prompt": 2, "responses_per_step": 16}
     data = RolloutDataModule(source, load_tokenizer("tiny"), Uniform(), **sizes)
     data.setup("fit")
@@ -82,6 +82,41 @@ def test_data_without_levels_are_refused():
         UserError, match="column=grade: a training prompt .* Columns: family, level"
     ):
         make(Curriculum(column="grade"))
+
+
+def ordered_levels(values: list, **arguments) -> list:
+    """The level of each prompt, in the order in which the prompts are added."""
+    prompts = [Prompt(str(i), "?", "1", row={"level": x}) for i, x in enumerate(values)]
+    callback = Curriculum(**arguments)
+    callback.setup(SimpleNamespace(datamodule=mock.Mock(train_prompts=prompts)), None, "fit")
+    assert [callback.levels[i] for i in callback.level_of] == values
+    return callback.levels
+
+
+@pytest.mark.parametrize(
+    "levels",
+    [[-1, 2, 10], ["-2", "-1", "1.25", "1.5", "10"], ["level-2", "level-10"], [2, "3", 10]],
+)
+def test_levels_sort_by_their_numbers(levels, caplog):
+    assert ordered_levels(levels[::-1]) == levels
+    assert not caplog.text
+
+
+def test_words_as_levels_need_an_order(caplog):
+    values = ["medium", "hard", "easy"]
+    order = ["trivial", "easy", "medium", "hard"]
+    assert ordered_levels(values, order=order) == order[1:]
+    assert not caplog.text
+    assert ordered_levels(values) == ["easy", "hard", "medium"]
+    assert "alphabetical order: easy, hard, medium" in caplog.text
+    with pytest.raises(UserError, match="order=.* lacks the level 'hard'"):
+        ordered_levels(values, order=order[:3])
+
+
+def test_small_lowest_level_is_named_as_the_cause():
+    data = make(Curriculum(), num_train=20)
+    with pytest.raises(UserError, match=r"takes 8 .* curriculum .* only \d of the 20"):
+        data.allocation_prompts()
 
 
 def steps(run_dir: Path) -> pd.DataFrame:
