@@ -49,6 +49,15 @@ class ModelSource(NamedTuple):
     description: str
     run: DictConfig | ListConfig = DictConfig({})  # settings of the run that trained it, if known
 
+    @property
+    def run_dir(self) -> Path | None:
+        """The directory of the run whose `policy/` or checkpoint this is, if there is one."""
+        weights = Path(self.init_from or self.path).expanduser().resolve()
+        if self.init_from is None and weights.name != "policy":
+            return None
+        folder = weights.parent.parent if self.init_from else weights.parent
+        return folder if (folder / "config.yaml").is_file() else None
+
     def weights_id(self, trust_remote_code: bool = False) -> str:
         """Identifies the weights: the commit on the hub, or a digest of their files."""
         source = Path(self.init_from or model_directory(self.path)).resolve()

@@ -31,6 +31,7 @@ from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import GENERATION, MODEL_CONFIG, REWARD
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
+from rlzoo.evaluation.overlap import trained_row_keys, warn_of_overlap
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
 from rlzoo.evaluation.responses import (
     generate_missing,
@@ -120,6 +121,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         bars.print_line(f"model: {source.description}")
         if environment is not None and environment.tools:
             bars.print_line(f"tools: {', '.join(environment.tools)}")
+        warn_of_trained_questions(suites, source)
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         weights_id = source.weights_id(cfg.model.trust_remote_code)
         generate_responses(cfg, suites, tokenizer, weights_id, bars, environment)
@@ -132,6 +134,14 @@ def evaluate_model(cfg: DictConfig) -> None:
             lock.close()
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+def warn_of_trained_questions(suites: Mapping[str, PreparedSuite], source: ModelSource) -> None:
+    """Warns of questions that are in the rollout files of the model's run."""
+    if source.run_dir is not None and is_first():
+        trained = trained_row_keys(source.run_dir)
+        for name, suite in suites.items():
+            warn_of_overlap(name, suite.prompts, trained)
 
 
 def resolve_images(

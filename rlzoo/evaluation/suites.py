@@ -24,6 +24,7 @@ from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
+from rlzoo.evaluation.overlap import warn_of_overlap
 from rlzoo.evaluation.statistics import estimate, question_scores
 from rlzoo.introspection import checked
 from rlzoo.logs.scores import scored_mean
@@ -189,6 +190,7 @@ class Suite:
         """The suite for validation during training, whose settings are its defaults."""
         prompts = self.prompts(name, data.tokenizer)
         warn_of_own_template(name, vars(self.data.template), vars(data.source.template))
+        warn_of_overlap(name, prompts, data.train_prompts.hashes.questions)
         params = self.params(data.params)
         if self.stop is not None:
             params = params._replace(stop=make_stop_strings(self.stop, data.tokenizer))
