@@ -195,6 +195,12 @@ def check_groups(algo: Algorithm, data: AssembledData) -> None:
             f" datamodule.responses_per_prompt (and sampler.n_max) to at least {least},"
             " for example 8, or use an algorithm without comparison, such as algo=reinforce."
         )
+    if most == 1 and algo.teachers is not None and getattr(algo, "singleton", None) == "zero":
+        log.warning(
+            "No prompt gets more than one response, so rewards have nothing to be compared with"
+            " and only algo.teacher trains. To train on rewards too, set"
+            " datamodule.responses_per_prompt to at least 2, or algo.singleton=reward."
+        )
 
 
 def check_sampler(data: AssembledData, limits: Limits) -> None:
