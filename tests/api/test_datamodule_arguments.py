@@ -16,18 +16,24 @@ from rlzoo import GRPO, GVM, PPO, Auto, RolloutDataModule
 from rlzoo.assembly import memory as assembly
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
+from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.environments import Environment
 from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import model_defaults
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rewards.calling import Part
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts import datamodule
+from rlzoo.samplers import Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from tests.api.plain_trainers import SIZES, plain_trainer
 from tests.helpers import warm
+from tests.helpers.number_run import share_of_digits
 
 ROWS = [{"question": f"What is {i} + 1?", "answer": str(i + 1)} for i in range(12)]
+ONE_RESPONSE = {"responses_per_prompt": 1, "responses_per_step": 8}
 
 
 class Stop(Exception):
@@ -229,3 +235,39 @@ def test_memory_forecast_counts_teachers(tmp_path, monkeypatch):
 def test_tools_beside_a_built_environment_are_refused():
     with pytest.raises(UserError, match="tools=.*because environment= is an object"):
         RolloutDataModule(environment=Environment(tools=[calculator]), tools=[calculator])
+
+
+def built_data(**settings):
+    """A data module with nothing left to build."""
+    tokenizer = load_tokenizer("tiny")
+    engine = TransformersEngine(partial(load_policy, "tiny"), [0], tokenizer.pad_token_id)
+    reward = WeightedReward({"accuracy": Part(share_of_digits)})
+    sizes = {"prompts_per_epoch": 8, "responses_per_step": 8, "max_response_tokens": 8}
+    source = ArithmeticPrompts(num_train=16, num_val=2)
+    return RolloutDataModule(
+        source, tokenizer, Uniform(), reward=reward, engine=engine, **sizes | settings
+    )
+
+
+@pytest.mark.parametrize(
+    "settings, message",
+    [
+        ({"prefetch": True}, "TransformersEngine generates in the trainer's process"),
+        ({"partial_rollout_tokens": 8}, "none would be cut"),
+        ({"responses_per_prompt": 1}, "every advantage would be 0"),
+    ],
+)
+def test_parts_that_are_all_objects_are_checked(settings, message, tmp_path):
+    with pytest.raises(UserError, match=message):
+        plain_trainer(tmp_path, max_steps=1).fit(GRPO("tiny"), datamodule=built_data(**settings))
+
+
+@pytest.mark.slow
+def test_teacher_trains_with_one_response_per_prompt(tmp_path, caplog):
+    teacher = {"teacher": "tiny", "teacher_coef": 0.1}
+    trainer = plain_trainer(tmp_path, max_epochs=1, max_steps=1, limit_val_batches=0)
+    trainer.fit(GRPO("tiny", **teacher), datamodule=RolloutDataModule(**SIZES | ONE_RESPONSE))
+    assert "only algo.teacher trains" in caplog.text and "learns nothing" not in caplog.text
+    filtered = GRPO("tiny", mixed_groups_only=True, **teacher)
+    with pytest.raises(UserError, match="every advantage would be 0"):
+        set_up(tmp_path, filtered, RolloutDataModule(**SIZES | ONE_RESPONSE))
