@@ -4,6 +4,7 @@ from typing import Any
 from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
+from rlzoo.algos.ignored import ignores
 from rlzoo.learning.losses import (
     LossOutput,
     clipped_weight_loss,
@@ -56,6 +57,7 @@ class CISPO(GRPO):
 
     @token_level
     @zero_without_advantage
+    @ignores("dual_clip")
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
         """Returns the policy-gradient loss, weighted by the clipped and detached ratio."""
         return clipped_weight_loss(

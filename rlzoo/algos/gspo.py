@@ -4,6 +4,7 @@ from typing import Any
 from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
+from rlzoo.algos.ignored import ignores
 from rlzoo.learning.losses import (
     LossOutput,
     sequence_clipped_surrogate_loss,
@@ -56,6 +57,7 @@ class GSPO(GRPO):
         )
 
     @zero_without_advantage
+    @ignores("dual_clip")
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
         """Returns the clipped surrogate with one importance ratio for each response."""
         return sequence_clipped_surrogate_loss(

@@ -1,5 +1,6 @@
 from torch import Tensor
 
+from rlzoo.algos.ignored import CLIP_SETTINGS, ignores
 from rlzoo.algos.raft_pp import RAFTPlusPlus
 from rlzoo.learning.losses import (
     LossOutput,
@@ -32,6 +33,7 @@ class RAFT(RAFTPlusPlus):
 
     @token_level
     @zero_without_advantage
+    @ignores(*CLIP_SETTINGS)
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
         """Returns the negative log-likelihood times the advantage, without ratio and clip."""
         return policy_gradient_loss(logprobs, batch.advantages, batch.weights)

@@ -5,6 +5,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.ignored import warn_if_set
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Rollouts, SchedulerFactory
@@ -20,8 +21,8 @@ class RAFTPlusPlus(PolicyAlgorithm):
 
     The defaults depart in two ways: tokens are averaged over the whole optimizer step
     (`token_mean`), not first within each response; and wrong responses leave the denominators
-    (`rejected=drop`; released code keeps them). The dual clip of 3 has no effect, since no
-    advantage is negative.
+    (`rejected=drop`; released code keeps them). `clip_low` and the dual clip have no effect, since
+    no advantage is negative.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
@@ -47,6 +48,14 @@ class RAFTPlusPlus(PolicyAlgorithm):
         super().__init__(
             policy, optimizer, scheduler, lr=lr, lora=lora, rejected=rejected, **shared
         )
+
+    def check_options(self) -> None:
+        """Also warns of the clips that act only on negative advantages."""
+        super().check_options()
+        has_clipped_loss = type(self).policy_loss is PolicyAlgorithm.policy_loss
+        if has_clipped_loss and type(self).compute_advantages is RAFTPlusPlus.compute_advantages:
+            reason = f"{type(self).__name__}, whose advantages are never negative"
+            warn_if_set(self, ("clip_low", "dual_clip"), reason)
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
         """Gives every response the advantage 1."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from rlzoo.algos.arguments import require_saved
 from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.ignored import warn_of_ignored
 from rlzoo.algos.protocols import TeacherScores
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, PolicyFactory
@@ -47,3 +48,6 @@ class WithTeachers(PolicyAlgorithm):
             add_teachers(self, teachers(teacher, teacher_column, teacher_coef, self.temperature))
         elif teacher is not None:
             log.warning(f"algo.teacher={teacher} has no effect. Set algo.teacher_coef above 0.")
+        elif teacher_column is not None:
+            fix = "Set algo.teacher, and algo.teacher_coef above 0."
+            warn_of_ignored(f"algo.teacher_column={teacher_column}", "algo.teacher_coef=0", fix)

@@ -6,9 +6,11 @@ import pytest
 import torch
 
 from rlzoo import GRPO, RLOO, Reinforce, ReinforcePPBaseline, ReinforceRej
+from rlzoo.algos import CISPO, DPPO, GSPO, RAFT, SAPO, IterativeDPO, RAFTPlusPlus
+from rlzoo.distillation import OPD
 from rlzoo.learning.losses import LossOutput
 from tests.helpers.recorded import judged, recorded_rollouts
-from tests.helpers.zoo import NAMES, build, gradient, options_of, prepared
+from tests.helpers.zoo import ABLATIONS, NAMES, build, gradient, options_of, prepared
 
 SHAPING = [
     {"reward_scale": "plus_minus_one"},
@@ -42,6 +44,81 @@ def test_shaping_is_named_if_rewards_do_not_train(name, options, caplog):
     build(name, configure=False, **options)
     named = [message.partition(" has no effect")[0] for message in caplog.messages]
     assert named == ([] if name == "grpo" else [first_setting(options)])
+
+
+CLIPS = {"clip_low": 0.5, "clip_high": 0.5, "dual_clip": 1.05}
+TIS = {"tis_cap": 1.1, "tis_mode": "token_mask", "tis_min": 0.9}
+
+
+def named_settings(caplog):
+    return {message.partition("=")[0].removeprefix("algo.") for message in caplog.messages}
+
+
+@pytest.mark.parametrize(
+    "parent, options, ignored",
+    [
+        (GRPO, CLIPS | TIS, set()),
+        (GSPO, CLIPS, {"dual_clip"}),
+        (CISPO, CLIPS, {"dual_clip"}),
+        (SAPO, CLIPS, {*CLIPS}),
+        (DPPO, CLIPS, {*CLIPS}),
+        (RAFT, CLIPS | TIS, {*CLIPS}),
+        (RAFT, dict.fromkeys(CLIPS), set()),
+        (RAFTPlusPlus, CLIPS, {"clip_low", "dual_clip"}),
+        (IterativeDPO, CLIPS | TIS, {*CLIPS, *TIS}),
+        (OPD, CLIPS | TIS | {"top_k": 4}, {"top_k"}),
+        (OPD, CLIPS | TIS | {"top_k": 4, "divergence": "mixed", "teacher": "tiny"}, {*CLIPS, *TIS}),
+    ],
+)
+def test_settings_that_a_loss_does_not_use_are_named(parent, options, ignored, caplog):
+    type("Child", (parent,), {})("tiny", **options)
+    assert named_settings(caplog) == ignored
+    assert len(caplog.messages) == len(ignored)
+    caplog.clear()
+    type("OwnLoss", (parent,), {"policy_loss": lambda *_: None})("tiny", **options)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    "kind, setting, turned_off, turned_on",
+    [
+        (GRPO, {"kl_estimator": "k2"}, {}, {"kl_coef": 0.1}),
+        (GRPO, {"kl_in": "reward"}, {}, {"kl_coef": 0.1}),
+        (GRPO, {"overlong_penalty": 0.5}, {}, {"overlong_buffer": 0.1}),
+        (GRPO, {"tis_min": 0.5}, {"tis_cap": 2}, {"tis_cap": 2, "tis_mode": "token_mask"}),
+        (GRPO, {"teacher_column": "topic"}, {}, {"teacher": {"a": "tiny"}, "teacher_coef": 1}),
+        (RLOO, {"singleton": "reward"}, {"baseline": "shrunk"}, {}),
+        (IterativeDPO, {"label_smoothing": 0.1}, {"loss": "ipo"}, {}),
+    ],
+)
+def test_setting_that_another_turns_off_is_named(kind, setting, turned_off, turned_on, caplog):
+    kind("tiny", **setting, **turned_on)
+    assert not caplog.messages
+    kind("tiny", **setting, **turned_off)
+    (message,) = caplog.messages
+    assert message.startswith(f"{first_setting(setting)} has no effect with algo.")
+
+
+def test_mask_without_a_cap_is_said_to_apply_to_old_tokens(caplog):
+    GRPO("tiny", tis_mode="token_mask")
+    (message,) = caplog.messages
+    assert "tokens of older weights" in message and "no effect" not in message
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", sorted({*NAMES} - ABLATIONS))
+def test_each_clip_changes_the_gradient_or_is_named(name, caplog):
+    def gradient_with(**changes):
+        torch.manual_seed(0)
+        algo = build(name, max_logprob_gap=1e9, **changes)
+        return gradient(algo, judged(recorded_rollouts((8, 8)), [1.0, 0.0] * 8), drift=1.5)
+
+    default = gradient_with()
+    extremes = {"clip_low": (0.01, 0.9), "clip_high": (0.01, 9.0), "dual_clip": (1.01,)}
+    for key, values in extremes.items():
+        caplog.clear()
+        has_effect = any(not gradient_with(**{key: x}).equal(default) for x in values)
+        assert has_effect != (key in named_settings(caplog)), key
 
 
 @pytest.mark.slow
