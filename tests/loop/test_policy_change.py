@@ -149,3 +149,18 @@ def test_sharded_and_resumed_run_has_the_rates_of_one_process(strategy, expected
     rates = rates_of(tmp_path / "run", *ranks, "limits.max_responses=80", "ckpt_path=last")
     assert rates == pytest.approx(expected, rel=0.02)
     assert rates[-1] > 10 * START_LR
+
+
+class LoadsOwnState(GRPO):
+    def on_load_checkpoint(self, checkpoint):
+        pass
+
+    def on_train_start(self):
+        assert self.auto_lr == AutoLR()
+
+
+def test_resume_of_weights_restarts_the_search_of_a_subclass(tmp_path):
+    reward = "+reward.parts.noise._target_=tests.lightning_table.programs.checksum"
+    settings = (f"algo={__name__}.LoadsOwnState", "lr=auto", reward)
+    warm.passed(tmp_path, *settings)
+    warm.passed(tmp_path, *settings, "ckpt_path=last", "resume=weights", "limits.max_responses=48")
