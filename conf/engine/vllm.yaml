@@ -9,7 +9,7 @@ kv_cache_gb: null        # GiB of KV cache; null: 1 on a CPU, what gpu_memory_sh
 gpu_memory_share: auto   # of a GPU, for weights and KV cache, in (0, 1]; auto: by the memory forecast, which plan=true prints
 max_num_seqs: null       # responses generated at once; null: 512 on a GPU, 256 on a CPU
 tensor_parallel: 1       # GPUs of one engine: consecutive ranks of a node
-sleep_level: 2           # GPU memory freed during training: 0 none, 1 KV cache, 2 KV cache and weights
+sleep_level: 2           # GPU memory freed during training: 0 none, 1 KV cache and weights (which move to host memory), 2 both, discarded
 enforce_eager: false     # true disables CUDA graphs: less memory, slower decoding
 kv_cache_dtype: auto     # auto: that of the weights; fp8 halves the cache, increases the log-prob mismatch and can ruin the responses of some models
 chunked_prefill: true    # split long prompts over decoding steps; GPUs only

@@ -71,6 +71,7 @@ REFUSED_OPTIONS = (  # of vllm.LLM: with them it may sample from another policy
     "worker_extension_cls",
     "override_generation_config",
 )
+SPECULATIVE_OPTIONS = ("speculative_config", "spec_method", "spec_model", "spec_tokens")
 NEWER_ARGUMENTS = {  # of vllm.LLM, by the release that has them first
     # An extensible cache caps PyTorch's allocator for the whole process, and so for the trainer.
     (0, 34): {"enable_extensible_kv_cache": False},
@@ -90,6 +91,8 @@ class VLLMEngine(VLLMBase):
 
     Args: see conf/engine/vllm.yaml.
     """
+
+    dtype_advice = "set engine.dtype=bfloat16 or float32"
 
     def __init__(
         self,
@@ -142,7 +145,7 @@ class VLLMEngine(VLLMBase):
         self.options = dict(options or {})
         own_options = set(self._arguments()).union(*NEWER_ARGUMENTS.values())
         for name in self.options:
-            if name.replace("-", "_") == "speculative_config":
+            if name.replace("-", "_") in SPECULATIVE_OPTIONS:
                 raise UserError(
                     f"engine.options.{name}: speculative decoding is not supported. A sleeping"
                     " engine loses the weights of a draft model, and the log-prob check would not"

@@ -23,9 +23,10 @@ def test_vllm_option_that_rlzoo_sets_is_refused(name):
         make(options={name: 1})
 
 
-def test_speculative_decoding_is_refused_with_its_reason():
+@pytest.mark.parametrize("name", ["speculative_config", "spec_method", "spec_model", "spec-tokens"])
+def test_speculative_decoding_is_refused_with_its_reason(name):
     with pytest.raises(UserError, match="loses the weights of a draft model"):
-        make(options={"speculative_config": {"method": "ngram"}})
+        make(options={name: 1})
 
 
 @pytest.mark.parametrize("dtype, warns", [("auto", False), ("fp8", True), ("fp8_e5m2", True)])
