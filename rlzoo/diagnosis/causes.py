@@ -342,7 +342,8 @@ class HypothesisTest:
         """Each cause, with the trainer's logits if it is true."""
         if self.policy.training:
             yield (
-                "dropout: it is on while the trainer scores (model.lora.dropout, or config.json)",
+                "dropout: it is on while the trainer scores (set the rates of the model's own"
+                " layers to 0)",
                 self.compute_logits(training_mode(self.policy, training=False)),
             )
         if lora_of(self.policy) is not None:

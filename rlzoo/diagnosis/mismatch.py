@@ -114,7 +114,7 @@ class MismatchMonitor:
                 f"{'The policy' if trainer else 'The engine'}'s log-probs are not finite (tokens:"
                 f" trainer {trainer}, engine {engine}). Activations exceed the range of their"
                 f" number format{formats}: set model.dtype=float32 or bfloat16,"
-                " trainer.precision=32-true or bf16-mixed, and engine.dtype accordingly."
+                " trainer.precision=32-true or bf16-mixed, and give the engine the same format."
             )
         if self.has_warned:
             return

@@ -255,6 +255,8 @@ class TransformersEngine(BaseEngine):
             proportion, also if a lower value is assigned.
     """
 
+    dtype_advice = "set model.dtype=float32 and trainer.precision=32-true or bf16-mixed"
+
     def __init__(
         self,
         policy: PolicyFactory,

@@ -119,6 +119,7 @@ class VLLMServerEngine(VLLMBase):
     """
 
     runs_in_own_process = True
+    dtype_advice = "start the servers with --dtype bfloat16 or float32"
 
     def __init__(
         self,

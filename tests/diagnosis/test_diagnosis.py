@@ -262,6 +262,7 @@ def test_dropout_is_named_and_no_weight_sync():
     torch.manual_seed(0)
     message = diagnose(mine, FaultyEngine(mine))
     assert "dropout: it is on while the trainer scores" in message
+    assert "model.lora.dropout" not in message, "which is off in scoring passes"
     assert "weight sync" not in message and "tis_cap" not in message
     assert mine.training  # as it was
 

@@ -17,12 +17,15 @@ from rlzoo.callbacks.checkpoint import is_comparable
 from rlzoo.callbacks.weight_sync import refuse_broken
 from rlzoo.diagnosis.causes import PROBE_LENGTH, probe_sequences
 from rlzoo.diagnosis.mismatch import MismatchMonitor
-from rlzoo.engines.base import Response, SamplingParams
+from rlzoo.engines.base import BaseEngine, Response, SamplingParams
 from rlzoo.engines.transformers import TransformersEngine
+from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.offload import NoOffload
+from rlzoo.rollouts.generate import check_finite
 from rlzoo.samplers.gvm import GVM
+from rlzoo.servers.vllm_server import VLLMServerEngine
 from rlzoo.types import Prompt
 from tests.conftest import make_tiny_model
 from tests.helpers import warm
@@ -65,7 +68,24 @@ def test_nan_weights_stop_the_run_at_the_boundary(tmp_path, monkeypatch):
 def test_nan_logprobs_of_the_engine_stop_the_run(tmp_path, monkeypatch):
     changed(monkeypatch, from_call=1, change=lambda logprobs: logprobs * math.nan)
     told = warm.refused(tmp_path / "run", *ONE_STEP)
-    assert "The engine's log-probs are not finite" in told and "engine.dtype" in told
+    assert "The engine's log-probs are not finite" in told and "rarely overflow float32" in told
+
+
+@pytest.mark.parametrize(
+    "kind, setting",
+    [
+        (TransformersEngine, "set model.dtype="),
+        (VLLMEngine, "set engine.dtype="),
+        (VLLMServerEngine, "with --dtype "),
+        (BaseEngine, "run the engine in"),
+    ],
+)
+def test_overflow_names_the_setting_of_this_engine(kind, setting):
+    engine = kind.__new__(kind)
+    engine.dtype = "float16"
+    rollouts = SimpleNamespace(engine_logprobs=[torch.tensor([math.nan])])
+    with pytest.raises(UserError, match=setting):
+        check_finite(rollouts, "train", engine)
 
 
 @pytest.mark.slow
