@@ -1,7 +1,8 @@
 """Resolves the sizes of a configuration that follow the data and the model (`rlzoo.data.sizes`).
 
 conf/model/hf.yaml has `${at_most:1024}`: 1024, or less if the data has fewer prompts or the model a
-shorter context. `${passes:3}` ends a run without any limit after three passes over the data.
+shorter context. `${passes:3}` ends a run without any limit after three passes over the data;
+as the value of `limits.max_responses`, it applies beside other limits too.
 """
 
 import logging
@@ -18,6 +19,7 @@ from rlzoo.config.placeholders import (
     automatic_sizes,
     is_supervised,
     placeholder_arguments,
+    written_passes,
 )
 from rlzoo.config.settings import Settings
 from rlzoo.config.source_nodes import data_nodes
@@ -84,11 +86,15 @@ def resolve_sizes(
     for name, value in values.items():
         cfg.sizes[name] = value
     if passes := automatic_passes(cfg):
-        limit = (resumed.get("limits") or {}).get("max_responses") if resumed else None
-        if not resumed and size is not None:
+        is_default = written_passes(cfg.limits) is None
+        limit = None
+        if resumed and is_default:
+            limit = (resumed.get("limits") or {}).get("max_responses")
+        elif size is not None:
             limit = passes * size.prompts * cfg.datamodule.responses_per_prompt
             changed["limits.max_responses"] = limit
-        cfg.sizes.max_responses = limit
+        node = cfg.sizes if is_default else cfg.limits
+        node.max_responses = limit
     if changed and is_first():
         texts = (f"{name}={value}" for name, value in changed.items())
         log.info(f"Set to fit the data and the model: {', '.join(texts)}.")

@@ -19,8 +19,8 @@ Steps:
   - {trl: num_iterations, verl: actor.ppo_epochs, to: algo.passes=VALUE}
   - verl: actor.ppo_micro_batch_size_per_gpu actor.ppo_micro_batch_size actor.ppo_max_token_len_per_gpu actor.use_dynamic_bsz rollout.log_prob_micro_batch_size_per_gpu rollout.log_prob_max_token_len_per_gpu rollout.log_prob_use_dynamic_bsz ref.log_prob_micro_batch_size_per_gpu ref.log_prob_max_token_len_per_gpu ref.log_prob_use_dynamic_bsz
     to: algo.tokens_per_microbatch
-    note: "counts tokens, not responses. The default is what fits into memory, and the value does not change the gradient"
-  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'sizes.max_responses=${passes:VALUE}'", note: "the value `${passes:5}` means five passes over the data. `trainer.max_epochs` counts epochs of `datamodule.prompts_per_epoch` prompts instead", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
+    note: "counts tokens, not responses. The default is what fits into memory, and without dropout, the value changes the gradient only by rounding"
+  - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'limits.max_responses=${passes:VALUE}'", note: "the value `${passes:5}` means five passes over the data. `trainer.max_epochs` counts epochs of `datamodule.prompts_per_epoch` prompts instead", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
   - {trl: max_steps, to: limits.max_updates=VALUE, note: "counts optimizer steps. `limits.max_responses`, `limits.max_tokens` and `limits.max_seconds` also end a run", python: 'Trainer(max_steps=...)'}
   - {verl: trainer.total_training_steps, to: limits.max_responses, note: "verl's steps × `datamodule.responses_per_step`"}
 Loss:

@@ -128,17 +128,34 @@ def automatic_sizes(cfg: DictConfig) -> list[str]:
     return [name for name in default_sizes(cfg.datamodule) if name in bounded]
 
 
+def written_passes(node: DictConfig | None) -> str | None:
+    """N, if `limits` or `sizes` has `max_responses: ${passes:N}`."""
+    return placeholder_arguments(node, "passes").get("max_responses")
+
+
 def automatic_passes(cfg: DictConfig) -> int:
-    """Passes over the data after which a run ends; 0 if it has a limit, or is to have none."""
-    passes = placeholder_arguments(cfg.get("sizes"), "passes").get("max_responses")
+    """Passes over the data after which a run ends; 0 if they do not end it. Those in `limits`
+    always do; those in `sizes` are a default, which any other limit replaces."""
+    if passes := written_passes(cfg.limits):
+        if is_supervised(cfg) or cfg.get("replay"):
+            raise UserError(
+                f"limits.max_responses=${{passes:{passes}}} counts generated responses, but"
+                " algo=sft and replay= generate none. Set limits.max_updates instead."
+            )
+        return parse_passes("limits", passes)
+    passes = written_passes(cfg.get("sizes"))
     if passes is None or "max_responses" not in default_sizes(cfg.limits):
         return 0
     has_epochs = (cfg.trainer.get("max_epochs") or -1) >= 0
     if any(cfg.limits.values()) or has_epochs or cfg.get("replay"):
         return 0
+    return parse_passes("sizes", passes)
+
+
+def parse_passes(group: str, passes: str) -> int:
     if not passes.isdecimal():
         raise UserError(
-            f"sizes.max_responses=${{passes:{passes}}} needs a whole number of passes. For a part"
+            f"{group}.max_responses=${{passes:{passes}}} needs a whole number of passes. For a part"
             " of a pass, set max_responses=NUMBER."
         )
     return int(passes)

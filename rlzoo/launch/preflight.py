@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
-from rlzoo.config.placeholders import expected_length, is_supervised
+from rlzoo.config.placeholders import expected_length, is_supervised, written_passes
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, is_known
 from rlzoo.config.subclasses import overridden_defaults
@@ -43,10 +43,22 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
             supervised and group in rollout_settings
         ):
             unused.append(override)
+        elif key == "sizes.max_responses":
+            warn_of_replaced_passes(cfg)
     if unused and is_first():
         log.warning(f"{', '.join(unused)} has no effect: no component of this run reads it.")
     if cfg.resume == "weights" and cfg.ckpt_path is None and is_first():
         log.warning("resume=weights has no effect without a checkpoint. Set ckpt_path too.")
+
+
+def warn_of_replaced_passes(cfg: DictConfig) -> None:
+    """Logs passes in `sizes` that the assembly has not turned into a limit."""
+    passes = written_passes(cfg.sizes)
+    if passes and is_first():
+        log.warning(
+            f"sizes.max_responses=${{passes:{passes}}} has no effect: it is a default, which any"
+            f" other limit replaces. To apply both, set limits.max_responses=${{passes:{passes}}}."
+        )
 
 
 def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:

@@ -17,6 +17,7 @@ from rlzoo.config.schema import check_settings
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
+from rlzoo.launch.preflight import warn_unused
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop
@@ -291,3 +292,28 @@ def test_steps_of_the_tiny_policy_fit_small_data(prompts, epoch, step):
     resolve_sizes(cfg, GPT2Config(), DataSize(prompts))
     data = cfg.datamodule
     assert (data.prompts_per_epoch, data.responses_per_step) == (epoch, step)
+
+
+@pytest.mark.parametrize("resumed", [None, {"limits": {"max_responses": 7}}])
+def test_passes_in_limits_apply_beside_another_limit(resumed):
+    cfg = compose("limits.max_responses=${passes:5}", "limits.max_seconds=86400")
+    check_settings(cfg)
+    resolve_sizes(cfg, GPT2Config(), DataSize(200, 10), resumed)
+    assert cfg.limits.max_responses == 5 * 200 * cfg.datamodule.responses_per_prompt
+
+
+@pytest.mark.parametrize("other", ["algo=sft", "replay=rollouts"])
+def test_passes_in_limits_need_generated_responses(other):
+    cfg = compose(other, "limits.max_responses=${passes:5}")
+    with pytest.raises(UserError, match="counts generated responses"):
+        resolve_sizes(cfg, GPT2Config(), None)
+
+
+@pytest.mark.parametrize("seconds, warns", [("null", False), ("86400", True)])
+def test_passes_that_another_limit_replaces_are_named(seconds, warns, caplog, monkeypatch):
+    overrides = ["sizes.max_responses=${passes:5}", f"limits.max_seconds={seconds}"]
+    monkeypatch.setattr("rlzoo.launch.preflight.overrides_given", lambda: overrides)
+    cfg = compose(*overrides)
+    resolve_sizes(cfg, GPT2Config(), DataSize(200, 10))
+    warn_unused(cfg)
+    assert ("set limits.max_responses=${passes:5}" in caplog.text) is warns
