@@ -6,7 +6,8 @@ Each policy answers prompts, which teaches `auto` as training does, and then ans
 that `auto` chooses, and as many at random. With v = p (1 - p) and responses of c tokens, a step's
 gradient over its noise is as sqrt(v) (docs/formulas.md 9.6), so tokens to the same end are as
 c / sqrt(v). The last line is JSON: `spread`, the standard deviation of p over the prompts, and
-`predicted`, both as means over the policies.
+`predicted`, both as means over the policies. If the reward is only a number, p is a prompt's mean
+reward and v the variance of its rewards.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ from typing import NamedTuple
 import numpy as np
 from hydra.utils import instantiate
 
-from rlzoo.assembly.templates import choose_template
+from rlzoo.assembly.resolve import resolve_data
 from rlzoo.config.composition import compose_config
-from rlzoo.errors import check_at_least
+from rlzoo.errors import UserError, check_at_least
 from rlzoo.evaluation.model import candidate, sampling_params
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import Auto
-from rlzoo.samplers.base import Observation
+from rlzoo.samplers.base import Observation, successes
+from rlzoo.types import Rollouts
 
 FIRST = 4  # responses to a prompt that `auto` learns from
 
@@ -39,22 +41,32 @@ class Kind(NamedTuple):
     length: float  # mean tokens of a response
 
     @classmethod
-    def of(cls, correct: np.ndarray, lengths: np.ndarray) -> Kind:
-        """Unbiased, from M responses to each of P prompts, right or not."""
-        noise = correct.var(axis=1, ddof=1).mean()
-        between = correct.mean(axis=1).var(ddof=1) - noise / correct.shape[1]
-        return cls(float(noise), float(max(between, 0.0) ** 0.5), float(lengths.mean()))
+    def of(cls, rollouts: Rollouts) -> Kind:
+        """Unbiased, from equally many responses to each prompt."""
+        values = successes(rollouts) if rollouts.has_verdicts else rollouts.rewards
+        groups = values.double().numpy().reshape(len(rollouts.prompts), -1)
+        noise = groups.var(axis=1, ddof=1).mean()
+        between = groups.mean(axis=1).var(ddof=1) - noise / groups.shape[1]
+        length = rollouts.lengths.double().mean()
+        return cls(float(noise), float(max(between, 0.0) ** 0.5), float(length))
 
 
 def predicted(chosen: Kind, usual: Kind) -> float:
     """Tokens with usual prompts over those with chosen ones, to the same end."""
+    if usual.value == 0:
+        raise UserError(
+            "All responses to each of the random prompts have the same result, so there is nothing"
+            " to compare the chosen prompts with. Raise --prompts or --responses, or name data of"
+            " another difficulty after --overrides."
+        )
     return usual.length / chosen.length * math.sqrt(chosen.value / usual.value)
 
 
 def kinds(policy: str, overrides: list[str], prompts: int, responses: int) -> tuple[Kind, Kind]:
     """The prompts that `auto` chooses, and those that it chooses from."""
-    cfg = compose_config(["engine=transformers", *overrides, f"model.path={policy}"], "train")
-    choose_template(cfg, resumed=None)
+    path = f"model.path={policy}"  # last, since the overrides may choose a file of conf/model
+    cfg = compose_config(["engine=transformers", f"model={policy}", *overrides, path], "train")
+    resolve_data(cfg)
     tokenizer = load_tokenizer(policy)
     auto = Auto()
     source = instantiate(cfg.data)
@@ -76,13 +88,13 @@ def kinds(policy: str, overrides: list[str], prompts: int, responses: int) -> tu
             generator.generate(subset, [responses] * prompts, "val", 0, params=params)
             for subset in (chosen, others[:prompts])
         ]
-    its, usual = (Kind.of(x.correct.numpy().reshape(prompts, -1), x.lengths.numpy()) for x in drawn)
+    its, usual = map(Kind.of, drawn)
     return its, usual
 
 
 def main(argv: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="rlzoo bench selection")
-    parser.add_argument("policies", nargs="+", help='"tiny", or policy/ directories of runs')
+    parser.add_argument("policies", nargs="+", help='"tiny", model directories or hub names')
     parser.add_argument("--overrides", nargs="*", default=[], help="more of rlzoo's command line")
     parser.add_argument("--prompts", type=int, default=128, help="that are chosen")
     parser.add_argument("--responses", type=int, default=8, help="to each, to judge the choice by")

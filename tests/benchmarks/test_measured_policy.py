@@ -1,16 +1,19 @@
 """Benchmarks that take a trained policy ask it in the words that it was trained with, sample as
 their overrides say, and measure the weights that it has."""
 
+import json
 import shutil
 
 import pytest
 
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo_bench import gradient_variance, selection
 from rlzoo_bench._gradient_pool import load_pool
 from tests.helpers import number_run
+from tests.helpers.recorded import judged, recorded_rollouts
 
 SUFFIX = " Go."
 
@@ -71,3 +74,28 @@ def test_other_weights_at_the_same_path_get_a_new_pool(policy, tmp_path):
     first = sketches()
     shutil.copy(policy / "model.safetensors", folder)
     assert not sketches().equal(first)
+
+
+@pytest.mark.slow
+def test_selection_takes_the_limits_of_the_model(tmp_path, monkeypatch):
+    folder = shutil.copytree(TINY, tmp_path / "policy")
+    config = json.loads((folder / "config.json").read_text())
+    del config["rlzoo_defaults"]
+    (folder / "config.json").write_text(json.dumps(config))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(RolloutGenerator, "generate", stop_with_params)
+    with pytest.raises(Generating) as stopped:
+        selection.main([str(folder), "--prompts", "2"])
+    assert 96 < stopped.value.args[0].max_response_tokens < config["max_position_embeddings"]
+
+
+def test_selection_reads_a_reward_that_is_only_a_number():
+    rollouts = judged(recorded_rollouts((2, 2)), [0.25, 0.75, 0.0, 0.5])
+    rollouts.has_verdicts = False
+    assert selection.Kind.of(rollouts).value == 0.125
+
+
+def test_selection_without_a_mixed_group_is_explained():
+    unmixed = selection.Kind(value=0.0, spread=0.0, length=8.0)
+    with pytest.raises(UserError, match="Raise --prompts or --responses"):
+        selection.predicted(unmixed, unmixed)
