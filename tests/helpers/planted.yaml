@@ -407,7 +407,7 @@
 - [an ungraded response is tried with the seed of another, find_ungraded, "ResponseRange(id_, row, index, 1)", "ResponseRange(id_, row, 0, 1)", tests/evaluation/test_kept.py]
 # Curation
 - [near duplicates may have different numbers and answers, first_of_group, exact.copy(), np.zeros_like(exact), tests/cli/curate/test_duplicates.py]
-- [reworded questions are not found, EvaluationIndex.matches, "(shares >= COPIED) | same_answer & ((shares >= PARTLY_COPIED) | same_words)", "shares >= COPIED", tests/cli/curate/test_overlap.py]
+- [reworded questions are not found, EvaluationIndex.matches, "is_copy | same_answer & ((shares >= PARTLY_COPIED) | same_words)", is_copy, tests/cli/curate/test_overlap.py]
 - [a finished stage runs again after a kill, run_stages, not path.exists(), "True", tests/cli/curate/test_curation.py]
 # Plans and recipes
 - [a plan leaves pilots out, run_length.responses, epochs * costs.pilots, "0", tests/cli/test_plan.py]
