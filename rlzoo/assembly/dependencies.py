@@ -89,9 +89,10 @@ def model_warnings(before: Dependencies, now: Dependencies) -> list[str]:
 
 def object_warnings(before: Dependencies, now: Dependencies) -> list[str]:
     """The warning for changed reward objects of `rlzoo.train`, which are no settings."""
-    changed = changed_settings(before.get("rewards", {}), now.get("rewards", {}))
+    rewards = now.get("rewards", {})
+    changed = changed_settings(before.get("rewards", {}), rewards)
     of_objects = {key: pair for key, pair in changed.items() if INSTANCE in key.split(".")}
-    return difference_warnings(describe_changes(of_objects, None)["weights"])
+    return difference_warnings(describe_changes(of_objects, None, rewards)["weights"])
 
 
 def difference_warnings(changes: Sequence[str]) -> list[str]:

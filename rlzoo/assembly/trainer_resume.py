@@ -124,7 +124,8 @@ def check_trainer_resume(
     """
     algo = cast(Algorithm, trainer.lightning_module)
     record = trainer_record(trainer, initial)
-    texts = describe_changes(changes_since(checkpoint, record, algo), vars(trainer)["datamodule"])
+    changed = changes_since(checkpoint, record, algo)
+    texts = describe_changes(changed, vars(trainer)["datamodule"], record)
     if refused := texts["fixed"] + texts["optimizer"]:
         lines = "".join(f"\n  {text}" for text in refused)
         algorithm = type(algo).__name__

@@ -53,9 +53,9 @@ def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> dict[str
     reward_changes = []
     if before.config and now.config:
         keys = changed_keys(before.config, now.config, only_verdicts=True)
-        changes += [key for key in keys if affects_score(key, monitor)]
+        changes += [key for key in keys if affects_score(key, monitor, now.config)]
         keys = changed_keys(before.config, now.config, only_verdicts=False)
-        reward_changes = [key for key in keys if affects_score(key, monitor)]
+        reward_changes = [key for key in keys if affects_score(key, monitor, now.config)]
     if changes:
         return {RESTARTED: changes}
     return {REWARD_RESTARTED: reward_changes} if reward_changes else {}
@@ -111,8 +111,8 @@ def comparable_values(config: dict[str, Any]) -> dict[str, Any]:
     return {key: present_name(x) if isinstance(x, str) else x for key, x in leaves(config)}
 
 
-def affects_score(key: str, monitor: str) -> bool:
+def affects_score(key: str, monitor: str, settings: Mapping[str, Any]) -> bool:
     suite = monitor.removeprefix("val/").partition("/")[0]
     if key.startswith(f"eval.{suite}."):
         return not key.endswith(SUITE_SCHEDULE)
-    return key.startswith(SCORE_SETTINGS) and change_rule(key, None) != "free"
+    return key.startswith(SCORE_SETTINGS) and change_rule(key, None, settings) != "free"

@@ -8,10 +8,12 @@ from typing import Any
 
 from rlzoo.compatibility import present_name
 from rlzoo.config.omitted import fill_omitted
+from rlzoo.config.reward_arguments import is_free_on_resume
 from rlzoo.values import leaves, value_at
 
 # Which settings may change when a run resumes. The first pattern that matches a key counts. A data
-# module has the rules for its arguments in `fixed_on_resume` and `free_on_resume`.
+# module has the rules for its arguments in `fixed_on_resume` and `free_on_resume`, and a reward
+# as `rlzoo.config.reward_arguments` describes.
 #   fixed: may not change     weights: may change with resume=weights, as all keys not listed here
 #   free: may change          rounding: may change, and results are equal up to rounding
 #   optimizer: as weights; the state of the optimizer holds the old value
@@ -32,11 +34,7 @@ RULES = (
     # Compared by fingerprints of the prompts, rollouts and weights.
     ("free", "data.*|replay|model.path|tokenizer"),
     ("free", "model.trust_remote_code"),
-    ("free", "model.gradient_checkpointing|reward*.num_workers|reward*.processes"),
-    ("free", "reward*.seconds_per_answer|reward*.memory_mb|reward*.recycle_after|reward*.seconds"),
-    ("free", "reward.on_verifier_trouble|reward.max_unverifiable|reward*.seconds_per_program"),
-    ("free", "reward*.address|reward*.cache|reward*.concurrency|reward*.timeout|reward*.api_key_*"),
-    ("free", "reward*.max_requests|reward*.max_tokens|environment.processes"),
+    ("free", "model.gradient_checkpointing|environment.processes"),
     # Compared once they are built.
     ("free", "engine*|strategy._target_|strategy.stage|strategy.timeout"),
 )
@@ -45,16 +43,17 @@ FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself pa
 
 
 def describe_changes(
-    changed: Mapping[str, tuple[Any, Any]], datamodule: object
+    changed: Mapping[str, tuple[Any, Any]], datamodule: object, settings: Mapping[str, Any]
 ) -> dict[str, list[str]]:
     """`key: old -> new` of changed settings, by their rule.
 
     Args:
         datamodule: of the run, or its class.
+        settings: of this run, not those of the checkpoint.
     """
     texts: dict[str, list[str]] = {rule: [] for rule, _ in RULES}
     for key, (old, new) in changed.items():
-        texts[change_rule(key, datamodule)].append(
+        texts[change_rule(key, datamodule, settings)].append(
             f"{key}: {format_value(old)} -> {format_value(new)}"
         )
     return texts
@@ -82,8 +81,14 @@ def refusal(texts: Mapping[str, list[str]], source: Path, exact: bool) -> str:
     )
 
 
-def change_rule(key: str, datamodule: object) -> str:
-    """The rule for a key; without a data module, none of its arguments is free."""
+def change_rule(key: str, datamodule: object, settings: Mapping[str, Any]) -> str:
+    """The rule for a key; without a data module, none of its arguments is free.
+
+    Args:
+        settings: of this run, with the `_target_`s of its rewards.
+    """
+    if is_free_on_resume(key, settings):
+        return "free"
     if key.startswith("datamodule."):
         argument = key.split(".")[1]
         if argument in getattr(datamodule, "fixed_on_resume", ()):
@@ -125,7 +130,7 @@ def changed_values(
     for key in dict.fromkeys([*dict(leaves(before)), *dict(leaves(after))]):
         old = value_at(before, key, ABSENT)
         new = value_at(after, key, ABSENT)
-        if isinstance(old, str):
+        if isinstance(old, str) and old != new:  # this run may use a released name too
             old = present_name(old)
         if old == new or all(value in (None, ABSENT) for value in (old, new)):
             continue

@@ -14,6 +14,7 @@ import rlzoo
 from rlzoo.compatibility import present_name
 from rlzoo.config.changes import format_value
 from rlzoo.config.composition import IMPORT_PATH
+from rlzoo.config.reward_arguments import is_without_effect
 from rlzoo.config.user_code import used_code
 from rlzoo.data.files import folder_splits
 from rlzoo.errors import UserError
@@ -23,12 +24,16 @@ Fingerprint = dict[str, Any]  # values of settings by dotted key, digests by FIL
 
 FILE = "file "
 VERSION = "rlzoo version"
-WITHOUT_EFFECT = re.compile(  # settings that change no result
+WITHOUT_EFFECT = re.compile(  # settings that change no result; rewards list theirs themselves
     r"(.*\.)?run_dir|debug|report|reporter\..*|logger\..*"
-    r"|.*reward\..*\.(num_workers|processes|recycle_after|seconds|seconds_per_answer|memory_mb)"
-    r"|.*reward\..*\.(address|api_key_variable|cache|concurrency|timeout|max_requests|max_tokens)"
-    r"|.*reward\.(on_verifier_trouble|max_unverifiable)"
     r"|environment\.(seconds|threads|processes|max_episodes|max_failures)"
+)
+# A fingerprint without the key BY_REWARD has left out or kept these settings by their names alone.
+BY_REWARD = "rewards list their settings"
+BY_NAME = re.compile(
+    r".*reward.*\.(num_workers|processes|recycle_after|seconds|seconds_per_answer|memory_mb"
+    r"|address|api_key_variable|cache|concurrency|timeout|max_requests|max_tokens"
+    r"|on_verifier_trouble|max_unverifiable)"
 )
 DATA_KEY = re.compile(r"(data|eval|curate\.\w+\.suites)\b.*(path|sources)")
 FOLDER_KEY = re.compile(r"(.*\.)?(path|model|teacher|tokenizer|init_from|replay|rollouts)")
@@ -46,10 +51,12 @@ def make_fingerprint(settings: Mapping[str, Any], run_dir: str) -> Fingerprint:
         settings: resolved, under the keys of the command line.
         run_dir: what is in this folder is an output.
     """
+    plain = json.loads(json.dumps(settings, default=str))
     values = {
         key: value
-        for key, value in leaves(json.loads(json.dumps(settings, default=str)))
-        if not WITHOUT_EFFECT.fullmatch(key) and not f"{value}/".startswith(f"{run_dir}/")
+        for key, value in leaves(plain)
+        if not WITHOUT_EFFECT.fullmatch(key) and not is_without_effect(key, plain)
+        if not f"{value}/".startswith(f"{run_dir}/")
     }
     digests: dict[str, str] = {}
     import_paths = []
@@ -62,7 +69,7 @@ def make_fingerprint(settings: Mapping[str, Any], run_dir: str) -> Fingerprint:
     for module, code in used_code(import_paths).items():
         digests[f"{module.replace('.', '/')}.py"] = short_digest(code.encode())
     files_by_key = {f"{FILE}{name}": digest for name, digest in sorted(digests.items())}
-    return {VERSION: rlzoo.__version__} | values | files_by_key
+    return {VERSION: rlzoo.__version__, BY_REWARD: True} | values | files_by_key
 
 
 def texts_in(value: Any) -> Iterator[str]:
@@ -129,10 +136,12 @@ def changed_keys(old: Fingerprint, new: Fingerprint) -> list[str]:
     it. A file that only one has counts if it has joined or left others of a folder or a pattern.
     """
     is_same_version = old.get(VERSION) == new.get(VERSION)
+    has_same_rule = old.get(BY_REWARD) == new.get(BY_REWARD)
     keys = []
-    for key in (old | new).keys() - {VERSION}:
+    for key in (old | new).keys() - {VERSION, BY_REWARD}:
         before = present_name(old[key]) if isinstance(old.get(key), str) else old.get(key)
-        if json.dumps(before) == json.dumps(new.get(key)) or before == new.get(key):
+        after = new.get(key)
+        if json.dumps(before) == json.dumps(after) or after in (before, old.get(key)):
             continue
         if key in old and key in new:
             keys.append(key)
@@ -140,6 +149,8 @@ def changed_keys(old: Fingerprint, new: Fingerprint) -> list[str]:
             is_named = key.removeprefix(FILE) in (old | new).values()  # a run may write it
             if not is_named and has_neighbor(key, old.keys() & new.keys()):
                 keys.append(key)
+        elif BY_NAME.fullmatch(key) and not has_same_rule:
+            continue
         elif is_same_version or key.endswith("_target_"):
             keys.append(key)
     return sorted(keys, key=lambda key: (0 if key.startswith(FILE) else key.count("."), key))

@@ -256,7 +256,7 @@ def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -
     """What responses depend on of the environment, the engine, and the model's other files than
     its weights."""
     engine = leaves(to_container(cfg.engine, resolve=True), "engine")
-    settings = {key: value for key, value in engine if change_rule(key, None) == "weights"}
+    settings = {key: value for key, value in engine if change_rule(key, None, {}) == "weights"}
     summary = {}
     if cfg.environment is not None:
         settings["environment"] = to_container(cfg.environment, resolve=True)

@@ -190,7 +190,7 @@ def check_changes(
     after = record or to_container(cfg, resolve=True)
     changed = changed_settings(before["config"], after, before["overrides"], overrides_given())
     changed = without_followers(changed, to_container(cfg, resolve=False))
-    texts = describe_changes(changed, target_of(cfg.datamodule))
+    texts = describe_changes(changed, target_of(cfg.datamodule), after)
     model = model_fingerprint(cfg.model.path)
     are_folders = bool(model and before["model"])
     old = saved_dependencies(before, state)
@@ -218,7 +218,7 @@ def check_trainer_changes(
     config = resolved.record.to_dict()
     record = config | {"algo": describe_algorithm(resolved.algo)}
     changed = changes_since(state, record, resolved.algo)
-    texts = describe_changes(changed, target_of(config["datamodule"]))
+    texts = describe_changes(changed, target_of(config["datamodule"]), config)
     if message := refusal(texts | {"weights": []}, checkpoint, exact):
         raise UserError(message)
     return change_warnings(state, texts["weights"], find_dependencies(config))

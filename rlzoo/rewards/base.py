@@ -80,6 +80,9 @@ class Reward(Protocol):
             it, even if another part decides correctness.
         limits_itself: True if the reward enforces its own time limit. rlzoo then sets none, does
             not try the reward before training, and ends the run if it raises an exception.
+        without_effect: names of arguments that change no score, such as the address of a server.
+            A study, an evaluation and a resumed run accept other values of them.
+        free_on_resume: names of further arguments that a resumed run may change.
         check_prompts(prompts): called on the deciding part before training, with a sample of the
             prompts. It returns the prompts whose reference answer is unusable.
         close(): called at the end of the run.

@@ -90,6 +90,10 @@ class Judge:
     by_response = True
     limits_itself = True
     excludes = True
+    without_effect = (
+        *("address", "api_key_variable", "cache", "max_requests", "max_tokens"),
+        *("concurrency", "timeout"),
+    )
     default_instructions = INSTRUCTIONS
     required_fields: ClassVar[Sequence[str]] = ("question", "response")  # in the instructions
 

@@ -72,6 +72,8 @@ class WeightedReward:
         streamed, deferred, grouped: the parts of each `Stage`, in the order of their calls.
     """
 
+    without_effect = ("on_verifier_trouble", "max_unverifiable")
+
     def __init__(
         self,
         parts: Mapping[str, Any],

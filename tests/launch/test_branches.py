@@ -14,11 +14,12 @@ from rlzoo.report.runs import Fork, read_run
 from tests.helpers import warm
 from tests.loop.run_files import contents
 
+VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 REWARD = {
     "verdict": "accuracy",
     "truncated": "score",
     "parts": {
-        "accuracy": {"_target_": "m.Math", "weight": 1.0, "wrong": 0.0, "strict": False},
+        "accuracy": {"_target_": VERIFIER, "weight": 1.0, "wrong": 0.0, "strict": False},
         "tidy": {"_target_": "m.tidy", "limit": 3},
     },
 }

@@ -115,7 +115,7 @@ def test_every_other_choice_of_a_group_is_a_change(group):
     choices = [(), *([f"{group}={name}"] for name in option_names(group) if name != "math")]
     configs = [compose(x) for x in choices]
     for before, after in itertools.product(configs, repeat=2):
-        rules = {change_rule(key, None) for key in changed_settings(before, after)}
+        rules = {change_rule(key, None, after) for key in changed_settings(before, after)}
         assert rules - {"free"} == (set() if before is after else {"weights"})
 
 

@@ -58,6 +58,8 @@ class CodeReward:
 
     by_response = True
     limits_itself = True
+    without_effect = ("num_workers", "processes", "memory_mb")
+    free_on_resume = ("seconds_per_program",)  # the next machine may be slower
 
     column: Text = "auto"  # of the data, with the tests; "auto" takes the first of `COLUMNS`
     partial: bool = False  # whether a program gets the share of tests that it passes, not 1 or 0

@@ -38,6 +38,11 @@ class VerifierPool(WorkerPool):
         unparsed_indices: responses of the last call whose reference answer cannot be parsed.
     """
 
+    without_effect = (
+        *("num_workers", "processes", "recycle_after"),
+        *("seconds_per_answer", "memory_mb"),
+    )
+
     def __init__(
         self,
         *,
