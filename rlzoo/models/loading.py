@@ -30,6 +30,7 @@ from rlzoo.models.images import (
 from rlzoo.models.paths import TINY as TINY
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
+    UNQUANTIZED,
     Quantization,
     prepare_quantized,
     quantization_of,
@@ -180,7 +181,9 @@ def load_model(
             empty = read_model(directory, source, images, device_map="meta", **options)
     if quantization is not None:
         has_tower = images or not has_causal_class(config)
-        unquantized = [*tower_names(empty), "lm_head"] if has_tower else None
+        unquantized = UNQUANTIZED.get(config.model_type)
+        if has_tower:
+            unquantized = [*tower_names(empty), "lm_head"]
         options |= quantizing_options(quantization, unquantized)
     policy = read_model(directory, source, images, **options)
     if images:
@@ -261,13 +264,28 @@ def freeze_other_modalities(policy: PreTrainedModel) -> None:
 
     They get no gradient, which DDP would wait for.
     """
+    for parameter in weights_beside_decoder(policy):
+        parameter.requires_grad_(False)
+
+
+def weights_beside_decoder(policy: PreTrainedModel) -> list[torch.nn.Parameter]:
+    """The weights of a multimodal model that are not of its language model."""
     if policy.config.get_text_config() is policy.config:
-        return
+        return []
     parts = (policy.get_decoder(), policy.get_output_embeddings())
     text = {id(p) for part in parts if part is not None for p in part.parameters()}
-    for parameter in policy.parameters():
-        if id(parameter) not in text:
-            parameter.requires_grad_(False)
+    return [parameter for parameter in policy.parameters() if id(parameter) not in text]
+
+
+def has_trainable_tower(policy: PreTrainedModel) -> bool:
+    """Whether weights that text never passes through may have `requires_grad`.
+
+    These are the adapters in the tower of a model that gets no images, and the towers that Phi-4
+    has inside its decoder. To freeze them would change the optimizer of existing checkpoints.
+    """
+    if policy.config.model_type == "phi4_multimodal":
+        return True
+    return any(parameter.requires_grad for parameter in weights_beside_decoder(policy))
 
 
 def freeze_listed(policy: PreTrainedModel, path: str) -> None:

@@ -232,3 +232,12 @@ def test_engine_in_another_process_has_a_whole_copy(tmp_path):
         trainer = fit(GRPO("tiny", **QLORA), tmp_path, data)
     assert trainer.callback_metrics["logprob_gap/mean"] < 1e-4
     assert "copy stays whole" in forecast_line(data.resolved.forecast)
+
+
+@pytest.mark.slow
+def test_mamba_trains_in_4_bits(tmp_path):
+    path = directory(random_model(0, "mamba", initializer_range=0.1), tmp_path / "model")
+    algo = GRPO(path, lora=LORA | {"target_modules": ["in_proj"]}, quantization="nf4")
+    trainer = fit(algo, tmp_path)
+    assert [*quantized_layers(algo.policy)] == ["backbone.layers.0.mixer.in_proj.base_layer"]
+    assert trainer.callback_metrics["logprob_gap/mean"] < 1e-4
