@@ -36,11 +36,18 @@ def warn_of_frozen_parts(policy: PreTrainedModel, tokenizer: PreTrainedTokenizer
 
 def frozen_expert_share(policy: PreTrainedModel) -> float:
     """The share of all parameters that routed experts have; 0 if any of them has an adapter."""
-    if any(".experts." in name for name in adapted_names(policy)):
+    if any(".experts." in name and ".router." not in name for name in adapted_names(policy)):
         return 0.0
     shapes = {name: full_shape(weight) for name, weight in policy.named_parameters()}
-    experts = [x for x in shapes if ".experts." in x or ("moe." in x and len(shapes[x]) == 3)]
+    experts = [name for name, shape in shapes.items() if is_expert_weight(policy, name, shape)]
     return sum(shapes[x].numel() for x in experts) / sum(x.numel() for x in shapes.values())
+
+
+def is_expert_weight(policy: PreTrainedModel, name: str, shape: torch.Size) -> bool:
+    """Whether a weight belongs to routed experts. JetMoE has their router in the same module."""
+    module = policy.get_submodule(name.rpartition(".")[0])
+    is_joined = len(shape) == 3 and ("moe." in name or type(module).__name__.endswith("Experts"))
+    return is_joined or (".experts." in name and ".router." not in name)
 
 
 def foreign_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[str]:

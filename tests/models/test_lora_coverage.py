@@ -48,3 +48,13 @@ def test_added_tokens_are_named(tmp_path, caplog):
         tmp_path / "run", model_path, "model.lora={r: 2}", "limits.max_responses=1"
     )
     assert "tokens were added" in output + caplog.text
+
+
+def test_adapter_of_a_router_does_not_count_for_experts(caplog):
+    config = transformers.AutoConfig.for_model("jetmoe", **SIZES, kv_channels=8)
+    model = transformers.AutoModelForCausalLM.from_config(config)
+    add_lora(model, {"r": 2})
+    warn_of_frozen_parts(model, transformers.AutoTokenizer.from_pretrained(TINY))
+    experts = sum(x.numel() for x in model.parameters() if x.dim() == 3)
+    assert f"they have {experts / model.num_parameters():.0%} of" in caplog.text
+    assert "model.lora.experts=true" not in caplog.text
