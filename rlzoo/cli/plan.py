@@ -45,6 +45,7 @@ from rlzoo.memory.forecast import (
     UNKNOWN_TEACHER,
     DoesNotFit,
     Forecast,
+    assumptions,
     exceeding_phase,
     gb,
     offload_note,
@@ -370,8 +371,9 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield offload_note(forecast)
     if note := quantization_note(forecast.inputs):
         yield note
-    if forecast.inputs.unknown_teachers:
-        yield f"Memory and hours are with {UNKNOWN_TEACHER}."
+    for assumption in assumptions(forecast.inputs):
+        subject = "Memory and hours are" if assumption == UNKNOWN_TEACHER else "Memory is"
+        yield f"{subject} with {assumption}."
 
 
 def hours_note(plan: Plan) -> str:

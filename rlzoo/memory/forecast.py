@@ -32,6 +32,7 @@ MIN_PART = 5e7  # bytes; smaller parts are not printed
 SWAP = 1.5  # times a machine's memory above which a CPU run is refused; below it may swap
 PHASES = ("training", "sampling", "syncing", "planning")
 UNKNOWN_TEACHER = "algo.teacher as large as the policy, since its size is unknown"
+UNKNOWN_OPTIMIZER = "optimizer states as if AdamW's, so nothing is refused"
 UNKNOWN_LAYERS = "activations as if Llama's, since its layers need data, so nothing is refused"
 NAMES = {
     "optimizer": "optimizer states",
@@ -269,6 +270,16 @@ def quantization_note(inputs: MemoryInputs) -> str:
     )
 
 
+def assumptions(inputs: MemoryInputs) -> list[str]:
+    """What a forecast assumes in place of what it does not know."""
+    applies = {
+        UNKNOWN_OPTIMIZER: inputs.is_estimate,
+        UNKNOWN_LAYERS: not inputs.activations.is_measured,
+        UNKNOWN_TEACHER: bool(inputs.unknown_teachers),
+    }
+    return [text for text, is_assumed in applies.items() if is_assumed]
+
+
 def forecast_line(forecast: Forecast) -> str:
     """The forecast in one line for the log."""
     inputs = forecast.inputs
@@ -277,12 +288,7 @@ def forecast_line(forecast: Forecast) -> str:
     size = f"microbatches of {forecast.tokens:,} tokens"
     if forecast.largest > forecast.tokens:
         size += f", up to {forecast.largest:,} where one is never split"
-    if inputs.is_estimate:
-        size += "; optimizer states as if AdamW's, so nothing is refused"
-    if not inputs.activations.is_measured:
-        size += f"; {UNKNOWN_LAYERS}"
-    if inputs.unknown_teachers:
-        size += f"; {UNKNOWN_TEACHER}"
+    size = "; ".join([size, *assumptions(inputs)])
     texts = [
         f"Estimated memory of a {device} with {gb(inputs.total)} GB: training"
         f" {gb(phases['training'])} ({format_parts(forecast.training)}; {size})"

@@ -7,6 +7,7 @@ import torch
 from transformers import AutoModelForCausalLM, LlamaConfig, Qwen3Config
 from transformers.models.llama import modeling_llama
 
+from rlzoo.cli.plan import memory_notes
 from rlzoo.engines.base import empty_model
 from rlzoo.memory import activations, distinct_layers
 from rlzoo.memory import forecast as forecasts
@@ -130,6 +131,7 @@ def test_layers_that_need_data_count_as_llama_s(uncached, monkeypatch):
     )
     forecasts.check_memory(forecast)
     assert "activations as if Llama's" in forecasts.forecast_line(forecast)
+    assert "activations as if Llama's" in " ".join(memory_notes(forecast))
 
 
 def test_lora_is_forecast_without_peft(monkeypatch):

@@ -18,6 +18,7 @@ from transformers import (
 
 from rlzoo.assembly import memory
 from rlzoo.assembly.memory import describe_workload, fit_memory
+from rlzoo.cli.plan import memory_notes
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import fitting, formulas, inputs
@@ -328,6 +329,7 @@ def test_nothing_is_refused_for_an_optimizer_that_is_unknown(large):
     forecast = foreseen(large["7B"], "trainer=gpu", f"algo.optimizer._target_={__name__}.Unknown")
     forecasts.check_memory(forecast)
     assert "as if AdamW's" in forecasts.forecast_line(forecast)
+    assert "as if AdamW's" in " ".join(memory_notes(forecast))
 
 
 def test_rows_are_settled_for_the_engine_that_stands_in_for_vllm(large, monkeypatch):
