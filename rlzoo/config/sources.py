@@ -51,6 +51,7 @@ class Inherited(NamedTuple):
     template_changes: Node  # the same of the template
     default_reward: Node
     run_keys: list[str]  # all of its keys but those of data and reward
+    has_environment: bool
 
 
 def expand_sources(
@@ -166,6 +167,7 @@ def inherited_settings(cfg: DictConfig) -> Inherited:
         changes(run["data"].get("template"), defaults["data"]["template"]),
         defaults["reward"],
         [key for key in all_keys(cfg) if key.partition(".")[0] not in ("data", "reward", REWARDS)],
+        OmegaConf.select(cfg, "environment.target") is not None,
     )
 
 
@@ -184,7 +186,8 @@ def compose_source(
         saved_reward: of a source from the config.yaml of a run.
     """
     choices, settings = split_choices(source)
-    overrides, values = split_settings(choice_settings(key, choices, settings, folder))
+    may_repeat = inherited.has_environment and not skips_bad_rows(settings, shared)
+    overrides, values = split_settings(choice_settings(key, choices, settings, folder, may_repeat))
     composed = to_container(compose_in_program(overrides, "components"), resolve=False)
     data = composed["data"]
     reward = composed["reward"]
@@ -202,6 +205,12 @@ def compose_source(
     set_values(cfg, settings)
     nodes = to_container(cfg, resolve=False)
     return nodes["data"], None if nodes["reward"] == inherited.reward else nodes["reward"]
+
+
+def skips_bad_rows(settings: Mapping[str, Any], shared: Mapping[str, Any]) -> bool:
+    """Whether a source has `on_bad_row=skip`, which also leaves out its repeated rows."""
+    value = settings.get("on_bad_row") or settings.get("data.on_bad_row")
+    return bool((value or shared.get("on_bad_row")) == "skip")
 
 
 def refuse_run_setting(name: str, source: DictConfig, run_keys: list[str]) -> None:
@@ -238,13 +247,21 @@ def split_choices(source: Arguments) -> tuple[dict[str, Any], dict[str, Any]]:
 
 
 def choice_settings(
-    key: str, choices: Mapping[str, Any], settings: Mapping[str, Any], folder: Path
+    key: str,
+    choices: Mapping[str, Any],
+    settings: Mapping[str, Any],
+    folder: Path,
+    may_repeat: bool,
 ) -> dict[str, Any]:
-    """The settings of `rlzoo run` that choose the data, reward and template of a source."""
+    """The settings of `rlzoo run` that choose the data, reward and template of a source.
+
+    Args:
+        may_repeat: see `save_rows`.
+    """
     chosen = only(choices, ["template"])
     if "data" in choices:
         try:
-            chosen |= source_data(key, choices["data"], folder / key)
+            chosen |= source_data(key, choices["data"], folder / key, may_repeat)
         except UserError as error:
             raise UserError(f"{error} The source is data.sources.{key}.") from None
     elif settings.keys() & {"data", "path", "data.path"}:
@@ -260,15 +277,17 @@ def choice_settings(
     return chosen
 
 
-def source_data(key: str, data: Any, folder: Path) -> dict[str, Any]:
+def source_data(key: str, data: Any, folder: Path, may_repeat: bool) -> dict[str, Any]:
     if is_source(data):
         return {"data": local.node(data, f"{key}_data")}
     if isinstance(data, list | tuple) and data and all(map(is_data_name, data)):
         return {"data": "file", "data.path": [*map(os.fspath, data)]}
     if is_rows(data):
-        from rlzoo.data.saved_rows import save_rows  # imports pyarrow
+        from rlzoo.data.saved_rows import is_repeated, save_rows, to_table  # imports pyarrow
 
-        return {"data": "file", "data.path": str(save_rows(data, folder))}
+        # A few repeated rows are numbered anyway, in a column that a resumed run must keep.
+        may_repeat = may_repeat and not is_repeated(to_table(data))
+        return {"data": "file", "data.path": str(save_rows(data, folder, may_repeat))}
     chosen = data_choice(data)
     if chosen["data"] == "mixture":
         raise UserError("its data is a mixture. List those sources beside the others.")
