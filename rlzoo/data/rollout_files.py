@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.data.columns import BASE64_IMAGE
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.incentives.files import DROP_TRUNCATED
 from rlzoo.models.loading import limits_of
@@ -63,6 +65,8 @@ ORDER = (  # of the columns that a file has; any others follow
     *("prompt_ids", "response_ids", "sampler_logprobs", SOURCE, REUSED, GENERATED, "token_ages"),
 )
 STEP_FILE = re.compile(r"step_(\d{6,})\.parquet")
+EMBEDDED_IMAGE = re.compile(f"data:image/|{BASE64_IMAGE.pattern}")
+MAX_MEDIA_BYTES = 256  # of a cell that the files of a run keep
 NUM_READABLE = 32  # responses of a table for people
 NUM_DECODED = 16  # responses of a file that are compared with their tokens
 HASHED_BYTES = 65536  # at both ends of a file
@@ -78,7 +82,7 @@ class RolloutWriter:
     def write(self, path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
         """Starts to write a file when the one before is complete."""
         self.wait()
-        self._writing = self._executor.submit(write_rollouts, path, rollouts, tokenizer)
+        self._writing = self._executor.submit(write_without_media, path, rollouts, tokenizer)
 
     def wait(self) -> None:
         """Returns when the last file is complete; raises the error if it could not be written."""
@@ -86,6 +90,23 @@ class RolloutWriter:
         self._writing = None
         if writing is not None:
             writing.result()
+
+
+def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
+    """`write_rollouts` without the files that are embedded in rows, which each response would
+    repeat. A replay calls no reward, so nothing reads them."""
+    prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
+    write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
+
+
+def without_media(cell: Any) -> Any:
+    """A cell with the sizes of binary data and of images in base64 in their place."""
+    if isinstance(cell, Mapping):
+        return {name: without_media(value) for name, value in cell.items()}
+    if isinstance(cell, list | tuple):
+        return [*map(without_media, cell)]
+    is_media = isinstance(cell, bytes) or (isinstance(cell, str) and EMBEDDED_IMAGE.match(cell))
+    return f"<{len(cell):,} bytes>" if is_media and len(cell) > MAX_MEDIA_BYTES else cell
 
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:

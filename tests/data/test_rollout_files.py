@@ -230,3 +230,19 @@ def test_turns_that_do_not_fit_their_response_are_refused(damage: str, tmp_path:
     pyarrow.parquet.write_table(table, path)
     with pytest.raises(UserError, match="column turns of row 0"):
         read_rollouts(path, 0)
+
+
+def test_files_of_a_run_leave_embedded_images_out(tmp_path):
+    image = {"bytes": b"\x89PNG" * 500, "path": "a.png"}
+    row = {"mask": image, "hints": ["data:image/png;base64," + "A" * 978], "essay": "long " * 500}
+    rollouts = recorded()
+    prompts = [dataclasses.replace(prompt, row=row) for prompt in rollouts.prompts]
+    writer = RolloutWriter()
+    writer.write(tmp_path / "a.parquet", dataclasses.replace(rollouts, prompts=prompts), TOKENIZER)
+    writer.wait()
+    assert read_rollouts(tmp_path / "a.parquet", 0).prompts[0].row == {
+        "mask": {"bytes": "<2,000 bytes>", "path": "a.png"},
+        "hints": ["<1,000 bytes>"],
+        "essay": row["essay"],
+    }
+    assert prompts[0].row["mask"]["bytes"] == b"\x89PNG" * 500
