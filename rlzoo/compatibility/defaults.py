@@ -15,6 +15,7 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "tools_column": (None, "auto"),
     "template_arguments_column": (None, "auto"),
     "image_column": (None, "auto"),
+    "parser_version": (1, 2),
     "end_of_turn": ("eos_token", "template"),
     "loss_keys": (["weight"], ["weight", "loss", "step_loss_mask"]),
 }

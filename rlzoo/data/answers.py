@@ -1,6 +1,5 @@
 """Cells of a data file as questions, chats and reference answers."""
 
-import ast
 import json
 import numbers
 import re
@@ -9,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
 from rlzoo.rewards.math.extraction import boxed_answer, closed_boxes
 from rlzoo.types import get_cell
+from rlzoo.types.cells import parse_literal
 
 Turns = tuple[dict[str, Any], ...]
 
@@ -31,7 +32,8 @@ _NUMBER = re.compile(r"[+-]?[0-9][0-9.,]*([eE][+-]?[0-9]+)?")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 _BOX_DISTANCE = 200  # characters between the starts of boxes that may form one answer
-_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
+_SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)  # each one of a line
+_FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)  # of parser_version=1
 _CHAT = re.compile(  # a chat as text
     r"""\s*\[\s*\{(?:\s*["'](?:role|content)["']\s*:|.*["']from["']\s*:\s*["'](?:human|user)["'])""",
     re.DOTALL,
@@ -158,15 +160,10 @@ def normalize_number(text: str) -> str:
 
 
 def parse_text(text: str, description: str) -> Any:
-    """The value of JSON text, whose numbers keep their digits, or of what pandas writes to CSV."""
+    """`parse_literal` for a cell of a row."""
     try:
-        return json.loads(text, parse_float=Decimal, parse_int=Decimal)
+        return parse_literal(text)
     except ValueError as error:
-        text = re.sub(r"\barray\(|,\s*dtype=\w+\)", "", text)
-        if not re.search(r"""['"],\s*['"]""", text):  # an array of numpy has no commas
-            text = re.sub(r"""(?<=['"])\s+(?=['"])""", ", ", text)
-        with suppress(ValueError, SyntaxError):
-            return ast.literal_eval(text)
         raise InvalidRow(f"is a {description} written as text that is not JSON ({error})") from None
 
 
@@ -214,9 +211,9 @@ def hashes(value: Any) -> str:
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
 
-def sentence(value: Any) -> str:
+def sentence(value: Any, pattern: re.Pattern[str] = _SENTENCE) -> str:
     """The rest of the line after the last "answer is": MetaMath's format."""
-    answers = _SENTENCE.findall(to_text(value))
+    answers = pattern.findall(to_text(value))
     if not answers:
         raise InvalidRow('holds no "answer is"')
     return plain(answers[-1].strip().removesuffix("."))
@@ -272,6 +269,13 @@ ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
     ANY_OF: first_accepted,  # the others are in `Prompt.accepted_answers`
     ANY: any_text,
 }
+
+
+def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], str]:
+    """The function that reads the answers of one of ANSWER_FORMATS."""
+    if answer_format == "sentence" and parser_version == 1:
+        return partial(sentence, pattern=_FIRST_SENTENCE)
+    return ANSWER_FORMATS[answer_format]
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:

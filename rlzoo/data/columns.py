@@ -28,7 +28,7 @@ from rlzoo.data.answers import (
     texts,
 )
 from rlzoo.data.files import cached_arrays
-from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS, JSON, PROMPT, QUESTIONS
+from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS, JSON, PARSER_VERSION, PROMPT, QUESTIONS
 from rlzoo.data.lazy import SYSTEMS
 from rlzoo.data.options import (
     CHOICE_FORMATS,
@@ -107,17 +107,18 @@ class Columns(NamedTuple):
     template_arguments: str | None = None
     image: str | None = None  # of one image or a list of them
     record: str | None = None  # they read only rows that have this text in the column RECORDED
+    parser_version: int = PARSER_VERSION
 
     def to_record(self) -> str:
-        """For the column RECORDED. `is_raw` is of a run's template, not of the data."""
+        """For the column RECORDED. `is_raw` and `parser_version` are of a run, not of the data."""
         fields = self._asdict()
-        del fields["is_raw"], fields["record"]
+        del fields["is_raw"], fields["record"], fields["parser_version"]
         return json.dumps({name: value for name, value in fields.items() if value})
 
     def names(self) -> Iterator[tuple[str, str]]:
         """(field, column) of each column."""
         for field in self._fields:
-            if field in ("answer_format", "is_prompt", "is_raw", "record"):
+            if field in ("answer_format", "is_prompt", "is_raw", "record", "parser_version"):
                 continue
             value = getattr(self, field) or ()
             yield from ((field, name) for name in ((value,) if isinstance(value, str) else value))
@@ -211,7 +212,8 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
         }
         if settings.answer_format == ANY and recorded.answer_format != ANY_OF:
             fields["answer_format"] = recorded.answer_format
-        is_prompt = recorded.is_prompt and not settings.is_raw
+        is_detected = settings.question == (AUTO,)  # a named column gets the template
+        is_prompt = recorded.is_prompt and is_detected and not settings.is_raw
         columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
         sampled = range(len(table))[:NUM_SAMPLED]
         rows = dict_rows(table, sampled)
@@ -364,7 +366,7 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
         if last_message and settings.solution in (AUTO, REQUIRED):
             return settings._replace(question=(column,), solution=last_message)
         return settings._replace(question=(column,))
-    column, is_prompt = detect_question(rows, name)
+    column, is_prompt = detect_question(rows, name, settings.parser_version)
     if settings.is_raw:
         return settings._replace(question=(column,))
     question = (column,) if is_prompt else join_parts(column, rows)
@@ -466,12 +468,12 @@ def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any
     return zip(matches, parse(batch.filter(mask)), strict=True)
 
 
-def detect_question(rows: Sequence[Row], table: str) -> tuple[str, bool]:
+def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tuple[str, bool]:
     """The column with the question, and whether it is a prompt to which nothing is added.
 
     `prompt` is what TRL and verl train on, whatever other columns there are. As text it is complete
     if it differs from the bare question in another column. Of other columns, it is the one whose
-    text all others contain.
+    text all others contain, unless that is the same in all rows while the others vary.
     """
 
     def text(cell: Any) -> str:
@@ -494,7 +496,9 @@ def detect_question(rows: Sequence[Row], table: str) -> tuple[str, bool]:
         pairs = (pair for x in names for pair in zip(texts[name], texts[x], strict=True))
         return all(text in other for text, other in pairs)
 
-    bare = next(filter(is_contained, names), "")
+    varying = [name for name in names if len({*texts[name]}) > 1]
+    candidates = varying if varying and parser_version > 1 else names
+    bare = next(filter(is_contained, candidates), "")
     if bare and texts[bare] == texts.get(prompt, texts[bare]):
         return bare, False
     is_constant = len({*texts.get(prompt, ())}) < min(2, len(rows))  # instructions alone

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 from zipfile import ZipFile
 
 import fsspec
@@ -47,6 +47,7 @@ LONGEST_LINE = 2**24  # bytes
 BATCH_ROWS = 4096  # of a Parquet file that are read together
 BATCH_BYTES = 2**25  # the same, if rows are as large as images
 BLOCK = 2**22  # characters of JSON that are read together
+PARSER_VERSION: Final = 2  # raised by a correction that changes prompts, which a resume compares
 PROMPT = "prompt"  # column of a file with a prompt on each line
 JSON = "\0json"  # column of a JSON file, whose cells are its lines
 QUESTIONS = "problem question query prompt input instruction question_stem question.stem".split()
@@ -82,6 +83,7 @@ class Content(NamedTuple):
     kind: str  # "jsonl", "csv", "parquet", "arrow", or "text" with a prompt on each line
     encoding: str  # of text
     packing: str | None  # fsspec's name of its compression
+    parser_version: int = PARSER_VERSION
 
 
 def open_file(path: Path, packing: str | None) -> IO[bytes]:
@@ -175,7 +177,7 @@ def read_batches(
             return pyarrow.ipc.open_stream(file)
         return pyarrow.feather.read_table(file).to_reader()
     if content.kind == "csv":
-        return read_csv(file, content.encoding, lines).to_reader()
+        return read_csv(file, content, lines).to_reader()
     text: IO[str] = io.TextIOWrapper(file, content.encoding)
     if content.kind == "text":
         lines = [line.rstrip("\n") for line in text]
@@ -273,9 +275,10 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
 _THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"  # with no-break spaces
 _COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"  # 1.209.600,50
 _DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"  # rules out the thousands of 1,209
+_NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"  # 0,125; 1209,500; 1 209,500
 
 
-def read_csv(file: IO[bytes], encoding: str, lines: Sequence[str]) -> pyarrow.Table:
+def read_csv(file: IO[bytes], content: Content, lines: Sequence[str]) -> pyarrow.Table:
     """The cells of a CSV file as text, empty ones as null.
 
     Columns without a name are left out: the index that pandas writes, and what follows the
@@ -286,7 +289,10 @@ def read_csv(file: IO[bytes], encoding: str, lines: Sequence[str]) -> pyarrow.Ta
     table = pyarrow.csv.read_csv(
         file,
         pyarrow.csv.ReadOptions(
-            column_names=names, skip_rows=num_lines, block_size=LONGEST_LINE, encoding=encoding
+            column_names=names,
+            skip_rows=num_lines,
+            block_size=LONGEST_LINE,
+            encoding=content.encoding,
         ),
         pyarrow.csv.ParseOptions(
             delimiter=separator,
@@ -300,7 +306,7 @@ def read_csv(file: IO[bytes], encoding: str, lines: Sequence[str]) -> pyarrow.Ta
         ),
     )
     table = table.select([i for i, name in enumerate(names) if name != f"unnamed {i}"])
-    return convert_commas(table) if separator == ";" else table
+    return convert_commas(table, content.parser_version) if separator == ";" else table
 
 
 csv.field_size_limit(LONGEST_LINE)
@@ -333,13 +339,14 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
     return max(results, key=itemgetter(0))[1:]
 
 
-def convert_commas(table: pyarrow.Table) -> pyarrow.Table:
+def convert_commas(table: pyarrow.Table, parser_version: int) -> pyarrow.Table:
     """1209600.50 for 1.209.600,50 in columns that hold only numbers with decimal commas."""
+    decimal_comma = _DECIMAL_COMMA if parser_version == 1 else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
     for i, name in enumerate(table.column_names):
         column = table[i]
         numbers = table[i].drop_null()
         is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)
-        has_comma = pyarrow.compute.match_substring_regex(numbers, _DECIMAL_COMMA)
+        has_comma = pyarrow.compute.match_substring_regex(numbers, decimal_comma)
         if pyarrow.compute.all(is_number).as_py() and pyarrow.compute.any(has_comma).as_py():
             digits = pyarrow.compute.replace_substring_regex(column, _THOUSANDS, "")
             table = table.set_column(i, name, pyarrow.compute.replace_substring(digits, ",", "."))

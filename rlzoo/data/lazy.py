@@ -270,6 +270,8 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
     change = f"the {split} prompts differ in their {changes[0]}"
     if "system_column" in now and "system_column" not in before:
         change += " (if the run did not read the column of system prompts: data.system_column=null)"
+    elif changes[0] != "tokens":
+        change += " (if rlzoo 0.3.0 started the run in a Trainer, try data.parser_version=1)"
     return [change]
 
 

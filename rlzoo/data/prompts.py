@@ -11,6 +11,7 @@ import numpy as np
 from rlzoo.data.answers import ANY
 from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns, table_columns
 from rlzoo.data.files import has_splits, path_text
+from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import Array, LazyPrompts, SourceIndex, uniform
 from rlzoo.data.rows import RowReader, TableScan, scan
 from rlzoo.data.source_column import column_weights, read_sources
@@ -67,6 +68,9 @@ class FilePrompts:
         image_folder: where their relative paths begin; None: the folder of the data file, or else
             the working directory.
         fetch_images: whether images are downloaded from their web addresses.
+        parser_version: 1 reads the data as rlzoo 0.3.0 did, so that its runs resume. It takes the
+            first "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a
+            constant column for the question.
 
     Raises:
         UserError: no path, or no training prompts; in `load`, a file that cannot be used.
@@ -101,6 +105,7 @@ class FilePrompts:
         weights: Mapping[str, Any] | Sequence[float] | None = None,
         file_format: Literal["auto", "jsonl", "parquet", "csv", "arrow", "text"] = "auto",
         answer_format: AnswerFormat = "auto",
+        parser_version: Literal[1, 2] = PARSER_VERSION,
         on_bad_row: Literal["error", "skip"] = "error",
         max_prompts: AtLeast1 | None = None,
         val_prompts: AtLeast1 | None = None,
@@ -138,6 +143,7 @@ class FilePrompts:
             tools=tools_column,
             template_arguments=template_arguments_column,
             image=image_column,
+            parser_version=parser_version,
         )
         self.image_folder = image_folder
         self.fetch_images = fetch_images
@@ -151,6 +157,7 @@ class FilePrompts:
         self.subset = subset
         self.revision = revision
         self.file_format = file_format
+        self.parser_version = parser_version
         self.fractions = {"val": val_fraction, "test": test_fraction}
         self.on_bad_row = on_bad_row
         self.seed = seed
@@ -282,7 +289,7 @@ class FilePrompts:
             options = {}
         if (path, name) not in self._tables:
             options |= {"purpose": split, "split": name, "file_format": self.file_format}
-            table = open_table(path, key, **options)
+            table = open_table(path, key, parser_version=self.parser_version, **options)
             needs_solution = self.needs_solution and split == "train"
             settings = self.columns
             if self.needs_solution and settings.answer == AUTO:

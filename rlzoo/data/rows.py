@@ -20,11 +20,11 @@ import xxhash
 from tqdm import tqdm
 
 from rlzoo.data.answers import (
-    ANSWER_FORMATS,
     ANY,
     ANY_OF,
     Turns,
     accepted_answers,
+    answer_parser,
     has_image_parts,
     hashes,
     is_answer,
@@ -145,7 +145,7 @@ class RowReader:
             turns=turns,
             is_text=is_text,
             row_hash=row_hash,
-            ground_truth=value if isinstance(value, dict | list) else None,
+            ground_truth=to_number(value) if isinstance(value, dict | list) else None,
             completion=completion,
             template_arguments=arguments,
             **media,
@@ -242,7 +242,8 @@ def read_answer(row: Row, columns: Columns, is_required: bool) -> str:
     if not is_required and not is_filled(cell) and not isinstance(cell, list | dict):
         return ""
     if answer_format not in CHOICE_FORMATS:
-        return convert_cell(row, name, "answer_column", ANSWER_FORMATS[answer_format])
+        parser = answer_parser(answer_format, columns.parser_version)
+        return convert_cell(row, name, "answer_column", parser)
     letter = correct_letter(row, columns.options, name, answer_format)
     if letter is None:
         raise InvalidRow(f"column {name!r} (data.answer_column) is null")
@@ -489,8 +490,8 @@ def answer_value(answer: str) -> Fraction | str:
 
 
 @lru_cache(2**16, typed=True)
-def answer_hash(value: Any, answer_format: str) -> int:
-    return text_hash(ANSWER_FORMATS[answer_format](value))
+def answer_hash(value: Any, answer_format: str, parser_version: int) -> int:
+    return text_hash(answer_parser(answer_format, parser_version)(value))
 
 
 def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex | None:
@@ -520,7 +521,10 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
         if len(rows) < len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
             return None
         answers = rows[answer].to_pylist()
-        answer_hashes = {value: answer_hash(value, columns.answer_format) for value in set(answers)}
+        answer_hashes = {
+            value: answer_hash(value, columns.answer_format, columns.parser_version)
+            for value in set(answers)
+        }
         cells = rows[question].to_pylist()
         questions = [cell.strip() if type(cell) is str else to_text(cell) for cell in cells]
         if any(text[0] == "[" and read_question(text)[0] for text in questions):  # a chat

@@ -20,7 +20,15 @@ import pyarrow.feather
 import pyarrow.parquet
 
 from rlzoo.data.files import cache_file, find_files, path_text
-from rlzoo.data.formats import JSON, Content, detect_content, first_lines, open_file, read_batches
+from rlzoo.data.formats import (
+    JSON,
+    PARSER_VERSION,
+    Content,
+    detect_content,
+    first_lines,
+    open_file,
+    read_batches,
+)
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
 
@@ -165,13 +173,19 @@ def restore_cell(value: Any, type_: pyarrow.DataType, is_sparse: bool) -> Any:
 
 
 def open_table(
-    path: str | tuple[str, ...], key: str = "path", *, file_format: str = "auto", **options: Any
+    path: str | tuple[str, ...],
+    key: str = "path",
+    *,
+    file_format: str = "auto",
+    parser_version: int = PARSER_VERSION,
+    **options: Any,
 ) -> Table:
     """The rows of files, or of a split of a folder or of a data set on the hub.
 
     Args:
         path, key, options: see `rlzoo.data.files.find_files`.
         file_format: the expected format; "auto" accepts any.
+        parser_version: see `rlzoo.data.prompts.FilePrompts`.
 
     Raises:
         UserError: there are no such files, or they cannot be read.
@@ -182,6 +196,8 @@ def open_table(
     for file in files:
         try:
             content = detect_content(file, file_format)
+            if content.kind == "csv":  # both versions share the cache of other files
+                content = content._replace(parser_version=parser_version)
             write = partial(write_stream, file, content)
             stream = cache_file((file_stamps([file]), content), ".arrow", write)
         except UserError:

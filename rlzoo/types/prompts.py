@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import xxhash
 
+from rlzoo.types.cells import parse_literal
 from rlzoo.types.images import Images
 
 TOLERANCE = "answer_tolerance"  # key in `Prompt.row`, which is stored with the rollouts
@@ -23,7 +24,7 @@ SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
 
 def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
     """The value of a column. Dots lead into objects and lists, unless a column has that name; `:-1`
-    is all but the last of a list.
+    is all but the last of a list. A list may be stored as text, as a chat in a CSV file is.
 
     Returns:
         `default` if the row has no such column, None below a null.
@@ -35,6 +36,8 @@ def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
         if value is None:
             return None
         try:
+            if isinstance(value, str) and value.lstrip().startswith("["):
+                value = parse_literal(value)
             is_list = isinstance(value, list)
             value = (
                 value[:-1] if is_list and part == ":-1" else value[int(part) if is_list else part]

@@ -312,3 +312,15 @@ def test_a_file_of_joined_data_sets_is_named_as_such(tmp_path: Path) -> None:
 def test_bare_question_is_preferred_to_a_column_that_wraps_it(tmp_path: Path) -> None:
     (prompt,) = load(tmp_path, [{"problem": "Solve 1+1 now.", "question": "1+1", "answer": 2}])
     assert prompt.question == "1+1"
+
+
+@pytest.mark.parametrize("as_text", [json.dumps, str])
+def test_dots_lead_into_a_chat_that_is_stored_as_text(tmp_path, as_text):
+    chat = [{"role": "user", "content": "1+1"}, {"role": "assistant", "content": "2"}]
+    columns = {"question_column": "prompt.:-1", "answer_column": "prompt.-1.content"}
+    (prompt,) = load(tmp_path, [{"prompt": as_text(chat)}], **columns)
+    assert (prompt.turns, prompt.answer) == ((chat[0],), "2")
+    (prompt,) = load(tmp_path, [{"messages": as_text(chat), "answer": "2"}])
+    assert (prompt.turns, prompt.solution) == ((chat[0],), "2")
+    with pytest.raises(UserError, match="has no column 'prompt.:-1'"):
+        load(tmp_path, [{"prompt": "[1) is no list"}], **columns)

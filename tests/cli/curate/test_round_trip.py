@@ -192,3 +192,9 @@ def test_generated_prompts_are_read_again(tmp_path):
     expected = build(configuration(overrides).data).load("train")[::2]
     pairs = zip(expected, load(path=path), strict=True)
     assert [changed_values(*pair) for pair in pairs] == [[]] * 3
+
+
+def test_named_prompt_column_gets_the_template(tmp_path):
+    path = curated(tmp_path, write_source(tmp_path, "complete", "hashes"))
+    assert load(path=path)[0].turns is not None
+    assert load(path=path, question_column="prompt")[0].turns is None

@@ -1,0 +1,45 @@
+"""Corrections of how data is read. Runs of 0.3.0 resume with `parser_version=1`."""
+
+import pytest
+
+from rlzoo.data.prompts import FilePrompts
+from rlzoo.errors import UserError
+from tests.data.loaded_rows import load
+
+
+@pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
+def test_sentence_is_read_from_the_last_answer_is(tmp_path, options):
+    rows = [{"question": "2+2", "answer": "The answer is not 3. The answer is 4."}]
+    assert load(tmp_path, rows, **options)[0].answer == "4"
+    assert len(load(tmp_path, [*rows, rows[0] | {"answer": "The answer is 4"}], **options)) == 1
+    assert load(tmp_path, rows, parser_version=1, **options)[0].answer == "not 3. The answer is 4"
+
+
+@pytest.mark.parametrize(
+    ("cell", "expected"),
+    [
+        ("0,125", ["0.125", "1.209"]),
+        ("-0,125", ["-0.125", "1.209"]),
+        ("1209,500", ["1209.500", "1.209"]),
+        ("1 209,500", ["1209.500", "1.209"]),
+        ("10,125", ["10,125", "1,209"]),
+    ],
+)
+def test_comma_that_cannot_group_thousands_is_decimal(tmp_path, cell, expected):
+    path = tmp_path / "rows.csv"
+    path.write_text(f"question;answer\na;{cell}\nb;1,209\n")
+
+    def answers(**options):
+        return [x.answer for x in FilePrompts(str(path), val_fraction=0, **options).load("train")]
+
+    assert answers() == expected
+    assert answers(parser_version=1) == [cell, "1,209"]
+
+
+@pytest.mark.parametrize("column", ["prompt", "instruction"])
+def test_constant_column_is_not_taken_for_the_question(tmp_path, column):
+    rows = [{column: "Solve", "question": f"Solve {i}", "answer": "1"} for i in range(3)]
+    with pytest.raises(UserError, match="may both hold the question"):
+        load(tmp_path, rows)
+    assert [x.question for x in load(tmp_path, rows, parser_version=1)] == ["Solve"]
+    assert [x.question for x in load(tmp_path, rows[:1] * 2)] == ["Solve"]
