@@ -344,7 +344,9 @@ def convert_commas(table: pyarrow.Table, parser_version: int) -> pyarrow.Table:
     decimal_comma = _DECIMAL_COMMA if parser_version == 1 else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
     for i, name in enumerate(table.column_names):
         column = table[i]
-        numbers = table[i].drop_null()
+        if parser_version > 1:  # a space may follow each separator
+            column = pyarrow.compute.utf8_trim_whitespace(column)
+        numbers = column.drop_null()
         is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)
         has_comma = pyarrow.compute.match_substring_regex(numbers, decimal_comma)
         if pyarrow.compute.all(is_number).as_py() and pyarrow.compute.any(has_comma).as_py():

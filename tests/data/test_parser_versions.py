@@ -19,6 +19,7 @@ def test_sentence_is_read_from_the_last_answer_is(tmp_path, options):
     ("cell", "expected"),
     [
         ("0,125", ["0.125", "1.209"]),
+        (" 0,125", ["0.125", "1.209"]),
         ("-0,125", ["-0.125", "1.209"]),
         ("1209,500", ["1209.500", "1.209"]),
         ("1 209,500", ["1209.500", "1.209"]),
@@ -33,7 +34,7 @@ def test_comma_that_cannot_group_thousands_is_decimal(tmp_path, cell, expected):
         return [x.answer for x in FilePrompts(str(path), val_fraction=0, **options).load("train")]
 
     assert answers() == expected
-    assert answers(parser_version=1) == [cell, "1,209"]
+    assert answers(parser_version=1) == [cell.strip(), "1,209"]
 
 
 @pytest.mark.parametrize("column", ["prompt", "instruction"])
