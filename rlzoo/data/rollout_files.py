@@ -59,6 +59,7 @@ ROW = "row"  # of the data source, as JSON; files of earlier versions lack it
 SOURCE = "source"  # its name, if the data has several
 MEDIA = "media_hash"  # see `Prompt`; only if a prompt has one
 IMAGES = "images"  # their files as JSON; only if a prompt has any
+GRADER = "grader"  # name of `Prompt.grader`, which is never imported; only if a prompt has one
 ORDER = (  # of the columns that a file has; any others follow
     *("rollout_step", "policy_version", "prompt_id", "question", "answer", ROW, "response"),
     *("reward", "verdict", "answer_read", "advantage", "reward/", "length", "truncated"),
@@ -167,6 +168,8 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
     }
     if any(prompt.source for prompt in prompts):
         texts[SOURCE] = [prompt.source for prompt in prompts]
+    if any(prompt.grader for prompt in prompts):
+        texts[GRADER] = [prompt.grader.__name__ if prompt.grader else None for prompt in prompts]
     if any(prompt.media_hash for prompt in prompts):
         texts[MEDIA] = [prompt.media_hash for prompt in prompts]
     if any(prompt.images for prompt in prompts):

@@ -22,6 +22,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.callbacks.source_metrics import failed_episodes, prompt_rewards
 from rlzoo.data.rollout_files import (
+    GRADER,
     MEDIA,
     ROW,
     RolloutWriter,
@@ -278,12 +279,14 @@ def rescore(
     reward: WeightedReward,
     tokenizer: PreTrainedTokenizerBase,
     about: Mapping[str, Any],
+    only_tasks: bool = False,
 ) -> None:
     """Scores the responses of a folder with another reward, and writes them to `target`.
 
     Args:
         tokenizer: of the model that generated the responses.
         about: the conditions that describe the reward.
+        only_tasks: see `with_graders`.
 
     Raises:
         UserError: the responses are episodes, and the reward reads more than their final answers.
@@ -312,9 +315,9 @@ def rescore(
         ]
         end_ids = {int(answer[-1]) for answer in ended}
         texts = [without_stop(response_text(tokenizer, x, end_ids), stop) for x in answers]
-        graded = [replace(p, grader=TaskPool) if ENTRY in p.row else p for p in rollouts.prompts]
+        rollouts.prompts = with_graders(rollouts.prompts, path, only_tasks)
         failed = failed_episodes(rollouts)
-        table = ScoreTable([graded[group] for group in rollouts.group_ids.tolist()])
+        table = ScoreTable([rollouts.prompts[group] for group in rollouts.group_ids.tolist()])
         table.texts = texts
         table.truncated = rollouts.truncated.tolist()
         table.token_ids = rollouts.responses
@@ -328,6 +331,28 @@ def rescore(
         (target / CURRENT).write_bytes((source / CURRENT).read_bytes())
     conditions = json.loads((source / CONDITIONS).read_text()) | dict(about)
     (target / CONDITIONS).write_text(json.dumps(conditions, indent=2) + "\n")
+
+
+def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
+    """The prompts of a file, of which generated tasks have their grader again.
+
+    A task may evaluate its question or reference answer as Python. So the row of a prompt, which
+    may come from any data file, never decides this.
+
+    Args:
+        only_tasks: whether all prompts are generated tasks; for files of earlier versions, which
+            lack the column GRADER.
+    """
+    task_ids = {prompt.id for prompt in prompts if only_tasks}
+    if GRADER in column_names(path):
+        rows = pq.read_table(path, columns=["prompt_id", GRADER]).to_pylist()
+        task_ids |= {row["prompt_id"] for row in rows if row[GRADER] == TaskPool.__name__}
+    if any(ENTRY in prompt.row and prompt.id not in task_ids for prompt in prompts):
+        log.warning(
+            f"{path} has questions with a column {ENTRY} that are not recorded as generated tasks."
+            " They are graded by their reference answers, not by the task."
+        )
+    return [replace(p, grader=TaskPool) if p.id in task_ids else p for p in prompts]
 
 
 def read_episodes(path: Path) -> list[Episode]:

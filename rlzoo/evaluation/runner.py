@@ -29,7 +29,7 @@ from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
-from rlzoo.evaluation.conditions import GENERATION, MODEL_CONFIG, REWARD
+from rlzoo.evaluation.conditions import GENERATION, MODEL_CONFIG, REWARD, has_only_tasks
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
 from rlzoo.evaluation.overlap import trained_row_keys, warn_of_overlap
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
@@ -319,7 +319,8 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     try:
         for name in names:
             folders = suite_folder(source, name), suite_folder(target, name)
-            rescore(*folders, reward, tokenizer, reward_conditions(cfg))
+            only_tasks = has_only_tasks(source, name)
+            rescore(*folders, reward, tokenizer, reward_conditions(cfg), only_tasks)
     finally:
         reward.close()
     tokenizer.save_pretrained(target / TOKENIZER)
