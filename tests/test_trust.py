@@ -1,14 +1,23 @@
 """docs/trust.md, where it says that nothing is run."""
 
+import ast
 import json
+import re
 import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from transformers import AutoConfig
 
+import rlzoo
+from rlzoo.api.trained_run import TrainedRun
+from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.rewards.classifier import Classifier
 from rlzoo.rewards.math.verdicts import verdict
 from tests.helpers import warm
 
@@ -23,8 +32,9 @@ def stranger(tmp_path: Path) -> Path:
     (folder / "config.json").write_text(json.dumps(config))
     (folder / "theirs.py").write_text(
         f"open({str(tmp_path / 'mark')!r}, 'w').close()\n"
-        "from transformers import Qwen2Config, Qwen2ForCausalLM as TheirModel\n"
+        "from transformers import Qwen2Config, Qwen2ForCausalLM\n"
         "class TheirConfig(Qwen2Config):\n    model_type = 'theirs'\n"
+        "class TheirModel(Qwen2ForCausalLM):\n    config_class = TheirConfig\n"
     )
     return folder
 
@@ -44,10 +54,46 @@ def test_nor_is_that_of_a_model_that_weights_are_taken_from(stranger, tmp_path):
     assert not (tmp_path / "mark").exists()
 
 
-def test_asked_for_it_is_run(stranger, tmp_path, monkeypatch):
+@pytest.fixture
+def prompts(tmp_path, monkeypatch) -> Iterator[list[str]]:
+    """The questions of transformers to a user who always agrees. Code is cached in `tmp_path`."""
     cache = str(tmp_path / "modules")
     monkeypatch.setattr("transformers.dynamic_module_utils.HF_MODULES_CACHE", cache)
     monkeypatch.syspath_prepend(cache)
+    questions = []
+    monkeypatch.setattr("builtins.input", lambda text: questions.append(text) or "y")
+    yield questions
+    for name in [name for name in sys.modules if name.startswith("transformers_modules")]:
+        del sys.modules[name]
+
+
+def test_code_of_a_reward_model_is_not_run(stranger, tmp_path, prompts):
+    Classifier.device_bytes({"model": str(stranger)}, on_gpu=False)
+    with pytest.raises(UserError, match="code of its own.*LoadedClassifier"):
+        Classifier(str(stranger))
+    assert not prompts and not (tmp_path / "mark").exists()
+
+
+@pytest.mark.parametrize("trust", [False, True])
+def test_model_of_a_run_follows_its_trust_remote_code(trust, stranger, tmp_path, prompts):
+    stranger.rename(tmp_path / "policy")
+    (tmp_path / "config.yaml").write_text(json.dumps({"model": {"trust_remote_code": trust}}))
+    with nullcontext() if trust else pytest.raises(UserError, match="trust_remote_code"):
+        assert TrainedRun(tmp_path).model.config.model_type == "theirs"
+    assert not prompts and (tmp_path / "mark").exists() == trust
+
+
+def test_every_auto_class_gets_trust_remote_code():
+    """Without the argument, transformers asks on the terminal whether to run a model's code."""
+    loading = re.compile(r"(Auto\w+|auto_class\(.*\))\.from_(pretrained|config)")
+    texts = (file.read_text() for file in Path(rlzoo.__file__).parent.rglob("*.py"))
+    trees = [ast.parse(text) for text in texts if loading.search(text)]
+    calls = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    loads = [ast.unparse(call) for call in calls if loading.fullmatch(ast.unparse(call.func))]
+    assert loads and not [call for call in loads if "trust_remote_code=" not in call]
+
+
+def test_asked_for_it_is_run(stranger, tmp_path, prompts):
     AutoConfig.from_pretrained(stranger, trust_remote_code=True)
     assert (tmp_path / "mark").exists()  # so that the tests above could fail
 

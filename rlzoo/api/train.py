@@ -235,10 +235,13 @@ def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: P
         cfg.model.quantization = cfg.model.get("quantization") or quantization
     elif cfg.model.get("lora") is None:
         check_trainable(model)
-    cfg.model.path = str(save_model(model, tokenizer, folder))
+    trust = bool(cfg.model.get("trust_remote_code"))
+    cfg.model.path = str(save_model(model, tokenizer, folder, trust))
 
 
-def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
+def save_model(
+    model: PreTrainedModel, tokenizer: Any, folder: Path, trust_remote_code: bool = False
+) -> Path:
     """Saves a loaded model, its tokenizer, its template and the names of its frozen weights;
     returns the directory."""
     from transformers import AutoTokenizer
@@ -257,8 +260,9 @@ def save_model(model: PreTrainedModel, tokenizer: Any, folder: Path) -> Path:
             " model.save_pretrained(FOLDER) and tokenizer.save_pretrained(FOLDER), and pass FOLDER."
         )
     if tokenizer is None:
-        tokenizer = AutoTokenizer.from_pretrained(model.config._name_or_path)
-        adopt_processor_template(tokenizer, model.config._name_or_path, model.config)
+        name = model.config._name_or_path
+        tokenizer = AutoTokenizer.from_pretrained(name, trust_remote_code=trust_remote_code)
+        adopt_processor_template(tokenizer, name, model.config)
     path = folder / "model"
     if path.exists() and (folder.parent / "checkpoints").exists():
         return path  # of a run that is resumed, or refused because it has ended

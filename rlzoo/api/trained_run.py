@@ -62,7 +62,7 @@ class TrainedRun:
     def tokenizer(self) -> PreTrainedTokenizerBase:
         from rlzoo.models.tokenizer import read_tokenizer
 
-        return read_tokenizer(str(self.policy_path))
+        return read_tokenizer(str(self.policy_path), self._trust_remote_code)
 
     @cached_property
     def model(self) -> PreTrainedModel:
@@ -70,11 +70,22 @@ class TrainedRun:
         from transformers import AutoConfig
 
         from rlzoo.models.images import auto_class
+        from rlzoo.models.loading import explain_errors
 
-        kind = auto_class(AutoConfig.from_pretrained(self.policy_path), images=True)
-        model: PreTrainedModel = kind.from_pretrained(self.policy_path)
+        path = self.policy_path
+        trust = self._trust_remote_code
+        config = explain_errors(
+            str(path), lambda: AutoConfig.from_pretrained(path, trust_remote_code=trust)
+        )
+        model: PreTrainedModel = auto_class(config, images=True).from_pretrained(
+            path, trust_remote_code=trust
+        )
         model.eval()
         return model
+
+    @property
+    def _trust_remote_code(self) -> bool:
+        return bool(OmegaConf.select(self.config, "model.trust_remote_code"))
 
     @property
     def policy_path(self) -> Path:

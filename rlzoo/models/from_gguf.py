@@ -74,7 +74,9 @@ def convert(file: Path, directory: Path) -> None:
     policy = read_policy(reader, file)
     vars(policy.config).pop("quantization_config", None)  # the file's; these weights are plain
     with torch.device("meta"):  # a new model, because the dequantized one cannot be saved
-        plain = AutoModelForCausalLM.from_config(policy.config, dtype=torch.float32)
+        plain = AutoModelForCausalLM.from_config(
+            policy.config, dtype=torch.float32, trust_remote_code=False
+        )
     plain.generation_config = policy.generation_config
     plain.save_pretrained(directory, state_dict=policy.state_dict())
     match_permissions(directory, "config.json")
@@ -83,7 +85,9 @@ def convert(file: Path, directory: Path) -> None:
 
 def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
     """The model of a GGUF file in float32. Raises a UserError unless it has all of its weights."""
-    policy = read_model(file.parent, str(file), gguf_file=file.name, dtype=torch.float32)
+    policy = read_model(
+        file.parent, str(file), gguf_file=file.name, dtype=torch.float32, trust_remote_code=False
+    )
     expected = sum(int(tensor.n_elements) for tensor in reader.tensors)
     actual = sum(parameter.numel() for parameter in policy.parameters())
     if expected != actual:  # transformers ignores weights such as optional biases
@@ -98,7 +102,10 @@ def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
 def read_tokenizer(reader: "GGUFReader", file: Path) -> PreTrainedTokenizerBase:
     """The tokenizer of a GGUF file, which splits numbers as its vocabulary needs it."""
     tokenizer: PreTrainedTokenizerBase = explain_errors(
-        str(file), lambda: AutoTokenizer.from_pretrained(file.parent, gguf_file=file.name)
+        str(file),
+        lambda: AutoTokenizer.from_pretrained(
+            file.parent, gguf_file=file.name, trust_remote_code=False
+        ),
     )
     field = reader.get_field("tokenizer.ggml.pre")
     kind = "default" if field is None else str(field.contents())

@@ -1,7 +1,7 @@
 """A text classifier or a reward model of transformers as reward (docs/rewards.md)."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Literal
@@ -19,6 +19,20 @@ from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, PathText, Text
 
 log = logging.getLogger(__name__)
+
+
+def load_part(source: str, load: Callable[[], Any]) -> Any:
+    """`explain_errors` for the model or the tokenizer of a reward, which may run no code."""
+    try:
+        return explain_errors(source, load)
+    except UserError as error:
+        if "trust_remote_code" not in str(error.__cause__):
+            raise
+        raise UserError(
+            f"{source} needs code of its own, which rlzoo does not run for a reward. If you trust"
+            " it, load model and tokenizer yourself, and pass"
+            " reward=rlzoo.rewards.classifier.LoadedClassifier(model, tokenizer=tokenizer)."
+        ) from error
 
 
 @checked
@@ -59,11 +73,17 @@ class Classifier:
         dtype = torch.float32 if device == "cpu" else torch.bfloat16
         source = f"reward.model={model}"
         with without_partitioning():
-            tokenizer = explain_errors(source, lambda: AutoTokenizer.from_pretrained(model))
-            loaded: Any = explain_errors(
+            tokenizer = load_part(
+                source, lambda: AutoTokenizer.from_pretrained(model, trust_remote_code=False)
+            )
+            loaded: Any = load_part(
                 source,
                 lambda: AutoModelForSequenceClassification.from_pretrained(
-                    model, dtype=dtype, output_loading_info=True, use_kernels=False
+                    model,
+                    dtype=dtype,
+                    output_loading_info=True,
+                    use_kernels=False,
+                    trust_remote_code=False,
                 ),
             )
         classifier, info = loaded
@@ -93,8 +113,8 @@ class Classifier:
         if on_gpu and settings.get("device") == "cpu":
             return 0
         with suppress(UserError, OSError, ValueError), torch.device("meta"):  # loading reports them
-            config = AutoConfig.from_pretrained(settings["model"])
-            model = AutoModelForSequenceClassification.from_config(config)
+            config = AutoConfig.from_pretrained(settings["model"], trust_remote_code=False)
+            model = AutoModelForSequenceClassification.from_config(config, trust_remote_code=False)
             widest = max(max(m.weight.shape) for m in model.modules() if isinstance(m, nn.Linear))
             layer = 4 * PREFILL_TOKENS * widest  # gate, its activation, the other branch, product
             return float((2 if on_gpu else 4) * (model.num_parameters() + layer))
@@ -199,8 +219,9 @@ class LoadedClassifier(Classifier):
                 " reward=rlzoo.rewards.classifier.LoadedClassifier(model, tokenizer=tokenizer)."
             )
         if tokenizer is None:
-            tokenizer = explain_errors(
-                f"reward={path}", lambda: AutoTokenizer.from_pretrained(path)
+            tokenizer = load_part(
+                f"reward={path}",
+                lambda: AutoTokenizer.from_pretrained(path, trust_remote_code=False),
             )
         self.only_response = only_response
         self.batch_size = batch_size

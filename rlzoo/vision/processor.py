@@ -105,7 +105,7 @@ def load_processor(directory: str, model_type: str) -> Any:
 
     names = family.get_attributes()
     parts = {
-        "image_processor": AutoImageProcessor.from_pretrained(directory),
+        "image_processor": AutoImageProcessor.from_pretrained(directory, trust_remote_code=False),
         "tokenizer": read_tokenizer(directory),  # its own, since a processor adds tokens to it
     }
     kind: Any = type(name, (family,), {"check_argument_for_proper_class": check_part})
