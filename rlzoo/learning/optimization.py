@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_specific_kwargs")
 
 LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")  # arguments of schedules
+MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"  # of transformers
 EMPTY_WARNING = 10  # updates in a row without a gradient before the first warning
 
 
@@ -66,9 +67,34 @@ def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) ->
     that the first update changes nothing. Here the factor is (n + 1) / steps.
     """
     schedule = factory(optimizer)
+    if (end := cosine_end(factory)) is not None:
+        schedule.lr_lambdas = [partial(held_factor, x, end) for x in schedule.lr_lambdas]
     if isinstance(schedule, LambdaLR) and all(factor(0) == 0 for factor in schedule.lr_lambdas):
         return ShiftedSchedule(optimizer, schedule.lr_lambdas)
     return schedule
+
+
+def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
+    """The update at which SFT's default schedule reaches its minimum; None for other schedules.
+
+    transformers lets this cosine rise again. But a run ends only after a whole step, so it may
+    exceed `limits.max_updates`, which is the length of the schedule.
+    """
+    if not isinstance(factory, partial):
+        return None
+    settings = factory.keywords
+    is_cosine = getattr(factory.func, "__name__", None) == MIN_LR_COSINE
+    if not is_cosine or settings.get("num_cycles", 0.5) != 0.5:
+        return None
+    if settings["num_training_steps"] is None:  # `check_schedule_length` reports it
+        return None
+    end: int = max(settings["num_training_steps"], settings["num_warmup_steps"] + 1)
+    return end
+
+
+def held_factor(factor: Callable[[int], float], end: int, update: int) -> float:
+    """The factor of an update, constant from `end` on."""
+    return factor(min(update, end))
 
 
 class ShiftedSchedule(LambdaLR):

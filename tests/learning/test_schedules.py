@@ -53,6 +53,19 @@ def test_schedules_that_begin_above_zero_are_unchanged():
     assert shares(cosine, 4) == pytest.approx([1, 0.853553, 0.5, 0.146447], abs=1e-6)
 
 
+def test_cosine_stays_at_its_minimum_after_its_end():
+    """algo=sft with limits.max_updates=120 makes 150 updates."""
+    settings = {"num_warmup_steps": 100, "num_training_steps": 120, "min_lr_rate": 0.02}
+    cosine = partial(transformers.get_cosine_with_min_lr_schedule_with_warmup, **settings)
+    rates = shares(cosine, 150)
+    assert rates[:120] == shares(lambda optimizer: cosine(optimizer), 120)
+    assert rates[120:] == pytest.approx([0.02] * 30)
+    short = partial(cosine, num_training_steps=60)  # it ends within the warm-up
+    assert shares(short, 104)[98:] == pytest.approx([0.99, 1, 1, 0.02, 0.02, 0.02])
+    cycles = partial(cosine, num_cycles=1)
+    assert shares(cycles, 150) == shares(lambda optimizer: cycles(optimizer), 150)
+
+
 def test_a_schedule_continues_where_it_was():
     cosine = partial(
         transformers.get_cosine_schedule_with_warmup, num_warmup_steps=2, num_training_steps=8
