@@ -79,7 +79,8 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         "datamodule": datamodule,
         "sizes": sizes,
         "pipeline": "one_step" if arguments["prefetch"] else "none",
-        # Lightning validates after each epoch, so by default on no more responses than it has.
+        # Lightning validates after each epoch, so by default on no more responses than it has
+        # before it is fitted to small data. The fitted size would change what a resume validates.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
         "run_dir": trainer.default_root_dir,  # for the log of the engine
         "seed": arguments["seed"],
