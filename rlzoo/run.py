@@ -27,6 +27,7 @@ from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import (
     complete_arguments,
     constant_keys,
+    escape_file_texts,
     flags_first,
     hydra_config,
     overrides_given,
@@ -123,6 +124,7 @@ def run(cfg: DictConfig) -> None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
+        escape_file_texts(cfg)  # with flags, Hydra has composed it
         leave_defaults_to_class(cfg, overrides_given())
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():

@@ -35,7 +35,7 @@ from rlzoo.config.choices import (
     sampler_choice,
     tool_choice,
 )
-from rlzoo.config.composition import UnknownKeys
+from rlzoo.config.composition import UnknownKeys, search_path_of
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by
@@ -120,7 +120,8 @@ def train(
         model = getattr(model, "policy_path", model)  # of a `TrainedRun`
         reward = choose_reward(reward, environment, settings)
         chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
-        chosen |= component_choices(algo, sampler, model, data, reward)
+        with search_path_of(overrides):
+            chosen |= component_choices(algo, sampler, model, data, reward)
         for i, callback in enumerate(callbacks):
             chosen |= callback_choice(callback, i)
         with configured_by(overrides, chosen | settings) as cfg:

@@ -5,6 +5,7 @@ import re
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from hydra.errors import (
     OverrideParseException,
 )
 from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf.errors import GrammarParseError
 
 from rlzoo.compatibility import OldNameWarning, accept_old_keys, is_old_key, update_settings
 from rlzoo.config import placeholders, texts
@@ -46,7 +48,10 @@ SYNONYMS = (  # names of the same setting for different data
     {"stop", "stop_strings", "stop_sequences", "stop_words"},
 )
 REWARDS = ("accuracy", "correctness", "exact_match")  # what others call the reward `math`
+SEARCH_PATH = re.compile(r"\+*hydra\.searchpath=")
 MIN_SIMILARITY = 0.7  # difflib's ratio from which a name is suggested for another
+
+_run_overrides: ContextVar[Sequence[str]] = ContextVar("run_overrides", default=())
 
 
 def near_matches(name: str, candidates: Iterable[str], limit: int = 3) -> list[str]:
@@ -94,6 +99,11 @@ def escape_texts(overrides: Sequence[str]) -> list[str]:
     return [
         f"{key}{sign}{texts.escape(key.lstrip('+'), value, roots)}" for key, sign, value in parts
     ]
+
+
+def escape_file_texts(cfg: DictConfig) -> None:
+    """`escape_texts` for a composed configuration, which has the texts of its files too."""
+    texts.escape_config(cfg, {*map(str, cfg), *setting_groups()})
 
 
 @cache
@@ -237,11 +247,14 @@ def hydra_config(
             raise
         except OverrideParseException as error:
             raise UserError(syntax_message(error.override)) from error
+        except GrammarParseError as error:
+            raise UserError(reference_message(error)) from error
         except (HydraException, ValueError) as error:
             raise UserError(composition_message(error, config_name, overrides)) from error
         except yaml.YAMLError as error:
             raise UserError(f"A configuration file is not valid YAML: {error}") from error
         update_old_keys(cfg)
+        escape_file_texts(cfg)
         run_dir = to_container(cfg, resolve=False).get("run_dir", "none")
         if not isinstance(run_dir, str) or not run_dir.strip():
             hint = QUOTES if isinstance(run_dir, int | float) else ""
@@ -352,7 +365,9 @@ def compose_node(group: str, name: str, overrides: Sequence[str] = ()) -> DictCo
 
 
 def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig:
-    """`compose_config` for a program that may use Hydra itself."""
+    """`compose_config` for a program that may use Hydra itself, and for a part of a run, whose
+    `hydra.searchpath` applies."""
+    overrides = [*search_path(), *overrides]
     state = GlobalHydra.instance()
     program = state.hydra
     state.hydra = None
@@ -360,6 +375,31 @@ def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig
         return compose_config(overrides, config_name)
     finally:
         GlobalHydra.instance().hydra = program
+
+
+@contextmanager
+def search_path_of(overrides: Sequence[str]) -> Iterator[None]:
+    """Lets `compose_in_program` find the files of a run that is not composed yet."""
+    token = _run_overrides.set([*_run_overrides.get(), *overrides])
+    try:
+        yield
+    finally:
+        _run_overrides.reset(token)
+
+
+def search_path() -> list[str]:
+    """The override of the run that sets `hydra.searchpath`, if it has one."""
+    composed = HydraConfig.get().overrides.hydra if HydraConfig.initialized() else ()
+    return [text for text in (*composed, *_run_overrides.get()) if SEARCH_PATH.match(text)][-1:]
+
+
+def reference_message(error: GrammarParseError) -> str:
+    """The message for a text in a file of a config group that OmegaConf cannot read."""
+    return (
+        f"{error.full_key or 'A value'} cannot be read: in the file of a config group, `${{` begins"
+        " a reference to another setting. Write `\\${` to keep it as text, and put the value in"
+        " single quotes."
+    )
 
 
 def syntax_message(override: str) -> str:
@@ -374,6 +414,8 @@ def composition_message(
     error: HydraException | ValueError, config_name: str, overrides: Sequence[str]
 ) -> str:
     """The message for overrides that can be read but do not fit the configuration."""
+    if isinstance(cause := error.__cause__ or error.__context__, GrammarParseError):
+        return reference_message(cause)
     parser = OverridesParser.create()
     parsed = []
     for text in overrides:

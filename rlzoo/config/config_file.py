@@ -13,7 +13,12 @@ from omegaconf import OmegaConf
 
 from rlzoo.compatibility.defaults import complete_released_gvm
 from rlzoo.compatibility.settings import upgrade_config
-from rlzoo.config.composition import compose_in_program, compose_node, setting_groups
+from rlzoo.config.composition import (
+    compose_in_program,
+    compose_node,
+    search_path_of,
+    setting_groups,
+)
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import (
     ALGORITHM_KEYS,
@@ -87,7 +92,8 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
     parser.add_argument("--config", action="append", default=[], type=Path)
     known, others = parser.parse_known_args(arguments)
     for file in reversed(known.config):
-        others = with_file(file, others)
+        with search_path_of(others):
+            others = with_file(file, others)
     return expand_rewards(others)
 
 
@@ -111,7 +117,7 @@ def group_of(key: str) -> str:
     return TEMPLATE if is_template else path.partition("/")[0]
 
 
-def expand_rewards(overrides: Iterable[str]) -> list[str]:
+def expand_rewards(overrides: Sequence[str]) -> list[str]:
     """Overrides with single ones for `reward=[NAME,NAME]`. These come first, so that other settings
     of the reward take precedence wherever they stand, as they do over a file of conf/reward."""
     defaults = []
@@ -122,7 +128,8 @@ def expand_rewards(overrides: Iterable[str]) -> list[str]:
         if key.lstrip("+") != "reward" or not names.startswith("["):
             others.append(override)
             continue
-        settings = sum_rewards(yaml.safe_load(names))
+        with search_path_of(overrides):
+            settings = sum_rewards(yaml.safe_load(names))
         others.append(f"reward={text(settings.pop('reward'))}")
         defaults += [f"++{setting}={text(x)}" for setting, x in settings.items()]
     return [*defaults, *others]

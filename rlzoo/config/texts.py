@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from hydra.core.override_parser.types import Override, Quote, QuotedString
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.values import ESCAPED
+from rlzoo.values import ESCAPED, leaves
 
 TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")  # last parts of their names
 OPENING = re.compile(r"\\\$\{|\$\{(?:(?P<resolver>[\w.]+):|\.*(?P<key>\w+)[\w.]*\})?")
@@ -26,8 +26,9 @@ def escape(key: str, value: Any, roots: Collection[str]) -> Any:
     """
 
     def replace(opening: re.Match[str]) -> str:
-        is_relative = opening[0].startswith("${.")
-        if opening["key"] in roots or is_relative or OmegaConf.has_resolver(opening["resolver"]):
+        name = opening["key"] or ""
+        is_relative = opening[0].startswith("${.") and name.isidentifier()  # not `${.5}`
+        if name in roots or is_relative or OmegaConf.has_resolver(opening["resolver"]):
             return opening[0]
         return ESCAPED + opening[0].partition("{")[2]
 
@@ -36,6 +37,14 @@ def escape(key: str, value: Any, roots: Collection[str]) -> Any:
     if isinstance(value, list):
         return [escape(key, item, roots) for item in value]
     return OPENING.sub(replace, value) if isinstance(value, str) else value
+
+
+def escape_config(cfg: DictConfig, roots: Collection[str]) -> None:
+    """Applies `escape` to the texts that come from the files of config groups."""
+    for key, value in leaves(OmegaConf.to_container(cfg, resolve=False)):
+        escaped = escape(key, value, roots)
+        if escaped != value and key.rpartition(".")[2] in TEXT_KEYS:
+            OmegaConf.update(cfg, key, escaped, merge=False)
 
 
 def text(value: Any) -> str:

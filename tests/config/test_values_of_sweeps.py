@@ -20,7 +20,9 @@ from rlzoo.config.config_file import expand_config_file, text
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.config.settings import freeze
+from rlzoo.config.texts import escape
 from rlzoo.errors import UserError
+from rlzoo.values import ESCAPED
 
 
 class Rule(enum.StrEnum):
@@ -86,6 +88,11 @@ def test_text_with_dollar_and_brace_reaches_the_template(tmp_path, way, example)
         OmegaConf.save(cfg, file)
     repeated = compose_config(expand_config_file(["--config", str(file)]), "train")
     assert instantiate(repeated.data.template).user_prefix == example
+
+
+def test_decimal_fraction_is_no_relative_reference():
+    texts = "${.5}$ ${.5:1}$ ${.user_prefix}"
+    assert escape("system", texts, ()) == texts.replace("${", ESCAPED, 2)
 
 
 def test_text_may_still_refer_to_settings(monkeypatch):
