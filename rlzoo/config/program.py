@@ -74,7 +74,12 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
 def names_given() -> list[str]:
     """The names, which may be short, that the command line or `rlzoo.train` sets."""
     names = [override.lstrip("+~").partition("=")[0] for override in overrides_given()]
-    return [*names, *(_keywords[-1] if _keywords else ())]
+    return [*names, *keywords_given()]
+
+
+def keywords_given() -> list[str]:
+    """The names of the keywords of `rlzoo.train` that are no choice of a config group."""
+    return [*_keywords[-1]] if _keywords else []
 
 
 def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:

@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Sequence
 from typing import Any
 
-from omegaconf import DictConfig, open_dict
+from omegaconf import DictConfig, OmegaConf, open_dict
 
 from rlzoo.config.composition import algorithm_file, compose_node
 from rlzoo.config.names import full_name, to_container
@@ -50,6 +50,23 @@ def leave_defaults_to_class(cfg: DictConfig, settings: Sequence[str]) -> None:
             del cfg.algo[key]
         if "lr" not in cfg.algo:
             pass_lr(cfg, parameters.get("lr"), has_lr)
+
+
+def replaced_defaults(node: DictConfig) -> dict[str, Any]:
+    """The defaults of a user's constructor, by name, that have another value in a node `algo`: the
+    one of conf/algo."""
+    algorithm = class_with_defaults(node)
+    if algorithm is None:
+        return {}
+    inherited = keys_of_parent(node, algorithm) - {*RUN_VALUES, *OPTIMIZATION}
+    parameters = constructor_signature(algorithm).parameters
+    return {
+        name: parameter.default
+        for name, parameter in parameters.items()
+        if name in inherited
+        and not OmegaConf.is_interpolation(node, name)
+        and parameter.default not in (parameter.empty, node[name])
+    }
 
 
 def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:

@@ -5,6 +5,7 @@ import warnings
 from typing import Any
 
 import torch
+from hydra.core.hydra_config import HydraConfig
 from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
@@ -13,9 +14,10 @@ from rlzoo.cluster.processes import is_first
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import expected_length, is_supervised, written_passes
+from rlzoo.config.program import keywords_given
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, is_known
-from rlzoo.config.subclasses import overridden_defaults
+from rlzoo.config.subclasses import overridden_defaults, replaced_defaults
 from rlzoo.errors import UserError, first_line
 from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
@@ -24,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
-    """Logs the settings of the command line that no component of this run reads.
+    """Logs the settings of the command line or of `rlzoo.train` that no component reads.
 
     Args:
         algorithm_takes_lr: whether the algorithm gets `lr` although no setting refers to it.
@@ -35,7 +37,7 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
     if algorithm_takes_lr:
         references += "${lr}"
     unused = []
-    for override in overrides_given():
+    for override in (*overrides_given(), *keywords_given()):
         key = override.lstrip("+").partition("=")[0]
         group = key.partition(".")[0]
         only_referenced = key in ("lr", "critic_lr") or group == "sizes"
@@ -73,6 +75,20 @@ def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:
                 " the settings, or from the checkpoint that it resumes. To use the method, start a"
                 " run without keys of algo.optimizer and algo.scheduler; lr= sets the rate."
             )
+
+
+def warn_of_replaced_defaults(cfg: DictConfig) -> None:
+    """Logs the defaults of a user's algorithm that conf/algo replaces in a configuration that a
+    program has composed. They stay replaced, since the program may have assigned these values."""
+    if HydraConfig.initialized() or not is_first():
+        return
+    if defaults := replaced_defaults(cfg.algo):
+        values = [f"algo.{key}={cfg.algo[key]} (default: {x})" for key, x in defaults.items()]
+        log.warning(
+            f"Values of conf/algo replace defaults of {cfg.algo._target_}: {', '.join(values)}. To"
+            f" keep a default, add an override such as '~algo.{next(iter(defaults))}', or pass"
+            " the overrides to rlzoo.train, which keeps all."
+        )
 
 
 MAX_UPDATES = 20_000  # of a schedule that are checked, in half a second
