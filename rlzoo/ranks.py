@@ -1,5 +1,6 @@
 """Exchange of Python objects between ranks, and the status that a rank reports to the others."""
 
+import logging
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -10,6 +11,8 @@ from typing import Any
 
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
+
+log = logging.getLogger(__name__)
 
 # The process group of all ranks and the gloo group made for it. Weak references, since a group that
 # outlives `destroy_process_group` until the interpreter ends may abort the process.
@@ -36,6 +39,20 @@ def all_gather(item: Any) -> list[Any]:
     with rank_status.waiting(sys._getframe(1).f_code.co_qualname):
         dist.all_gather_object(items, item, group=gloo_group())
     return items
+
+
+def share_seed(owner: Any) -> None:
+    """Gives an object the `seed` that it has on rank 0, if it has one; collective."""
+    seed = getattr(owner, "seed", None)
+    seeds = all_gather(seed) if isinstance(seed, int) else []
+    if len(set(seeds)) < 2:
+        return
+    owner.seed = seeds[0]
+    if world()[0] == 0:
+        log.warning(
+            f"{type(owner).__name__} has different seeds on the ranks, and takes seed={seeds[0]} of"
+            " rank 0 on all of them. One seed is enough: ranks share the work of each step."
+        )
 
 
 def gloo_group() -> ProcessGroup | None:

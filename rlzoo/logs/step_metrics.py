@@ -9,9 +9,11 @@ from dataclasses import dataclass, replace
 from numbers import Real
 from typing import Any
 
+import torch
 from lightning import LightningModule
 from torch import Tensor
 from torch.nn import Module
+from torchmetrics import Metric
 
 from rlzoo.errors import UserError
 from rlzoo.ranks import all_gather
@@ -45,6 +47,8 @@ class StepMetrics:
         self.calls: dict[str, list[Logged]] = defaultdict(list)
         self.is_active = False  # whether `self.log` comes here, and not to Lightning
         self.discards = False
+        self.is_validating = False
+        self.computed: list[Metric] = []  # in the hooks of a validation
 
     @contextmanager
     def recording(self, discard: bool = False) -> Iterator[None]:
@@ -63,10 +67,23 @@ class StepMetrics:
             self.is_active = was_active
             self.discards = discarded
 
+    @contextmanager
+    def recording_validation(self) -> Iterator[None]:
+        """Takes the calls in hooks of a validation. As in Lightning, each validation has its own
+        value, and resets the metrics of torchmetrics that it has logged."""
+        self.is_validating = True
+        try:
+            with self.recording():
+                yield
+        finally:
+            self.is_validating = False
+            while self.computed:
+                self.computed.pop().reset()
+
     def takes(self, value: Any, hook: str | None) -> bool:
         """Whether a call of `self.log` comes here. Within a `hook` of its own, Lightning keeps the
         metrics of torchmetrics, which reduce themselves."""
-        return self.is_active and not (hook and isinstance(value, Module))
+        return self.is_validating or (self.is_active and not (hook and isinstance(value, Module)))
 
     def record(
         self,
@@ -88,6 +105,12 @@ class StepMetrics:
             raise UserError(
                 f"self.log({name!r}, reduce_fx={reduction}): use one of {', '.join(REDUCTIONS)}."
             )
+        if self.is_validating:  # the epoch of a validation is the row of this rollout step
+            on_step = True
+            on_epoch = False
+            if isinstance(value, Metric):
+                self.computed.append(value)
+                value = value.compute()
         call = Logged(
             value=as_scalar(name, value),
             prog_bar=prog_bar,
@@ -129,8 +152,10 @@ class StepMetrics:
             options: dict[str, Any] = {"prog_bar": call.prog_bar, "batch_size": call.batch_size}
             if call.on_step and call.logger:
                 columns[name] = value
-            if call.on_step and (call.prog_bar or not call.logger):
-                module.log(name, value, logger=False, on_step=True, on_epoch=False, **options)
+            if call.on_step:  # not by `module.log`, which refuses on_step at the end of an epoch
+                module.trainer.callback_metrics[name] = torch.tensor(value)
+            if call.on_step and call.prog_bar:
+                module.trainer.progress_bar_metrics[name] = value
             if call.on_epoch:
                 options |= {"logger": None if call.logger else False, "reduce_fx": call.reduce_fx}
                 epoch_name = f"{name}_epoch" if call.on_step else name

@@ -37,6 +37,11 @@ ONE_OPTIMIZER = (
 )
 DATA_LOADERS = ("train_dataloader", "val_dataloader", "test_dataloader")
 VALIDATION_BATCH_HOOKS = ("validation_step", "on_validation_batch_start", "on_validation_batch_end")
+LOGGING_VALIDATION_HOOKS = (
+    "on_validation_start",
+    "on_validation_epoch_start",
+    "on_validation_epoch_end",
+)
 
 
 def overrides(instance: object, hook: str) -> bool:
@@ -100,9 +105,15 @@ def check_no_validation_batches(trainer: Trainer, algo: LightningModule) -> None
                 log.warning(f"{type(callback).__name__}.{hook} is never called{where}. {advice}")
 
 
+def has_validation_hooks(trainer: Trainer) -> bool:
+    """Whether the algorithm or a callback of the user's can log metrics in a validation."""
+    owners = [trainer.lightning_module, *get_callbacks(trainer)]
+    return any(overrides(owner, hook) for owner in owners for hook in LOGGING_VALIDATION_HOOKS)
+
+
 def check_data_is_set_up(data: LightningDataModule) -> None:
     """Checks that a subclass's `setup` and `state_dict` have called those of the data module."""
-    if overrides(data, "setup") and not getattr(data, "train_prompts", None):
+    if overrides(data, "setup") and not getattr(data, "is_set_up", True):
         refuse_missing_super(data, "setup")
     if overrides(data, "state_dict") and "rollout_step" not in data.state_dict():
         refuse_missing_super(data, "state_dict")

@@ -73,7 +73,7 @@ from rlzoo.logs.limits import Limits, check_epoch
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.loading import check_length, check_prompts, limits_of
-from rlzoo.ranks import world
+from rlzoo.ranks import share_seed, world
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rng import default_seed, shuffled
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
@@ -353,6 +353,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         Lightning calls it at the start of `fit`, `validate` and `test`. Parts that you passed as
         objects are used as they are. An override must call `super().setup(stage)`.
         """
+        self.share_seeds()
         if self.needs_algorithm():
             trainer = cast(lightning.Trainer, self.trainer)
             self.connect(cast(Algorithm, trainer.lightning_module))
@@ -362,6 +363,17 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if self._saved_state is not None:
             self.load_state_dict(self._saved_state)
             self._saved_state = None
+
+    @property
+    def is_set_up(self) -> bool:
+        return len(self.train_prompts) > 0
+
+    def share_seeds(self) -> None:
+        """Gives all ranks the seeds of rank 0, since each of them orders the prompts, sets the
+        budgets and divides the responses for itself; collective."""
+        algo = None if self.trainer is None else self.trainer.lightning_module
+        for part in (self, algo, self.callback_sampler() or self.sampler):
+            share_seed(part)
 
     def needs_algorithm(self) -> bool:
         """Whether `setup` has components to build for the algorithm's model."""

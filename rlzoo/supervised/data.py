@@ -35,7 +35,7 @@ from rlzoo.introspection import checked
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
-from rlzoo.ranks import all_gather, world
+from rlzoo.ranks import share_seed, world
 from rlzoo.rng import default_seed, derive_seed, shuffled
 from rlzoo.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.supervised.targets import AssistantTurns, EndOfTurn, TargetEncoder
@@ -94,6 +94,7 @@ class SFTDataModule(lightning.LightningDataModule):
 
     loop_class = "rlzoo.supervised.SupervisedLoop"  # in place of `rlzoo.loop.RolloutLoop`
     has_images = False  # whether an example or a validation prompt has any; set by `setup`
+    is_set_up = False
     # Arguments that a resume may never, or always, change; see `rlzoo.config.changes` for others.
     fixed_on_resume = (
         "corpus",
@@ -185,8 +186,9 @@ class SFTDataModule(lightning.LightningDataModule):
     # Examples
 
     def setup(self, stage: str) -> None:
-        if not self._is_seed_given:  # ranks share the examples of each update
-            self._set_seed(all_gather(self.seed)[0])
+        self.is_set_up = True
+        share_seed(self)  # ranks share the examples of each update
+        self._set_seed(self.seed)
         train = self.source.load("train") if self.uses_train_split else None
         val = self.source.load("val")  # later: the first file has the columns of the settings
         self.has_images = has_images(val) or has_images(train or ())

@@ -62,7 +62,7 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
     loop.algo.passes = 1
     loop.weight_sync = SimpleNamespace(sync=says("sync"))
     loop.validation = SimpleNamespace(due=lambda *where: ["held out"], validate=validate)
-    loop.rollout_log = SimpleNamespace(write=says("log"))
+    loop.rollout_log = SimpleNamespace(write=says("log"), send=lambda *_: None)
     loop.checkpoint = SimpleNamespace(save_if_due=says("save"))
     loop.preemption = SimpleNamespace(stop=says("stop"))
     return loop, trainer

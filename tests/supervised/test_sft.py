@@ -88,7 +88,7 @@ def test_seed_follows_seed_everything_unless_given(monkeypatch):
 def test_ranks_take_the_seed_of_the_first(monkeypatch):
     """Programs call `seed_everything(seed + rank)`, but ranks share the examples of an update."""
     monkeypatch.setenv("PL_GLOBAL_SEED", "8")
-    monkeypatch.setattr("rlzoo.supervised.data.all_gather", lambda seed: [7, seed], raising=False)
+    monkeypatch.setattr("rlzoo.ranks.all_gather", lambda seed: [7, seed])
     data = data_of(PAIRS)
     data.setup("fit")
     assert data.examples(0) == data_of(PAIRS, seed=7).examples(0)
