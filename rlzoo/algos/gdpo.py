@@ -6,8 +6,9 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
-from rlzoo.logs.scores import AGENT
+from rlzoo.rewards.agent_outcomes import comparable_scores, is_agent_column
 from rlzoo.rewards.failures import counted_scores
+from rlzoo.rewards.weighted import UNNAMED
 from rlzoo.types import Rollouts
 
 
@@ -29,11 +30,14 @@ class GDPO(GRPO):
     _has_checked_settings = False
 
     def shape_rewards(self, rollouts: Rollouts) -> Tensor:
-        """As in GRPO. Warns once of the settings that a reward of several parts does not use."""
-        if not self._has_checked_settings and counted_parts(rollouts, self.part_weights):
+        """As in GRPO. A reward of several parts stays as it is, and a warning names the settings
+        that it does not use."""
+        if not counted_parts(rollouts, self.part_weights):
+            return super().shape_rewards(rollouts)
+        if not self._has_checked_settings:
             self._has_checked_settings = True
             self._warn_of_ignored_settings()
-        return super().shape_rewards(rollouts)
+        return rollouts.rewards
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
         """Returns [N] advantages, for which each part of the reward is standardized separately."""
@@ -59,18 +63,23 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
     """The [N] unweighted scores of each part whose weight is not 0; none for a single part.
 
     Other columns of `rollouts.parts` are values that a part only logs, such as a judge's tokens.
-    A part of a mixture counts even if its source has no responses in these rollouts.
+    A part of a mixture counts even if its source has no responses in these rollouts. The
+    rewards that an agent gives are a further part, unless the reward is a single function, whose
+    scores have no column.
 
     Args:
         part_weights: empty without a data module; then all columns count equally.
     """
+    if UNNAMED in part_weights:
+        return {}
     scores = {}
     for name in rollouts.parts:
-        is_of_agent = name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
-        is_part = name in part_weights or is_of_agent or not part_weights
+        is_part = name in part_weights or is_agent_column(name) or not part_weights
         weight = part_weights.get(name, 1.0)
         if is_part and weight != 0:
             scores[name] = counted_scores(rollouts.parts, name, weight)
+    if scores and any(rollouts.episodes):
+        scores = comparable_scores(rollouts, scores, part_weights)
     weighted = {name for name, weight in part_weights.items() if weight != 0}
     return scores if len(weighted | scores.keys()) > 1 else {}
 

@@ -1,13 +1,15 @@
 """What an agent adds to the reward of its episode, or gives in its place (docs/agents.md)."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.base import Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import ScoreTable
+from rlzoo.rewards.failures import worst_score
 from rlzoo.types import Rollouts
 
 BY_AGENT = -1.0  # in `ScoreTable.deciders`: no part scores the response
@@ -45,7 +47,58 @@ def write_outcomes(
 def lower_aborted(rollouts: Rollouts) -> None:
     """Gives each aborted episode the lowest reward among the rollouts. Otherwise a policy whose
     rewards are negative would learn to crash its agent."""
-    aborted = [episode is not None and episode.is_aborted for episode in rollouts.episodes]
+    aborted = aborted_mask(rollouts)
     scored = rollouts.rewards[rollouts.verdicts != Verdict.UNVERIFIABLE]
-    if any(aborted) and len(scored):
-        rollouts.rewards = rollouts.rewards.masked_fill(torch.tensor(aborted), float(scored.min()))
+    if aborted.any() and len(scored):
+        rollouts.rewards = rollouts.rewards.masked_fill(aborted, float(scored.min()))
+
+
+def aborted_mask(rollouts: Rollouts) -> Tensor:
+    """[N] bool; see `Episode.is_aborted`."""
+    flags = [episode is not None and episode.is_aborted for episode in rollouts.episodes]
+    return torch.tensor(flags, dtype=torch.bool)
+
+
+def is_agent_column(name: str) -> bool:
+    return name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
+
+
+def comparable_scores(
+    rollouts: Rollouts, scores: Mapping[str, Tensor], weights: Mapping[str, float]
+) -> dict[str, Tensor]:
+    """The [N] scores of episodes for an algorithm that compares each part by itself.
+
+    As in the sum, a reward that the agent has not given is 0, and so are the parts that it has
+    replaced. An aborted episode has the worst score of every part. The agent's column is left out
+    if it gave no other episode a reward.
+
+    Args:
+        scores: [N] for each part that counts, and for the agent; at least one.
+        weights: of the reward's parts; 1 if missing.
+    """
+    columns = restore_only_column(rollouts.rewards, scores, weights)
+    aborted = aborted_mask(rollouts)
+    agent_columns = [name for name in columns if is_agent_column(name) and name not in weights]
+    is_by_agent = torch.ones_like(aborted)
+    for name in columns.keys() - agent_columns:
+        is_by_agent &= columns[name].isnan()
+    comparable = {}
+    for name, column in columns.items():
+        is_zero = column.isnan() if name in agent_columns else is_by_agent
+        values = column.masked_fill(is_zero, 0.0)
+        if name in agent_columns and not values[~aborted].any():
+            continue
+        comparable[name] = values.masked_fill(aborted, worst_score(values, weights.get(name, 1.0)))
+    return comparable
+
+
+def restore_only_column(
+    rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
+) -> dict[str, Tensor]:
+    """The [N] scores, also of responses that have only their reward. `WeightedReward.total` leaves
+    out a column that is the whole reward, and it does so for each rank and round separately."""
+    is_single_part = len(weights) == 1 and all(weights.values())
+    name = next(iter(weights)) if is_single_part else AGENT
+    has_no_score = torch.stack([*scores.values()]).isnan().all(0)
+    column = scores.get(name, torch.full_like(rewards, torch.nan))
+    return {**scores, name: column.where(~has_no_score, rewards / weights.get(name, 1.0))}

@@ -19,6 +19,10 @@ def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> T
     failed = columns.get(failure_column(part))
     if failed is None or not len(scores):
         return scores
+    return scores.masked_fill((failed == 1) & scores.isnan(), worst_score(scores, weight))
+
+
+def worst_score(scores: Tensor, weight: float) -> Tensor:
+    """[] the one of some scores [N] that gives the lowest reward, where NaN counts as 0."""
     numbers = scores.nan_to_num(0.0)
-    worst = numbers.min() if weight > 0 else numbers.max()
-    return scores.masked_fill((failed == 1) & scores.isnan(), worst)
+    return numbers.min() if weight > 0 else numbers.max()
