@@ -73,8 +73,7 @@ class PilotBuffer:
             due = with_age(due, age)
         rollouts = concatenate([due, rollouts])
         generator.score_groups([rollouts])  # those that keep only some of their pilots
-        if rollouts.parts:
-            generator.reward.recount_failures(rollouts)
+        generator.count_worst(rollouts)
         return rollouts
 
     def state_dict(self) -> dict[str, Any] | None:
@@ -91,10 +90,17 @@ def prompt_ids(rollouts: Rollouts) -> list[str]:
 
 
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
-    """The rollouts where a mask [N] is True, with their share of the sampling seconds."""
+    """The rollouts where a mask [N] is True, with their counts and their sampling seconds."""
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
     part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
-    return replace(part, sampling_seconds=share * rollouts.sampling_seconds)
+    counts = [x for x in part.pilot_counts if x is not None]  # old checkpoints have none
+    return replace(
+        part,
+        num_near_ties=sum(x.near_ties for x in counts),
+        num_unparsed_references=sum(x.has_unparsed_reference for x in counts),
+        failed=dict(Counter(name for x in counts for name in x.failed_parts)),
+        sampling_seconds=share * rollouts.sampling_seconds,
+    )
 
 
 def with_age(rollouts: Rollouts, age: int) -> Rollouts:

@@ -21,6 +21,7 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.prompts import Prompt
+from rlzoo.types.response_counts import ResponseCounts
 from rlzoo.types.score_records import ScoreRecord
 from rlzoo.types.turns import Span, Turn, sequence_spans
 
@@ -193,6 +194,10 @@ class Rollouts:
     ungraded_mask: Annotated[
         Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
     ] = None
+    # [N] for pilots, which count in the rollout step that trains on them; else None
+    pilot_counts: Annotated[
+        Sequence[ResponseCounts | None], ObjectPerResponse(ResponseCounts, key=None, column=None)
+    ] = ()
 
     right = renamed_attribute("correct")
     sampler_logprobs = renamed_attribute("engine_logprobs")

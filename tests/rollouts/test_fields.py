@@ -335,8 +335,8 @@ def test_pilots_keep_every_field_over_a_resume(seed, tmp_path):
     resumed = PilotBuffer()
     resumed.load_state_dict(through_checkpoint(buffer.state_dict(), tmp_path))
     data = SimpleNamespace(allocation_prompts=lambda: PROMPTS, next_prompt=2)
-    reward = SimpleNamespace(recount_failures=lambda rollouts: None)
-    generator = SimpleNamespace(ledger=Ledger(), reward=reward, score_groups=lambda pieces: None)
+    scoring = {"score_groups": lambda pieces: None, "count_worst": lambda rollouts: None}
+    generator = SimpleNamespace(ledger=Ledger(), **scoring)
     step = resumed.add_to(required_only(pilots).at([]), data, generator)
     expected = by_response(pilots, lasts)
     assert by_response(step, lasts) == [expected[i] for i in (0, 1, 3, 4)]

@@ -1,6 +1,7 @@
 """Pilots train once, in the rollout step of their prompt, and are counted once."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pandas as pd
 import pytest
@@ -9,10 +10,16 @@ from lightning import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from rlzoo import GVM
+from rlzoo.engines.base import Response, SamplingParams
+from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.limits import Limits, run_length, step_costs
+from rlzoo.logs.progress import ProgressBars
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.objective import load_groups
+from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.rollouts.pilot_buffer import PilotBuffer
 from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
-from rlzoo.types import Episode
+from rlzoo.types import Episode, Prompt
 from rlzoo_bench._equal import equal_but_time
 from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
@@ -89,6 +96,59 @@ def test_trainer_resumes_between_pilots_and_their_step(tmp_path):
     resumed = fit(tmp_path, GVM(), each_step, ckpt_path=tmp_path / "step=2.ckpt")
     assert resumed.lightning_module.ledger.responses == 16
     assert torch.equal(weights(whole.lightning_module), weights(resumed.lightning_module))
+
+
+class TiedEngine:
+    """The k-th response to a prompt is the token 5 + k, with k + 1 near ties."""
+
+    def generate(self, requests, params, version, on_response):
+        groups = [[self.respond(k) for k in range(len(x.seeds))] for x in requests]
+        for i, group in enumerate(groups):
+            for k, response in enumerate(group):
+                on_response(i, k, response)
+        return groups
+
+    def respond(self, k):
+        return Response(torch.tensor([5 + k]), -torch.ones(1), False, k + 1)
+
+
+class Troubled:
+    """A reward that fails on the prompt p0, and cannot parse the reference answer of p1."""
+
+    by_response = True
+
+    def __call__(self, prompts, texts, truncated):
+        if any(prompt.id == "p0" for prompt in prompts):
+            raise ValueError("p0")
+        self.unparsed_references = [prompt.id for prompt in prompts if prompt.id == "p1"]
+        return [0.0] * len(prompts)
+
+
+def test_pilots_count_in_the_step_that_trains_on_them(tmp_path):
+    prompts = [Prompt(f"p{i}", "?", "1", token_ids=(3,)) for i in range(3)]
+    settings = (SamplingParams(1.0, 4), Ledger(), ProgressBars(enabled=False), 0)
+    generator = RolloutGenerator(TiedEngine(), Troubled(), load_tokenizer("tiny"), *settings)
+    buffer = PilotBuffer()
+    buffer.fill(generator.generate(prompts, [3] * 3, "pilot", 0), {"p0": 2, "p1": 1, "p2": 3})
+    torch.save(buffer.state_dict(), tmp_path / "state")
+    buffer.load_state_dict(torch.load(tmp_path / "state", weights_only=True))
+    counts = []
+    for next_prompt in (2, 3):
+        data = SimpleNamespace(allocation_prompts=lambda: prompts, next_prompt=next_prompt)
+        step = buffer.add_to(generator.generate(prompts[2:], [1], "train", 0), data, generator)
+        counts.append((len(step), step.failed, step.num_unparsed_references, step.num_near_ties))
+    assert counts == [(4, {"": 2}, 1, 5), (4, {}, 0, 7)]
+
+
+def test_aborted_pilot_gets_the_lowest_reward_of_its_step():
+    step = replace(recorded_rollouts((2,)), rewards=torch.tensor([-3.0, 1.0]))
+    episodes = [Episode(error="KeyError"), Episode()]
+    pilots = replace(recorded_rollouts((2,)), rewards=torch.zeros(2), episodes=episodes)
+    buffer = PilotBuffer()
+    buffer.fill(pilots, {pilots.prompts[0].id: 2})
+    data = SimpleNamespace(allocation_prompts=lambda: step.prompts, next_prompt=1)
+    generator = RolloutGenerator(None, Troubled(), None, None, Ledger(), None, 0)
+    assert buffer.add_to(step, data, generator).rewards.tolist() == [-3.0, 0.0, -3.0, 1.0]
 
 
 def test_checkpoint_holds_responses_with_tools(tmp_path):
