@@ -70,17 +70,18 @@ def summarize(
     (run_dir / "summary.json").write_text(json.dumps(figures, indent=2) + "\n")
     if exported and (run_dir / "policy").is_dir():
         write_card(run_dir / "policy", OmegaConf.create(latest_settings(run_dir)), figures)
+    if cfg.report and metrics:
+        with report_may_fail("The run's pictures"):
+            instantiate(cfg.reporter, run_dir).plot(labels)
     if not history:
         return [f"Done in {ledger.seconds:.0f} s. Everything is in {run_dir}."]
     current = f"{AVG}{cfg.datamodule.get('val_responses', 0)}"  # a resumed run may have others
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     advice = None
-    if cfg.report:
-        with report_may_fail("The run's pictures and advice"):
-            report = instantiate(cfg.reporter, run_dir)
-            advice = report.advice() if has_not_risen(history[column].scores) else None
-            report.plot(labels)
+    if cfg.report and has_not_risen(history[column].scores):
+        with report_may_fail("The run's advice"):
+            advice = instantiate(cfg.reporter, run_dir).advice()
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
     return [*lines, f"Next: {advice or suggest_comparison(cfg, column)}"]
 

@@ -28,7 +28,8 @@ Metrics = Mapping[str, Sequence[float | None]] | Mapping[str, NDArray[np.float64
 
 
 def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
-    """Writes `run_dir/learning.png`, which has all panels against the generated responses.
+    """Writes `run_dir/learning.png`, which has all panels against the generated responses, or
+    against the updates if the run has generated none.
 
     Args:
         labels: for the title, such as {"algo": "grpo", "seed": 0}; None is the directory's name.
@@ -44,7 +45,8 @@ def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
             " logger=default or logger=csv, and let the run finish a rollout step."
         )
     name = run_dir.resolve().name
-    figure = plot_panels([(name, metrics)], "responses")
+    has_only_updates = "updates" in metrics and not metrics["responses"].any()
+    figure = plot_panels([(name, metrics)], "updates" if has_only_updates else "responses")
     figure.suptitle(", ".join(f"{key} {value}" for key, value in (labels or {"run": name}).items()))
     save_figure(figure, run_dir / "learning.png")
     return run_dir / "learning.png"

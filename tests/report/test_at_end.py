@@ -46,6 +46,13 @@ def test_failing_report_leaves_a_traceback_and_exit_code_0(tmp_path, monkeypatch
     assert (tmp_path / "log.txt").read_text().count("ZeroDivisionError") == 2
 
 
+@pytest.mark.slow
+def test_run_without_validation_gets_pictures(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.report.objective.MIN_GROUPS", 1)
+    warm.passed(tmp_path, "callbacks.validation=null", "report=true")
+    assert (tmp_path / "learning.png").exists() and (tmp_path / "objective.png").exists()
+
+
 def test_run_report_checks_its_argument():
     with pytest.raises(UserError, match="run_dir"):
         RunReport(3)

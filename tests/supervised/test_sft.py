@@ -212,6 +212,16 @@ def test_a_supervised_run_that_cannot_go_well_is_refused(options, message, tmp_p
 
 
 @pytest.mark.slow
+def test_supervised_run_is_plotted_against_updates(tmp_path, monkeypatch):
+    figures = []
+    monkeypatch.setattr("rlzoo.report.plots.save_figure", lambda x, path: figures.append(x))
+    output = warm.passed(tmp_path, *SMALL, "limits.max_updates=4", "report=true", small=False)
+    assert "could not be written" not in output
+    (figure,) = figures
+    assert figure.axes[0].lines[0].get_xdata().tolist() == [2, 4]
+
+
+@pytest.mark.slow
 def test_supervised_run_warms_up_and_resumes_equally(tmp_path):
     schedule = ("algo.scheduler.num_warmup_steps=2", "algo.scheduler.num_training_steps=8")
     warm.passed(tmp_path / "whole", *SMALL, *schedule, "limits.max_updates=8", small=False)
