@@ -23,7 +23,7 @@ from lightning.pytorch.utilities import rank_zero_only
 
 from rlzoo.errors import UserError, atomic_write, install_command
 from rlzoo.introspection import checked
-from rlzoo.logs.loggers import Rows, RunLogger
+from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.values import AtLeast0, PathText, Text, leaves
@@ -123,12 +123,15 @@ class Tracker(RunLogger):
 
     @rank_zero_only
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:
-        """Sends the finite numbers of a row, unless its step was sent before the resume."""
+        """Sends the finite numbers of a row, unless its step was sent before the resume. The
+        extra validation of a resume is new, although it has the step of the checkpoint."""
         run = self.experiment
         step = step or 0
         config = self.run_dir / "config.yaml"
         metrics = self.rows.complete(metrics)
-        if not metrics or step <= self.state["last_step"]:
+        is_restart = RESTARTED in metrics or REWARD_RESTARTED in metrics
+        is_new = step > self.state["last_step"] or is_restart
+        if not metrics or not is_new:
             return
 
         def send() -> None:
@@ -138,7 +141,7 @@ class Tracker(RunLogger):
             row = {n: float(x) for n, x in metrics.items() if not isinstance(x, str | None)}
             self.send_metrics(run, {n: x for n, x in row.items() if math.isfinite(x)}, step)
 
-        self._try(send, last_step=step)
+        self._try(send, last_step=max(step, self.state["last_step"]))
 
     @rank_zero_only
     def log_rollouts(self, make_table: Callable[[], Table], step: int) -> None:

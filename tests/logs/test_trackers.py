@@ -56,6 +56,16 @@ def test_a_resumed_run_keeps_its_id_and_sends_no_step_twice(tmp_path: Path):
     assert state == {"id": "new-id", "last_step": 4, "last_table": -1}
 
 
+@pytest.mark.parametrize("mark", ["val/restarted", "val/reward_restarted"])
+def test_validation_of_a_changed_resume_is_sent(tmp_path: Path, mark):
+    FakeTracker(tmp_path).log_metrics({"rollout_step": 3}, 3)
+    resumed = FakeTracker(tmp_path)
+    restart = {"rollout_step": 2, mark: 1}
+    for row in (restart, {"rollout_step": 3}, {"rollout_step": 4}):
+        resumed.log_metrics(row, row["rollout_step"])
+    assert [row for *_, row in FakeTracker.sent[1:]] == [restart, {"rollout_step": 4}]
+
+
 def test_settings_that_are_written_after_the_start_are_sent_once(tmp_path: Path):
     tracker = FakeTracker(tmp_path)
     assert tracker.experiment == []
