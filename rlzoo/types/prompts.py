@@ -91,8 +91,8 @@ class Prompt:
         question: text of the user message, before any chat template.
         answer: reference answer as text, without a box.
         solution: worked solution, if the data has one (`algo=sft` trains on it).
-        row: the other columns of the data set, such as level and subject, for rewards and tables.
-            A nested column is a dict.
+        row: the whole row of the data set, with columns such as level and subject, for rewards and
+            tables. A nested column is a dict.
         token_ids: the rendered prompt; empty until a template has encoded it.
         opens_think: whether the rendered prompt ends in `<think>`, so that the response starts
             inside the reasoning and has no opening tag.
