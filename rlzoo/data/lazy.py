@@ -270,15 +270,21 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
     change = f"the {split} prompts differ in their {changes[0]}"
     if "system_column" in now and "system_column" not in before:
         change += " (if the run did not read the column of system prompts: data.system_column=null)"
-    elif changes[0] != "tokens":
-        change += " (if rlzoo 0.3.0 started the run in a Trainer, try data.parser_version=1)"
     return [change]
 
 
-def check_changes(changes: Sequence[str]) -> None:
-    """Raises a UserError if the data are not those that a run began with."""
-    if changes:
-        raise UserError(
-            f"The run cannot continue from its checkpoint: {'; '.join(changes)}. Use the data that"
-            " it began with, or start a new run_dir from its weights: init_from=CHECKPOINT."
-        )
+def check_changes(changes: Sequence[str], may_have_old_parser: bool = False) -> None:
+    """Raises a UserError if the data are not those that a run began with.
+
+    Args:
+        may_have_old_parser: whether the checkpoint is of a version without `data.parser_version`.
+    """
+    if not changes:
+        return
+    message = (
+        f"The run cannot continue from its checkpoint: {'; '.join(changes)}. Use the data that it"
+        " began with, or start a new run_dir from its weights: init_from=CHECKPOINT."
+    )
+    if may_have_old_parser:
+        message += " If the data is the same, read it as rlzoo 0.3.0 did: data.parser_version=1."
+    raise UserError(message)

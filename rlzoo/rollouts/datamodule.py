@@ -47,6 +47,7 @@ from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.data.environment import context_tokens
+from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
@@ -633,7 +634,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             changes += replay_changes(fingerprint["replay"], now["replay"])
             if exact:
                 changes += prompt_changes(fingerprint["val"], now["val"], "validation")
-            check_changes(changes)
+            check_changes(changes, may_have_old_parser="newest_parser" not in fingerprint)
         self.rollout_step = state["rollout_step"]
         self.budgets = state["budgets"]
         self.next_prompt = state["next_prompt"]
@@ -657,5 +658,6 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
                 "train": hash_prompts(self.train_prompts),
                 "val": hash_prompts(self.val_prompts),
                 "replay": [*map(hash_file, self.replay_files)] or None,
+                "newest_parser": PARSER_VERSION,
             }
         return self._fingerprint

@@ -1,10 +1,14 @@
 """Corrections of how data is read. Runs of 0.3.0 resume with `parser_version=1`."""
 
+import copy
+import json
+
 import pytest
 
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from tests.data.loaded_rows import load
+from tests.data.test_lazy import module
 
 
 @pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
@@ -44,3 +48,17 @@ def test_constant_column_is_not_taken_for_the_question(tmp_path, column):
         load(tmp_path, rows)
     assert [x.question for x in load(tmp_path, rows, parser_version=1)] == ["Solve"]
     assert [x.question for x in load(tmp_path, rows[:1] * 2)] == ["Solve"]
+
+
+def test_only_a_checkpoint_of_an_earlier_version_is_told_of_the_parser(tmp_path):
+    path = tmp_path / "sums.jsonl"
+    rows = [{"question": f"What is {i} + 1?", "answer": i + 1} for i in range(40)]
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    data = module(str(path))
+    state = copy.deepcopy(data.state_dict())
+    state["fingerprint"]["train"]["texts"] = "other"
+    with pytest.raises(UserError, match="init_from=CHECKPOINT.$"):
+        data.load_state_dict(state)
+    del state["fingerprint"]["newest_parser"]
+    with pytest.raises(UserError, match="data.parser_version=1"):
+        data.load_state_dict(state)

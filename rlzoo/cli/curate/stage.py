@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow
 from datasets import Dataset
 
+from rlzoo.data.columns import Columns
 from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts, PromptSource
 from rlzoo.data.rows import RowReader
@@ -92,7 +93,7 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
     """
     if isinstance(source, FilePrompts):
         table, reader = source.open_split("train")
-        stamp: object = [table.stamp, reader.columns]
+        stamp: object = [table.stamp, [*map(column_settings, reader.columns)]]
         rows = read_table(table, reader)
         by_row = reader.needs_row
     else:
@@ -122,6 +123,11 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
                 sink.write_table(columns, BATCH)
     check_same_source(path, description)
     return Dataset.from_file(str(path))
+
+
+def column_settings(columns: Columns) -> list[Any]:
+    """The fields without `parser_version`, so that a curation of an earlier version continues."""
+    return [value for name, value in columns._asdict().items() if name != "parser_version"]
 
 
 def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:
