@@ -30,7 +30,7 @@ class Dependencies(TypedDict, total=False):
 def saved_dependencies(record: Mapping[str, Any], checkpoint: Mapping[str, Any]) -> Dependencies:
     """Those in a checkpoint's record of `rlzoo run` or of a Trainer."""
     model = value_at(record, "config.model.path") or value_at(checkpoint, f"{ORIGIN}.model")
-    dependencies: Dependencies = record.get(DEPENDENCIES) or {"model": model}
+    dependencies: Dependencies = record.get(DEPENDENCIES) or Dependencies(model=model)
     return dependencies
 
 

@@ -7,8 +7,10 @@ import pytest
 
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.samplers import Uniform
 from tests.data.loaded_rows import load
-from tests.data.test_lazy import module
 
 
 @pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
@@ -54,7 +56,9 @@ def test_only_a_checkpoint_of_an_earlier_version_is_told_of_the_parser(tmp_path)
     path = tmp_path / "sums.jsonl"
     rows = [{"question": f"What is {i} + 1?", "answer": i + 1} for i in range(40)]
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    data = module(str(path))
+    sizes = {"prompts_per_epoch": 16, "responses_per_prompt": 4, "responses_per_step": 16}
+    data = RolloutDataModule(FilePrompts(str(path)), load_tokenizer("tiny"), Uniform(), **sizes)
+    data.setup("fit")
     state = copy.deepcopy(data.state_dict())
     state["fingerprint"]["train"]["texts"] = "other"
     with pytest.raises(UserError, match="init_from=CHECKPOINT.$"):
