@@ -254,6 +254,7 @@ def save_model(
     from rlzoo.models.saving import save_policy, write_frozen, write_template
     from rlzoo.models.tokenizer import adopt_processor_template
     from rlzoo.models.trained_template import trained_template
+    from rlzoo.models.weight_digests import differs_from_files
 
     if under_torchrun():
         raise UserError(
@@ -266,6 +267,11 @@ def save_model(
         adopt_processor_template(tokenizer, name, model.config)
     path = folder / "model"
     if path.exists() and (folder.parent / "checkpoints").exists():
+        if differs_from_files(model.state_dict(), path):
+            log.warning(
+                f"model= has other weights than {path}, which the run in this run_dir began with"
+                " and keeps using. To train the given model, choose a new run_dir."
+            )
         return path  # of a run that is resumed, or refused because it has ended
     shutil.rmtree(path, ignore_errors=True)
     if has_adapters(model):

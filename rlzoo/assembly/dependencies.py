@@ -25,6 +25,7 @@ class Dependencies(TypedDict, total=False):
     weights: list[str] | None  # see `rlzoo.models.weight_digests`
     code: dict[str, str]  # see `code_digests`
     rewards: dict[str, Any]  # of `rlzoo.train`; see `rlzoo.assembly.reward_record.with_instances`
+    sampler: dict[str, Any] | None  # likewise
 
 
 def saved_dependencies(record: Mapping[str, Any], checkpoint: Mapping[str, Any]) -> Dependencies:
@@ -88,11 +89,12 @@ def model_warnings(before: Dependencies, now: Dependencies) -> list[str]:
 
 
 def object_warnings(before: Dependencies, now: Dependencies) -> list[str]:
-    """The warning for changed reward objects of `rlzoo.train`, which are no settings."""
-    rewards = now.get("rewards", {})
-    changed = changed_settings(before.get("rewards", {}), rewards)
+    """The warning for changed rewards and samplers that `rlzoo.train` got as objects."""
+    old, new = ({**x.get("rewards", {}), "sampler": x.get("sampler") or {}} for x in (before, now))
+    changed = changed_settings(old, new)
     of_objects = {key: pair for key, pair in changed.items() if INSTANCE in key.split(".")}
-    return difference_warnings(describe_changes(of_objects, None, rewards)["weights"])
+    texts = describe_changes(of_objects, None, new)
+    return difference_warnings(texts["weights"] + texts["fixed"])
 
 
 def difference_warnings(changes: Sequence[str]) -> list[str]:

@@ -154,9 +154,19 @@ def describe_object(target: Any, arguments: Mapping[str, Any]) -> dict[str, Any]
     """The node of a class or function with arguments. A `partial` among them is a node too."""
     node = {"_target_": f"{target.__module__}.{target.__name__}"} | plain_items(arguments)
     for name, value in arguments.items():
-        if isinstance(value, partial) and hasattr(value.func, "__name__"):
-            node[name] = describe_object(value.func, value.keywords)
+        function, keywords = unwrap_partial(value)
+        if isinstance(value, partial) and hasattr(function, "__name__"):
+            node[name] = describe_object(function, keywords)
     return node
+
+
+def unwrap_partial(value: Any) -> tuple[Any, dict[str, Any]]:
+    """The function within nested `partial`s, and their keywords. Python does not merge a `partial`
+    of Hydra with one that wraps it."""
+    if not isinstance(value, partial):
+        return value, {}
+    function, keywords = unwrap_partial(value.func)
+    return function, keywords | value.keywords
 
 
 def plain_items(values: Mapping[str, Any]) -> dict[str, Any]:

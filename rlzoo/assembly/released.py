@@ -40,6 +40,21 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
     restore_lr(cfg, resumed)
 
 
+def keep_trainer_defaults(
+    cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
+) -> None:
+    """`keep_released_settings` for a Trainer's checkpoint: the defaults that a Trainer keeps too.
+    Its record leaves out many settings, so a missing one does not tell the version.
+
+    Args:
+        resumed: the record in the checkpoint.
+        data_state: the state of its data module.
+    """
+    if data_state.get("has_released_sampler"):
+        restore_sampler_settings(cfg, resumed.get("sampler") or {})
+    restore_lr(cfg, resumed)
+
+
 def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
     """Gives a resumed run the optimizer and schedule of conf/ that it was started with: released
     versions passed them also to a class with its own `default_optimizer` or `default_scheduler`.

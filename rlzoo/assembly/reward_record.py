@@ -65,7 +65,7 @@ def numbers_or_digest(value: Any) -> Any:
 
 
 def with_instances(node: Any) -> Any:
-    """Settings of rewards in which a node for an object of the program also describes it."""
+    """Settings of rewards or a sampler, in which a node for a program's object describes it too."""
     if not isinstance(node, Mapping):
         return node
     completed = {name: with_instances(child) for name, child in node.items()}

@@ -18,21 +18,31 @@ from rlzoo.assembly.dependencies import (
     saved_dependencies,
 )
 from rlzoo.assembly.protocols import Algorithm
-from rlzoo.assembly.record import algorithm_arguments, class_name, describe_algorithm, recorded_lr
+from rlzoo.assembly.record import (
+    algorithm_arguments,
+    class_name,
+    describe_algorithm,
+    plain_items,
+    recorded_lr,
+)
 from rlzoo.assembly.reward_record import describe_reward, with_instances
 from rlzoo.compatibility.checkpoints import settings_from_hyperparameters
 from rlzoo.compatibility.defaults import released_lr
 from rlzoo.config.changes import changed_values, describe_changes, with_fixed_arguments
 from rlzoo.config.omitted import fill_omitted
 from rlzoo.config.source_nodes import MIXTURE, REWARDS
+from rlzoo.config.subclasses import OPTIMIZATION, has_constructor
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import run_state
+from rlzoo.models.defaults import model_defaults
 from rlzoo.models.weight_digests import weight_digests
 from rlzoo.rewards.by_source import RewardBySource
+from rlzoo.rng import default_seed
 
 log = logging.getLogger(__name__)
 
 SETTINGS = "rlzoo_settings"  # key of a Trainer's checkpoint
+BUILT_ALGORITHM = "built_algorithm"  # key of the record of `rlzoo run`; released versions have none
 GROUPS = ("sampler", "datamodule")  # of the record that are compared as they are
 REWARD_GROUPS = ("reward", REWARDS)
 
@@ -47,6 +57,8 @@ def initial_record(trainer: Trainer) -> dict[str, Any]:
     if "reward" not in record and reward is not None:  # the program has built it
         default = reward.rewards[None] if isinstance(reward, RewardBySource) else reward
         record["reward"] = describe_reward(default)
+    if names := getattr(data, "compared_in_trainer", ()):
+        record["datamodule"] = plain_items({name: getattr(data, name) for name in names})
     source = cast(Algorithm, trainer.lightning_module).policy_source
     has_files = source.loads_by_name and source.options.get("init_from") is None
     record[DEPENDENCIES] = Dependencies(
@@ -98,7 +110,8 @@ def saved_settings(checkpoint: dict[str, Any]) -> Mapping[str, Any]:
     if SETTINGS in checkpoint:
         return dict(checkpoint[SETTINGS])
     if record := run_state(checkpoint).get("record"):
-        return dict(record["config"])
+        config = dict(record["config"])
+        return config | {"algo": record.get(BUILT_ALGORITHM, config["algo"])}
     return settings_from_hyperparameters(checkpoint)
 
 
@@ -149,8 +162,38 @@ def changes_since(
     """
     before = as_in_trainer(saved_settings(checkpoint), algo)
     before.pop(DEPENDENCIES, None)
+    if has_constructor(type(algo)) and not describes_built_algorithm(checkpoint):
+        before["algo"] = without_factories(before["algo"])
     before, after = fill_omitted(before, record)
-    return changed_values(by_class_names(before), by_class_names(after))
+    changed = changed_values(by_class_names(before), by_class_names(after))
+    return {key: pair for key, pair in changed.items() if not is_default_pair(key, pair, algo)}
+
+
+def describes_built_algorithm(checkpoint: dict[str, Any]) -> bool:
+    """Whether a checkpoint has the optimizer and schedule that trained. The settings of `rlzoo run`
+    have those that the constructor got, and a user's constructor may wrap them."""
+    return SETTINGS in checkpoint or BUILT_ALGORITHM in (run_state(checkpoint)["record"] or {})
+
+
+def without_factories(node: Mapping[str, Any]) -> dict[str, Any]:
+    """The node `algo` with nothing of its optimizer and schedule but the learning rate."""
+    arguments = {name: value for name, value in node.items() if name not in OPTIMIZATION}
+    optimizer = node.get("optimizer") or {}
+    if "lr" in optimizer:
+        arguments["optimizer"] = {"lr": optimizer["lr"]}
+    return arguments
+
+
+def is_default_pair(key: str, pair: tuple[Any, Any], algo: Algorithm) -> bool:
+    """Whether one value is a constructor's None, and the other what it may stand for."""
+    if None not in pair:
+        return False
+    if key in ("algo.lora", "algo.quantization"):  # the model has them, and is checked on loading
+        return True
+    if key == "algo.critic_lr":
+        return model_defaults(algo.policy_source.path).critic_lr in pair
+    # The program that saved the checkpoint may not have called `seed_everything`.
+    return key == "sampler.seed" and (default_seed() in pair or 0 in pair)
 
 
 def change_warnings(

@@ -22,10 +22,11 @@ from rlzoo.assembly.dependencies import (
 )
 from rlzoo.assembly.given import Given
 from rlzoo.assembly.memory import describe_workload
+from rlzoo.assembly.protocols import Algorithm
 from rlzoo.assembly.record import describe_algorithm
 from rlzoo.assembly.resolve import Resolved
 from rlzoo.assembly.reward_record import with_instances
-from rlzoo.assembly.trainer_resume import SETTINGS, change_warnings, changes_since
+from rlzoo.assembly.trainer_resume import BUILT_ALGORITHM, SETTINGS, change_warnings, changes_since
 from rlzoo.config.changes import changed_settings, describe_changes, refusal, without_followers
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.names import to_container
@@ -115,14 +116,21 @@ def strategy_kind(cfg: DictConfig) -> str:
     return {"ddp": "file", "fsdp": "fsdp"}.get(sharding_of(cfg), "deepspeed")
 
 
-def checkpoint_record(config: dict[str, Any]) -> dict[str, Any]:
-    """The configuration and the fingerprints of model and reward, for checkpoints."""
-    return {
+def checkpoint_record(config: dict[str, Any], algo: Algorithm | None = None) -> dict[str, Any]:
+    """The configuration and the fingerprints of model and reward, for checkpoints.
+
+    Args:
+        algo: of the run; it is described for a Trainer that resumes it.
+    """
+    record: dict[str, Any] = {
         "config": config,
         "overrides": overrides_given(),
         "model": model_fingerprint(config["model"]["path"]),
         DEPENDENCIES: find_dependencies(config),
     }
+    if algo is not None:
+        record[BUILT_ALGORITHM] = describe_algorithm(algo)
+    return record
 
 
 def find_dependencies(config: dict[str, Any]) -> Dependencies:
@@ -134,6 +142,7 @@ def find_dependencies(config: dict[str, Any]) -> Dependencies:
         "weights": weight_digests(path) if is_loaded else None,
         "code": code_digests(rewards),
         "rewards": with_instances(rewards),
+        "sampler": with_instances(config.get("sampler")),
     }
 
 

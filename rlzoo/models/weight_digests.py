@@ -6,8 +6,9 @@ buffers and tied weights. So only the first values of each tensor count, as bflo
 
 import hashlib
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import safe_open
@@ -43,6 +44,30 @@ def are_same_weights(digests: Collection[str], others: Collection[str]) -> bool:
     return {*digests} <= {*others} or {*others} <= {*digests}
 
 
+def differs_from_files(weights: Mapping[str, Tensor], directory: Path) -> bool:
+    """Whether a loaded model has other values than a directory that rlzoo has saved.
+
+    Only tensors of the same name and shape count. Those that saving converts, or that have adapters
+    or are quantized, do not.
+    """
+    for file in directory.glob("*.safetensors"):
+        with safe_open(file, framework="pt") as stored:
+            for name in weights.keys() & set(stored.keys()):
+                loaded = weights[name]
+                saved = stored.get_slice(name)
+                if loaded.is_meta or [*loaded.shape] != saved.get_shape() or not loaded.dim():
+                    continue
+                if loaded.numel() and not have_same_start(loaded, saved):
+                    return True
+    return False
+
+
+def have_same_start(loaded: Tensor, saved: Any) -> bool:
+    """Whether a tensor and a slice of safetensors of the same shape have the same digest."""
+    rows = num_leading_rows(loaded.shape)
+    return tensor_digest(loaded[:rows].cpu()) == tensor_digest(saved[:rows])
+
+
 def weight_files(directory: str) -> list[Path]:
     """The files that transformers loads."""
     for name in FILE_NAMES:
@@ -66,7 +91,11 @@ def leading_rows(file: Path) -> Iterator[Tensor]:
             tensor = stored.get_slice(name)
             shape = torch.Size(tensor.get_shape())
             if shape and shape.numel():
-                yield tensor[: min(shape[0], NUM_VALUES // shape[1:].numel() + 1)]
+                yield tensor[: num_leading_rows(shape)]
+
+
+def num_leading_rows(shape: torch.Size) -> int:
+    return min(shape[0], NUM_VALUES // shape[1:].numel() + 1)
 
 
 def tensor_digest(tensor: Tensor) -> str:

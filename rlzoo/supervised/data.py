@@ -96,14 +96,9 @@ class SFTDataModule(lightning.LightningDataModule):
     has_images = False  # whether an example or a validation prompt has any; set by `setup`
     is_set_up = False
     # Arguments that a resume may never, or always, change; see `rlzoo.config.changes` for others.
-    fixed_on_resume = (
-        "corpus",
-        "assistant_turns",
-        "batch_size",
-        "updates_per_step",
-        "group_by_length",
-        "seed",
-    )
+    # A Trainer compares the corpus and the seed in `load_state_dict`.
+    compared_in_trainer = ("assistant_turns", "batch_size", "updates_per_step", "group_by_length")
+    fixed_on_resume = (*compared_in_trainer, "corpus", "seed")
     # Compared by fingerprints
     free_on_resume = ("rollouts", "max_prompt_tokens", "on_too_long", "end_of_turn", "loss_keys")
 

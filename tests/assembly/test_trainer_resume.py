@@ -15,9 +15,12 @@ from rlzoo.assembly.trainer_resume import SETTINGS
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.parts import boxed
 from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.supervised import SFT, SFTDataModule
+from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from tests.helpers import warm
 from tests.lightning_table.programs import checksum, make_trainer
 
@@ -159,6 +162,25 @@ def test_weights_of_sources_and_tool_settings_are_named(resume, tmp_path):
     assert resume(file, **settings) == ""
     warning = resume(file, **settings, weights=[0.75, 0.25], max_turns=2)
     assert "sums.weight: null -> 0.25" in warning and "max_turns: 8 -> 2" in warning
+
+
+def test_other_order_of_supervised_examples_is_refused(tmp_path):
+    def fit_supervised(*callbacks, ckpt_path=None, **arguments):
+        source = ArithmeticPrompts(num_train=16, num_val=2)
+        arguments = {"batch_size": 2, "updates_per_step": 1} | arguments
+        data = SFTDataModule(source, load_tokenizer("tiny"), **arguments)
+        trainer = make_trainer(tmp_path, *callbacks, max_epochs=2 if ckpt_path else 1)
+        with warm.process_kept():
+            trainer.fit(SFT("tiny"), datamodule=data, ckpt_path=ckpt_path)
+        return trainer
+
+    file = tmp_path / "first.ckpt"
+    fit_supervised(seed=3).save_checkpoint(file)
+    with pytest.raises(Accepted):
+        fit_supervised(StopsAtStart(), ckpt_path=file)
+    for name, value in {"batch_size": 4, "updates_per_step": 2, "group_by_length": False}.items():
+        with pytest.raises(UserError, match=f"datamodule.{name}: .* -> {value}"):
+            fit_supervised(ckpt_path=file, **{name: value})
 
 
 def command(algo, *overrides):

@@ -9,12 +9,14 @@ import torch
 import rlzoo
 from rlzoo import GRPO, GVM, RolloutDataModule
 from rlzoo.assembly.trainer_resume import SETTINGS
+from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.compatibility import find_data_state
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.errors import UserError
 from rlzoo.samplers import Neyman
 from tests.api.plain_trainers import plain_trainer
 from tests.helpers import warm
+from tests.lightning_table.programs import make_trainer
 from tests.supervised.chat_models import assistant, user
 
 pytestmark = pytest.mark.slow
@@ -105,6 +107,23 @@ def test_run_keeps_the_released_defaults_unless_they_are_given(tmp_path):
         run = train(tmp_path, epochs, ckpt_path="last", resume=resume)
         assert run.summary["responses"] == epochs * (16 + 4 * 4)  # with pilots that do not train
         assert "auto_lr" not in torch.load(tmp_path / "checkpoints" / "last.ckpt")
+
+
+def test_run_keeps_the_released_defaults_of_a_trainer(checkpoint, tmp_path):
+    file = make_released(checkpoint, tmp_path / "released.ckpt")
+    saves = Checkpoint(tmp_path / "trainer")
+    trainer = make_trainer(tmp_path, saves, max_epochs=2, limit_val_batches=0)
+    data = RolloutDataModule(sampler=GVM(), seed=0, **SIZES)
+    with warm.process_kept():
+        trainer.fit(GRPO("tiny", lora=LORA, updates=1, seed=0), datamodule=data, ckpt_path=file)
+    settings = {"ckpt_path": str(tmp_path / "trainer"), "algo.updates": 1}
+    with pytest.raises(UserError, match="power: 1.0 -> 0.5"):
+        train(tmp_path / "given", 3, power=0.5, **settings)
+    train(tmp_path / "run", 3, **settings)
+    state = torch.load(tmp_path / "run" / "checkpoints" / "last.ckpt")
+    config = state["callbacks"]["Loop"]["record"]["config"]
+    assert RELEASED_GVM.items() <= config["sampler"].items()
+    assert config["lr"] == 1e-4
 
 
 def test_supervised_run_keeps_training_turns_with_loss_false(tmp_path, caplog):

@@ -14,19 +14,22 @@ from omegaconf import OmegaConf
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
+from rlzoo.api.train import save_model
 from rlzoo.assembly.dependencies import code_digests
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.config import local
 from rlzoo.config.changes import change_rule, changed_settings
-from rlzoo.config.choices import option_names
+from rlzoo.config.choices import option_names, sampler_choice
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.launch.resume import check_changes, checkpoint_record
 from rlzoo.logs.loggers import RESTARTED
 from rlzoo.models import loading
 from rlzoo.models.paths import TINY
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.weight_digests import are_same_weights, weight_digests
 from rlzoo.rewards.parts import soft_overlong
+from rlzoo.samplers import GVM
 from rlzoo.values import value_at
 
 PARTS = "rlzoo.rewards.parts"
@@ -183,6 +186,24 @@ def test_copy_in_other_files_has_the_same_weights(dtype, tmp_path):
         assert are_same_weights(weight_digests("tiny"), weight_digests(str(tmp_path / name)))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_other_loaded_model_is_warned_of(has_adapters, tmp_path, caplog):
+    from peft import LoraConfig, get_peft_model
+
+    model = AutoModelForCausalLM.from_pretrained(TINY)
+    if has_adapters:
+        get_peft_model(model, LoraConfig(r=2, target_modules=["q_proj"], init_lora_weights=False))
+    save = partial(save_model, model, load_tokenizer("tiny"), tmp_path / "inputs")
+    path = save()
+    (tmp_path / "checkpoints").mkdir()
+    assert save() == path
+    assert "other weights" not in caplog.text
+    model.model.layers[0].self_attn.v_proj.weight.data *= 1.01
+    assert save() == path
+    assert f"model= has other weights than {path}" in caplog.text
+
+
 def test_unreadable_weights_have_no_digests(hub):
     (hub / "owner/base/model.safetensors").write_bytes(b"cut short")
     assert weight_digests("owner/base") is None
@@ -226,6 +247,13 @@ def test_other_reward_object_of_a_program_is_warned_of():
     assert resume(state, config(max_length=8)) == []
     (warning,) = resume(state, config(max_length=9))
     assert "reward.instance.max_length: 8 -> 9" in warning
+
+
+def test_other_sampler_object_of_a_program_is_warned_of():
+    state = saved(edited(sampler_choice(GVM(pilots=2))))
+    assert resume(state, edited(sampler_choice(GVM()))) == []
+    (warning,) = resume(state, edited(sampler_choice(GVM(pilots=4))))
+    assert "sampler.instance.pilots: 2 -> 4" in warning
 
 
 def test_of_a_script_only_the_definition_counts(tmp_path):

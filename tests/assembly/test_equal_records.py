@@ -1,0 +1,146 @@
+"""A Trainer and the command line describe the same run equally, so each resumes the other's."""
+
+from functools import partial
+
+import pytest
+from lightning import Callback
+from torch.optim import AdamW
+
+from rlzoo import GRPO, PPO, RolloutDataModule
+from rlzoo.assembly.record import describe_algorithm
+from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.trainer_resume import SETTINGS, changes_since, initial_record, trainer_record
+from rlzoo.config.changes import describe_changes
+from rlzoo.config.choices import algorithm_choice, option_names
+from rlzoo.config.composition import algorithm_file, compose_node
+from rlzoo.config.names import to_container
+from rlzoo.config.program import configured_by
+from rlzoo.config.schema import check_settings
+from rlzoo.launch.resume import checkpoint_record
+from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.supervised import SFTDataModule
+from rlzoo.targets import build, target_of
+from tests.helpers import warm
+from tests.lightning_table.programs import make_trainer
+
+pytestmark = pytest.mark.slow
+DATA = {"num_train": 256, "num_val": 2, "engine": "transformers"}
+REQUIRED = {"opd": {"teacher": "tiny"}}
+
+
+class Recorded(Exception):
+    pass
+
+
+class StopsWithRecord(Callback):
+    def on_fit_start(self, trainer, pl_module):
+        raise Recorded(trainer_record(trainer, initial_record(trainer)))
+
+
+def record_in_trainer(folder, algo, data):
+    trainer = make_trainer(folder, StopsWithRecord(), gradient_clip_val=1.0)
+    with warm.process_kept(), pytest.raises(Recorded) as stop:
+        trainer.fit(algo, datamodule=data)
+    return stop.value.args[0]
+
+
+def resolve_command(algo, **settings):
+    with configured_by((), algorithm_choice(algo) | {"run_dir": "unused"} | settings) as cfg:
+        check_settings(cfg)
+        return resolve(cfg)
+
+
+def changes(checkpoint, record, algo):
+    texts = describe_changes(changes_since(checkpoint, record, algo), RolloutDataModule, record)
+    return [text for rule in texts.keys() - {"free", "rounding"} for text in texts[rule]]
+
+
+def differences(folder, algo, data, resolved):
+    """The changes that each of three resumes names."""
+    of_trainer = record_in_trainer(folder, algo, data)
+    config = resolved.record.to_dict()
+    of_command = config | {"algo": describe_algorithm(resolved.algo)}
+    records = {"command": checkpoint_record(config, resolved.algo), "released": {"config": config}}
+    named = {"trainer": changes({SETTINGS: of_trainer}, of_command, resolved.algo)}
+    for name, record in records.items():
+        state = {"RolloutDataModule": {"ledger": {}, "rollout_step": 1, "record": record}}
+        named[name] = changes(state, of_trainer, algo)
+    return {name: texts for name, texts in named.items() if texts}
+
+
+def preset_arguments(node, defaults):
+    """The keys in which a file of conf/ departs from the file of its class."""
+    values = to_container(node, resolve=False)
+    default_values = to_container(defaults, resolve=False)
+    return {key: x for key, x in values.items() if (key, x) not in default_values.items()}
+
+
+@pytest.mark.parametrize("name", sorted({*option_names("algo")} - {"shared", "clipped", "sft"}))
+def test_every_algorithm_has_equal_records(name, tmp_path):
+    node = compose_node("algo", name)
+    cls = target_of(node)
+    required = REQUIRED.get(name, {})
+    arguments = preset_arguments(node, compose_node("algo", algorithm_file(cls))) | required
+    resolved = resolve_command(name, sampler="uniform", **DATA, **required)
+    algo = cls("tiny", **arguments)
+    assert differences(tmp_path, algo, RolloutDataModule(**DATA), resolved) == {}
+
+
+def test_supervised_run_has_equal_records(tmp_path):
+    resolved = resolve_command("sft", num_train=256, num_val=2, max_updates=50)
+    algo = target_of(resolved.settings.algo)("tiny")
+    data = SFTDataModule(build(resolved.settings.data), load_tokenizer("tiny"))
+    assert differences(tmp_path, algo, data, resolved) == {}
+
+
+@pytest.mark.parametrize("is_object", [False, True])
+@pytest.mark.parametrize("name", option_names("sampler"))
+def test_every_sampler_has_equal_records(name, is_object, tmp_path):
+    sampler = name
+    if is_object:
+        node = compose_node("sampler", name)
+        defaults = compose_node("sampler", name.removesuffix("_paper"))
+        sampler = target_of(node)(**preset_arguments(node, defaults))
+    data = RolloutDataModule(sampler=sampler, **DATA)
+    resolved = resolve_command("grpo", sampler=name, **DATA)
+    assert differences(tmp_path, GRPO("tiny"), data, resolved) == {}
+
+
+def test_default_rate_of_adapters_has_equal_records(tmp_path):
+    lora = {"r": 2}
+    resolved = resolve_command("grpo", sampler="uniform", **{"model.lora": lora}, **DATA)
+    assert resolved.algo.lr_choice.configured == "auto"
+    algo = GRPO("tiny", lora=lora)
+    assert differences(tmp_path, algo, RolloutDataModule(**DATA), resolved) == {}
+
+
+def test_other_rate_of_the_critic_is_a_change(tmp_path):
+    resolved = resolve_command("ppo", sampler="uniform", critic_lr=0.01, **DATA)
+    named = differences(tmp_path, PPO("tiny"), RolloutDataModule(**DATA), resolved)
+    assert named["trainer"] == ["algo.critic_lr: null -> 0.01"]
+    assert named["command"] == named["released"] == ["algo.critic_lr: 0.01 -> null"]
+
+
+def test_optimizer_with_the_default_rate_is_compared(tmp_path):
+    resolved = resolve_command("grpo", sampler="uniform", weight_decay=0.5, **DATA)
+    named = differences(tmp_path, GRPO("tiny"), RolloutDataModule(**DATA), resolved)
+    assert named["trainer"] == ["algo.optimizer.weight_decay: 0.01 -> 0.5"]
+    assert named["command"] == named["released"] == ["algo.optimizer.weight_decay: 0.5 -> 0.01"]
+
+
+class Wrapping(GRPO):
+    def __init__(self, policy, optimizer, **kwargs):
+        super().__init__(policy, partial(optimizer, amsgrad=True, weight_decay=0.5), **kwargs)
+
+
+def test_optimizer_that_a_subclass_wraps_is_compared(tmp_path):
+    resolved = resolve_command(Wrapping, sampler="uniform", lr=1e-4, **DATA)
+
+    def compare(**arguments):
+        optimizer = partial(AdamW, **{"lr": 1e-4, "betas": (0.9, 0.95)} | arguments)
+        algo = Wrapping("tiny", optimizer, scheduler=resolved.algo.scheduler_factory)
+        return differences(tmp_path, algo, RolloutDataModule(**DATA), resolved)
+
+    assert compare() == {}
+    assert compare(eps=0.5)["command"] == ["algo.optimizer.eps: 1e-08 -> 0.5"]
+    assert compare(lr=1e-3)["released"] == ["algo.optimizer.lr: 0.0001 -> 0.001"]
