@@ -224,14 +224,15 @@ sections:
         loss: {panel: Loss, label: training, position: 1}
     - names: [entropy]
       meaning: >-
-        entropy of the policy. For new [responses without a
-        gradient](#responses-without-a-gradient), it is estimated from the engine's log-probs
+        entropy of the policy. For [responses without a gradient](#responses-without-a-gradient), it
+        is estimated from the engine's log-probs; replayed ones among them are left out
       curves:
         entropy: {panel: Entropy, label: policy}
     - names: [approx_kl]
       meaning: >-
         KL divergence between the old policy and the policy in training, estimated from the
-        probability ratios of responses with a gradient
+        probability ratios of responses with a gradient. The old policy is the trainer's at the
+        start of the rollout step, or the engine's (`algo.old_logprobs`)
       curves:
         approx_kl: {panel: KL, label: within a rollout step, position: 1}
     - names: [step_kl, step_entropy]
@@ -248,8 +249,9 @@ sections:
         ref_kl: {panel: KL, label: to the initial model, position: 2}
     - names: [clip_fraction, clip_fraction/low, clip_fraction/high]
       meaning: >-
-        share of the tokens, in responses with a gradient, that the loss clips (DPPO: masks): in
-        all, at `algo.clip_low`, and at `algo.clip_high`
+        share of the tokens that the loss clips: in total, at `algo.clip_low`, and at
+        `algo.clip_high`. Only responses with a gradient count. With DPPO, `clip_fraction` is the
+        share of masked tokens
       curves:
         clip_fraction/high: {panel: Clipped, label: above, position: 1}
         clip_fraction/low: {panel: Clipped, label: below, position: 2}
@@ -275,7 +277,8 @@ sections:
     - names: [lr]
       meaning: learning rate of the last update
     - names: [policy_version]
-      meaning: optimizer steps made before the step's newest tokens were generated
+      meaning: >-
+        number of optimizer steps made before the step's newest tokens were generated
     - names: [logprob_gap/mean, logprob_gap/p99, logprob_gap/max]
       meaning: >-
         absolute [difference](engines.md#log-prob-mismatch-between-engine-and-trainer) between the
@@ -376,8 +379,9 @@ sections:
         (`non_finite`)
     - names: [fate/credit, fate/no_credit, fate/filtered]
       meaning: >-
-        tokens of responses that trained (`credit`), had an advantage of 0
-        (`no_credit`), or were excluded from training (`filtered`)
+        generated tokens of the responses that trained with a nonzero advantage or with a loss that
+        uses none (`credit`), that had an advantage of 0 (`no_credit`), or that were excluded from
+        training (`filtered`)
     - names: [fate/unfinished]
       meaning: >-
         with partial rollouts: tokens of unfinished groups, which have not trained yet
@@ -393,8 +397,8 @@ sections:
       meaning: >-
         tokens in forward and backward passes of policy, reference and teachers, prompts included.
         In `training`, `scoring` and `policy_change`, a prompt that is computed once for several
-        responses counts once. `planning` is GVM's gradient norms, which need no backward pass with
-        `sampler.norm_of=head`
+        responses counts once. The phase `planning` computes GVM's gradient norms, and makes no
+        backward pass with `sampler.norm_of=head`
     - names: [saved/training]
       meaning: >-
         tokens that needed no forward pass, because their response had no advantage or their prompt
