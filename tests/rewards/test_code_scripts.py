@@ -167,9 +167,13 @@ def test_exit_under_the_tested_name_does_not_pass(reward):
     assert graded(reward, "f = sys.exit", "a = f(0)\nassert a == 1")[0] == 0.0
 
 
-def test_call_that_returns_nothing_does_not_pass(reward):
-    assert graded(reward, "def is_even(a): pass", ["is_even(2)"])[0] == 0.0
-    assert graded(reward, "def is_even(a): return True", ["is_even(2)"])[0] == 1.0
+@pytest.mark.parametrize("tests", [["is_even(2)"], "is_even(2)", "is_even(2)\nis_even(4)"])
+@pytest.mark.parametrize("columns", [{}, {"entry_point": "is_even"}])
+def test_calls_alone_must_return_true(reward, tests, columns):
+    prompt = Prompt("a", "?", "", row={"tests": tests, **columns})
+    bodies = ("pass", "return False", "return True")
+    responses = [f"```python\ndef is_even(a): {body}\n```" for body in bodies]
+    assert reward([prompt] * 3, responses, [False] * 3).rewards.tolist() == [0.0, 0.0, 1.0]
 
 
 def test_async_check_is_awaited(reward):

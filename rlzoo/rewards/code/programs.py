@@ -140,7 +140,8 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     if isinstance(value, Mapping):
         value = value.get("test_cases") or value.get("functional") or value
     if isinstance(value, str):
-        if entry_point := row.get("entry_point"):
+        entry_point = row.get("entry_point")
+        if entry_point and not has_only_predicates(ast.parse(value)):
             check = f"check({entry_point})" if "def check(" in value else ""
             if "async def check(" in value:
                 check = f"import asyncio\nasyncio.run({check})"
@@ -220,10 +221,10 @@ def read_code(code: str) -> Iterator[Test]:
         )
     if all(isinstance(statement, ast.Import | ast.ImportFrom) for statement in module.body):
         return
-    statements = [*map(as_assertion, module.body)]
-    if len(statements) == 1 and is_predicate(statements[0]):
-        yield Test("", ast.unparse(statements[0]), canonical(True))
+    if has_only_predicates(module):
+        yield from (Test("", ast.unparse(statement), canonical(True)) for statement in module.body)
         return
+    statements = [*map(as_assertion, module.body)]
     asserted = [statement.test for statement in statements if isinstance(statement, ast.Assert)]
     if len(asserted) < len(statements):
         script = code if statements == module.body else "\n".join(map(ast.unparse, statements))
@@ -244,6 +245,10 @@ def as_assertion(statement: ast.stmt) -> ast.stmt:
     if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Compare):
         return ast.Assert(statement.value, None)
     return statement
+
+
+def has_only_predicates(module: ast.Module) -> bool:
+    return all(is_predicate(as_assertion(statement)) for statement in module.body)
 
 
 def is_predicate(statement: ast.stmt) -> bool:
