@@ -23,7 +23,7 @@ from rlzoo.models.vocabulary import product_dtype
 Quantization = Literal["nf4", "fp4"]
 STATE = ".weight."  # in the keys of a state_dict that hold parts of a `quant_state`
 UNQUANTIZED = {  # by family: layers whose weight transformers multiplies without calling them
-    "mamba": ["x_proj", "dt_proj", "out_proj", "lm_head"],
+    family: ["x_proj", "dt_proj", "out_proj", "lm_head"] for family in ("mamba", "falcon_mamba")
 }
 
 # When it is imported, also by peft, it asks for a package whose kernel rlzoo does not use.

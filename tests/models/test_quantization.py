@@ -235,8 +235,9 @@ def test_engine_in_another_process_has_a_whole_copy(tmp_path):
 
 
 @pytest.mark.slow
-def test_mamba_trains_in_4_bits(tmp_path):
-    path = directory(random_model(0, "mamba", initializer_range=0.1), tmp_path / "model")
+@pytest.mark.parametrize("family", ["mamba", "falcon_mamba"])
+def test_mamba_trains_in_4_bits(family, tmp_path):
+    path = directory(random_model(0, family, initializer_range=0.1), tmp_path / "model")
     algo = GRPO(path, lora=LORA | {"target_modules": ["in_proj"]}, quantization="nf4")
     trainer = fit(algo, tmp_path)
     assert [*quantized_layers(algo.policy)] == ["backbone.layers.0.mixer.in_proj.base_layer"]
