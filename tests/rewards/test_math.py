@@ -195,3 +195,19 @@ def test_a_number_within_the_tolerance_is_correct(
     answer: str, tolerance: str, expected: Verdict
 ) -> None:
     assert verdict("4.2", boxed(answer), Fraction(tolerance)) is expected
+
+
+@pytest.mark.parametrize(
+    ("reference", "near", "far"),
+    [
+        ("1234.9", "1,235", "1,236"),
+        ("1,234.9", "1235", "1236"),
+        ("-0.3", r"\frac{-1}{3}", r"\frac{-2}{3}"),
+        ("1.5", "1,51", "1,9"),
+        ("1.5", "x = 1.51", "x = 1.9"),
+        ("x = 1.5", "x = 1.51", "y = 1.51"),
+    ],
+)
+def test_tolerance_applies_to_other_spellings_of_a_number(reference, near, far):
+    assert verdict(reference, rf"\boxed{{{near}}}", Fraction(1, 5)) == Verdict.RIGHT
+    assert verdict(reference, rf"\boxed{{{far}}}", Fraction(1, 5)) == Verdict.WRONG

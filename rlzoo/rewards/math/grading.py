@@ -6,6 +6,7 @@ worker process. This module imports neither math-verify nor torch, so that `rlzo
 
 import re
 from collections.abc import Callable
+from fractions import Fraction
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -27,7 +28,7 @@ from rlzoo.rewards.math.languages import (
     split_words,
     without_copula,
 )
-from rlzoo.rewards.math.spelling import finish, number, unwrap_text, with_units
+from rlzoo.rewards.math.spelling import finish, normalise, number, unwrap_text, with_units
 
 if TYPE_CHECKING:
     from rlzoo.rewards.math.verifier import VerifierPool
@@ -97,6 +98,7 @@ _LABEL = re.compile(r"(?:\\(?:text\w*|mbox|mathrm)\s*\{\s*)?\(?([A-J])[).]\.?\s*
 _DECIMAL_COMMA = re.compile(  # 1,22 and 1.234,5, but not 1,234
     r"(?!-?[1-9]\d{0,2}(?:,\d{3})+(?:\\%)?\Z)-?(?:\d+|[1-9]\d{0,2}(?:[. ]\d{3})+),\d+(?:\\%)?"
 )
+_THOUSANDS = re.compile(r"-?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
 _INDIAN_GROUPS = re.compile(r"-?[1-9]\d?(?:,\d\d)+,\d{3}(?:\.\d+)?")  # 1,00,000
 _GROUP = re.compile(r"[({\[][^(){}\[\]]*[)}\]]")
 
@@ -315,6 +317,26 @@ def _as_number(text: str, other: str) -> str:
     if _DECIMAL_COMMA.fullmatch(text) and not may_be_list:
         return re.sub(r"[. ]", "", text).replace(",", ".")
     return in_digits(text)
+
+
+def as_numbers(wanted: str, answer: str) -> tuple[Fraction | None, Fraction | None]:
+    """The values of two answers, for a tolerance; None for one that is no single number."""
+    wanted, answer = _without_name(wanted, answer)
+    name, _, wanted_value = wanted.partition("=")
+    if wanted_value and tight(answer).startswith(tight(f"{name}=")):
+        wanted = wanted_value
+        answer = answer.partition("=")[2]
+    wanted = _plain_number(wanted)
+    answer = _plain_number(answer)
+    return number(_as_number(wanted, answer)), number(_as_number(answer, wanted))
+
+
+def _plain_number(text: str) -> str:
+    """A number without percent sign and thousands separators, and with its sign in front."""
+    text = normalise(text.strip()).rstrip("\\%")
+    if _THOUSANDS.fullmatch(text):
+        return text.replace(",", "")
+    return re.sub(r"^(\\[dtc]?frac\{)-", r"-\1", text)
 
 
 def _compare_numbers(wanted: str, answer: str) -> Verdict | None:

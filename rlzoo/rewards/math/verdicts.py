@@ -29,12 +29,13 @@ from rlzoo.rewards.math.extraction import encode_answer
 from rlzoo.rewards.math.grading import (
     TEXT_ANSWER,
     TOLERANCE,
+    as_numbers,
     correctness,
     read_answers,
     read_reference_answer,
     tight,
 )
-from rlzoo.rewards.math.spelling import finish, normalise, number
+from rlzoo.rewards.math.spelling import finish, normalise
 
 Parsed = list[Basic | MatrixBase | str]  # from math-verify: the expression, then its text
 
@@ -88,8 +89,8 @@ def verdict(reference_answer: str, text: str, tolerance: Fraction = EXACT) -> Ve
     result = correctness(reference_answer, text, _compare_expressions)
     if result is not Verdict.WRONG or not tolerance:
         return result
-    answers = read_reference_answer(reference_answer), answer_read(reference_answer, text)
-    wanted, value = (number(normalise(answer).rstrip("\\%")) for answer in answers)
+    answer = answer_read(reference_answer, text)
+    wanted, value = as_numbers(read_reference_answer(reference_answer), answer)
     if wanted is None or value is None:
         return result
     return Verdict(abs(wanted - value) <= tolerance)
