@@ -75,7 +75,8 @@ class Part:
             ) from None
         self.framework = framework(self.reward)
         self.columns = columns_read(self.reward)
-        self.limits_itself = bool(getattr(self.reward, "limits_itself", False))
+        owners = (self.reward, self.function)  # a partial hides the attributes of its function
+        self.limits_itself = any(getattr(owner, "limits_itself", False) for owner in owners)
         self.by_group = self.by_group or bool(self.mark("by_group"))
         self.takes_environments = takes_environments(self.reward)
         if self.by_group and self.takes_environments:

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from functools import partial
 
 import numpy as np
 import pytest
@@ -91,6 +92,15 @@ class Constant:
 
     def __call__(self, prompts, texts, truncated):
         return self.returned
+
+
+def test_function_with_configured_arguments_limits_itself():
+    def reward(prompts, texts, truncated, scale):
+        raise ZeroDivisionError
+
+    reward.limits_itself = True
+    with pytest.raises(ZeroDivisionError):
+        as_reward(partial(reward, scale=2))(PROMPTS, ["x"] * 3, [False] * 3)
 
 
 def call(returned) -> Scores:

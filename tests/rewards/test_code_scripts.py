@@ -37,6 +37,7 @@ SCRIPTS = {
     "nested class": ["class TestA:", "  class TestB:", f"    async def test_f(self): {CHECK}"],
     "attribute": ["class TestF:", "    a = test_value = 1", METHOD],
     "returned result": ["def test_f(): return f(1, 2) == 3"],
+    "NumPy's result": ["def test_f(): return np.array(f(1, 2)) == 3"],
     "comparison": ["f(1, 2) == 3"],
     "comparisons": ["a = 1", "f(a, 2) == 3", "f(a, 0) == 1"],
     "assert function": ["np.testing.assert_equal(f(1, 2), 3)"],

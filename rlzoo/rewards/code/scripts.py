@@ -169,10 +169,15 @@ def completed(test: Callable[..., object]) -> Callable[..., None]:
             result = asyncio.run(result)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UnrunnableTest(f"{test.__name__} is a generator; use assert in place of yield")
-        if result is False:
+        if is_false(result):
             raise AssertionError(f"{test.__name__} returned False")
 
     return run
+
+
+def is_false(result: object) -> bool:
+    """Whether a value is the False of Python or of NumPy, whose class is `bool` or `bool_`."""
+    return type(result).__name__ in ("bool", "bool_") and not result
 
 
 # With unittest
