@@ -21,7 +21,7 @@ Steps:
     to: algo.tokens_per_microbatch
     note: "counts tokens, not responses. The default is what fits into memory, and without dropout, the value changes the gradient only by rounding"
   - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'limits.max_responses=${passes:VALUE}'", note: "the value `${passes:5}` means five passes over the data. `trainer.max_epochs` counts epochs of `datamodule.prompts_per_epoch` prompts instead", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
-  - {trl: max_steps, to: limits.max_updates=VALUE, note: "counts optimizer steps. `limits.max_responses`, `limits.max_tokens` and `limits.max_seconds` also end a run", python: 'Trainer(max_steps=...)'}
+  - {trl: max_steps, to: limits.max_updates=VALUE, note: "counts optimizer steps. `limits.max_seconds` also ends a run, and `limits.max_responses` and `limits.max_tokens` limit what it generates", python: 'Trainer(max_steps=...)'}
   - {verl: trainer.total_training_steps, to: limits.max_responses, note: "verl's steps × `datamodule.responses_per_step`"}
 Loss:
   - trl: loss_type
