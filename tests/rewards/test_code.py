@@ -421,6 +421,25 @@ def test_output_and_examples_of_use_are_no_program(text, called, program):
     assert last_program(text, {called} - {""}) == program
 
 
+def test_example_that_imports_the_function_is_no_program():
+    program = "def add(a, b): return a + b"
+    text = f"```python\n{program}\n```\n```python\nfrom solution import add\nprint(add(1, 2))\n```"
+    assert last_program(text, {"add"}) == program
+    alias = "from operator import add"
+    assert last_program(f"```python\nx = 1\n```\n```python\n{alias}\n```", {"add"}) == alias
+
+
+@pytest.mark.slow
+def test_later_tests_fail_after_an_endless_loop():
+    program = "def f(x):\n    while x == 0: pass\n    return x"
+    reward = CodeReward(partial=True, seconds_per_program=1, num_workers=1)
+    try:
+        score, error = graded(reward, program, ["assert f(0) == 0", "assert f(1) == 1"])
+    finally:
+        reward.close()
+    assert (score, error) == (0.0, "test 1: over the limit of 1 seconds")
+
+
 EXAMPLE = '"""\n    ```\n    f()\n    ```\n    """'
 
 

@@ -54,7 +54,9 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     def rank(i: int) -> tuple[int, int]:
         """The higher, the more a block looks like the end of the program."""
         if called:
-            return len(defined[i] & {*called, "Solution"}) > 0, i
+            tested = defined[i] & {*called, "Solution"}
+            own = {name for match in DEFINITION.findall(blocks[i]) for name in match[:2]}
+            return 2 if tested & own else bool(tested), i  # an example may import the function
         is_whole = used[i] & INPUT and used[i] & OUTPUT and STATEMENT.search(blocks[i])
         return 2 if is_whole else bool(used[i] & OUTPUT.union(*defined[:i])), i
 

@@ -107,6 +107,7 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         error = last_error.decode(errors="replace")
         if status in (-signal.SIGXCPU, -signal.SIGKILL):
             error = f"over the limit of {limits.seconds:g} seconds"
+            used = max(used, limits.seconds)  # the kernel's count for the limit may be ahead
         elif status < 0:
             error = signal.Signals(-status).name
         for file in (stdin, stdout, result, errors):
