@@ -59,7 +59,7 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
 
 def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
     """Raises a UserError if algorithm and `WeightedReward` both apply the same penalty."""
-    wrong = getattr(reward.parts[reward.verdict].reward, "wrong", 0.0)
+    wrong = reward.parts[reward.verdict].attribute("wrong", 0.0)
     if algo.reward_scale == "plus_minus_one" and wrong < 0:
         raise UserError(
             f"reward.parts.{reward.verdict}.wrong={wrong:g} and"

@@ -75,8 +75,7 @@ class Part:
             ) from None
         self.framework = framework(self.reward)
         self.columns = columns_read(self.reward)
-        owners = (self.reward, self.function)  # a partial hides the attributes of its function
-        self.limits_itself = any(getattr(owner, "limits_itself", False) for owner in owners)
+        self.limits_itself = bool(self.attribute("limits_itself", False))
         self.by_group = self.by_group or bool(self.mark("by_group"))
         self.takes_environments = takes_environments(self.reward)
         if self.by_group and self.takes_environments:
@@ -98,6 +97,10 @@ class Part:
             self.function if hasattr(self.function, "__qualname__") else type(self.function)
         )
         return f"{named.__module__}.{named.__qualname__}"
+
+    def attribute(self, name: str, default: Any = None) -> Any:
+        """An attribute of the reward, also if a `partial` with its settings hides it."""
+        return getattr(self.reward, name, getattr(self.function, name, default))
 
     def mark(self, name: str) -> bool | None:
         """An attribute of the reward that says how it is called; None if it has none.
@@ -145,8 +148,10 @@ class Part:
             CallTimeout: no result in time, or `MAX_TIMEOUTS` earlier calls had none.
         """
         call = partial(self.adapted, *arguments, **accepted(self.adapted, keywords))
-        if self.limits_itself:
+        if self.limits_itself and self.reward is self.function:
             return call()
+        if self.limits_itself:  # a configured function may rely on the thread's `signal`
+            return in_background(call, "rlzoo-reward-part").result()
         if self.num_timeouts >= MAX_TIMEOUTS:
             raise CallTimeout
         future = in_background(call, "rlzoo-reward-part")

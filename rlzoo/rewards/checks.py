@@ -66,7 +66,7 @@ def try_reward(
     if is_agent:
         return
     check_any_answer(reward, prompts)
-    check = getattr(reward.parts[reward.verdict].reward, "check_prompts", None)
+    check = reward.parts[reward.verdict].attribute("check_prompts")
     unparsed: Sequence[Prompt] = check(checked) if check else ()
     if not unparsed:
         return

@@ -210,7 +210,7 @@ class WeightedReward:
     def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
         """Gives responses the score that a part has for a wrong one."""
         zeros = torch.zeros(len(indices))
-        wrong = zeros + getattr(self.parts[name].reward, "wrong", 0.0)
+        wrong = zeros + self.parts[name].attribute("wrong", 0.0)
         self.write(table, indices, name, Scores(wrong, zeros.char()))
 
     def score_part(
@@ -242,7 +242,7 @@ class WeightedReward:
         try:
             returned = part.call(arguments, keywords)
             scores = check_scores(returned, [table.prompts[i] for i in indices], part.name)
-            table.unparsed_references += getattr(part.reward, "unparsed_references", ())
+            table.unparsed_references += part.attribute("unparsed_references", ())
         except Exception as error:
             if part.limits_itself:
                 raise
@@ -277,7 +277,7 @@ class WeightedReward:
         table.column(name)[rows] = scores.rewards
         for inner, values in scores.parts.items():
             table.column(f"{name}/{inner}" if name else inner)[rows] = values
-        if getattr(self.parts[name].reward, "excludes", False):
+        if self.parts[name].attribute("excludes", False):
             table.excluded[rows] |= scores.rewards.isnan()
         if name not in self.deciding:
             return
@@ -303,7 +303,7 @@ class WeightedReward:
         """[N] bool, whether the rewards of a part say which responses are correct."""
         part = self.parts[name]
         rewards = scores.rewards
-        if getattr(part.reward, "is_relative", False):
+        if part.attribute("is_relative", False):
             return torch.zeros(len(rewards), dtype=torch.bool)
         may_compare = part.framework is None or (part.columns and not is_loose(part.reward))
         may_compare = may_compare and not part.mark("ignores_answer")
@@ -446,7 +446,7 @@ class WeightedReward:
             "; without one, the answers reached a limit of the verifier: seconds_per_answer,"
             f" memory_mb or max_answer_chars of {verifier}"
         )
-        has_limits = hasattr(self.parts[self.verdict].reward, "check_prompts")
+        has_limits = self.parts[self.verdict].attribute("check_prompts") is not None
         return (
             f"{num_unverifiable} of {len(rollouts)} responses could not be verified. The warnings"
             f" above give the reasons{limits if has_limits else ''}.{self.limit_hint}"
@@ -483,7 +483,7 @@ class WeightedReward:
 
     def close(self) -> None:
         for part in self.parts.values():
-            if callable(close := getattr(part.reward, "close", None)):
+            if callable(close := part.attribute("close")):
                 close()
         replacements.restore()
 

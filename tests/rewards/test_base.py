@@ -16,6 +16,8 @@ from rlzoo.errors import UserError
 from rlzoo.learning.selection import best_and_worst, mixed_groups, solved_groups, unsolved_groups
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Scores, is_correct
+from rlzoo.rewards.calling import Part
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers import GVM, Dynamic, Observation
 from rlzoo.supervised.data import correct_responses
 from rlzoo.types import Prompt
@@ -101,6 +103,24 @@ def test_function_with_configured_arguments_limits_itself():
     reward.limits_itself = True
     with pytest.raises(ZeroDivisionError):
         as_reward(partial(reward, scale=2))(PROMPTS, ["x"] * 3, [False] * 3)
+
+
+@pytest.mark.parametrize("name", ["wrong", "excludes", "is_relative", "limits_itself"])
+def test_configured_arguments_hide_no_attribute_of_a_function(name):
+    def reward(prompts, texts, truncated, scale):
+        return [scale] * len(texts)
+
+    setattr(reward, name, -1)
+    assert Part(partial(reward, scale=2)).attribute(name, 0) == -1
+
+
+def test_truncated_response_gets_the_wrong_score_of_a_configured_function():
+    def reward(prompts, texts, truncated, scale):
+        return [scale] * len(texts)
+
+    reward.wrong = -1.0
+    weighted = WeightedReward({"accuracy": Part(partial(reward, scale=1))}, truncated="wrong")
+    assert weighted(PROMPTS, ["x"] * 3, [False, True, False]).rewards.tolist() == [1, -1, 1]
 
 
 def call(returned) -> Scores:
