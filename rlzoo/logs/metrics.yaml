@@ -199,7 +199,7 @@ sections:
     - names: [partial/mean_age, partial/max_age]
       meaning: optimizer steps since a token was sampled
     - names: [curriculum/level]
-      meaning: highest [level of difficulty](tasks.md#rising-difficulty) that the run trains on
+      meaning: highest [level of difficulty](tasks.md#rising-difficulty) that the run trains on. Levels that are texts are numbered from 0
     - names: [tools/...]
       meaning: >-
         [metrics of tools](tools.md#output)
@@ -231,7 +231,8 @@ sections:
     - names: [approx_kl]
       meaning: >-
         KL divergence between the old policy and the policy in training, estimated from the
-        probability ratios of responses with a gradient. The old policy is the trainer's at the
+        probability ratios of responses with a gradient. GSPO has one ratio per response, which
+        gives smaller values. The old policy is the trainer's at the
         start of the rollout step, or the engine's (`algo.old_logprobs`)
       curves:
         approx_kl: {panel: KL, label: within a rollout step, position: 1}
@@ -249,8 +250,8 @@ sections:
         ref_kl: {panel: KL, label: to the initial model, position: 2}
     - names: [clip_fraction, clip_fraction/low, clip_fraction/high]
       meaning: >-
-        share of the tokens that the loss clips: in total, at `algo.clip_low`, and at
-        `algo.clip_high`. Only responses with a gradient count. With DPPO, `clip_fraction` is the
+        share of the tokens that the loss clips at either end of the clip range, at
+        `algo.clip_low`, and at `algo.clip_high`. Only responses with a gradient count. With DPPO, `clip_fraction` is the
         share of masked tokens
       curves:
         clip_fraction/high: {panel: Clipped, label: above, position: 1}
