@@ -43,12 +43,7 @@ def build_parts(
     tokenizer = build_tokenizer(cfg, given)
     source = build_source(cfg, given)
     stop_ids = eos_token_ids(cfg.model.path, tokenizer)
-    environment = given.environment
-    if environment is None:
-        sources = [source, *other_sources]
-        environment = make_environment(cfg.get("environment"), sources, tokenizer, stop_ids)
-    else:
-        environment.prepare(source.template, tokenizer, stop_ids)
+    environment = build_environment(cfg, given, [source, *other_sources], tokenizer, stop_ids)
     if is_supervised(cfg):
         return Parts(tokenizer, source, environment)
     sampler = build(cfg.sampler) if given.sampler is None else given.sampler
@@ -67,6 +62,20 @@ def build_tokenizer(cfg: Settings, given: Given = SETTINGS_ONLY) -> PreTrainedTo
 def build_source(cfg: Settings, given: Given = SETTINGS_ONLY) -> PromptSource:
     source: PromptSource = build(cfg.data) if given.source is None else given.source
     return source
+
+
+def build_environment(
+    cfg: Settings,
+    given: Given,
+    sources: Sequence[PromptSource],
+    tokenizer: PreTrainedTokenizerBase,
+    stop_ids: Sequence[int],
+) -> Environment | None:
+    """The environment, with its tools in the prompts. The first source is that of training."""
+    if given.environment is None:
+        return make_environment(cfg.get("environment"), sources, tokenizer, stop_ids)
+    given.environment.prepare(sources[0].template, tokenizer, stop_ids)
+    return given.environment
 
 
 def build_engine(cfg: Settings, given: Given, stop_ids: Sequence[int], pad_token_id: int) -> Engine:

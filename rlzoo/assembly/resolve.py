@@ -90,7 +90,7 @@ def resolve_data(
     if assumptions is None:
         resolve_images(cfg, given, model)
     resolve_precision(cfg, resumed, model)
-    size = find_data_size(cfg, given) if assumptions is None else assumptions.data_size
+    size = find_data_size(cfg, given, model) if assumptions is None else assumptions.data_size
     resolve_sizes(cfg, model, size, resumed, given)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)

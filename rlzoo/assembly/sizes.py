@@ -12,8 +12,9 @@ from typing import Any
 from transformers import PretrainedConfig
 
 from rlzoo.assembly.given import SETTINGS_ONLY, Given
-from rlzoo.assembly.parts import build_source, build_tokenizer
+from rlzoo.assembly.parts import build_environment, build_source, build_tokenizer
 from rlzoo.cluster.processes import is_first
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.placeholders import (
     automatic_passes,
     automatic_sizes,
@@ -27,28 +28,54 @@ from rlzoo.data.log import without_data_log
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize, Sizes, allocation_steps, fit_sizes, measure_prompts
 from rlzoo.models.loading import longest_sequence
+from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.targets import is_kind, target_of
 
 log = logging.getLogger(__name__)
 
 
-def find_data_size(cfg: Settings, given: Given) -> DataSize | None:
+def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> DataSize | None:
     """As much of the data's size as the run needs; None if it needs none."""
     if is_supervised(cfg):
         return None
     if automatic_sizes(cfg) or automatic_passes(cfg):
-        return measure_data(cfg, given)
+        return measure_data(cfg, given, with_environment=lengths_follow_prompts(cfg, model))
     nodes = () if cfg.data is None else data_nodes(cfg).values()
     has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)  # others are generated
     return count_prompts(cfg) if has_files else None
 
 
-def measure_data(cfg: Settings, given: Given = SETTINGS_ONLY) -> DataSize:
-    """The number of training prompts that are not too long, and the longest one."""
+def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
+    """Whether a maximum length is lowered to fit the longest prompt into the model's context."""
+    names = ("max_prompt_tokens", "max_response_tokens")
+    context = longest_sequence(model)
+    if context is None or set(names).isdisjoint(automatic_sizes(cfg)):
+        return False
+    return context < sum(int(cfg.datamodule[name]) for name in names)
+
+
+def measure_data(
+    cfg: Settings, given: Given = SETTINGS_ONLY, with_environment: bool = False
+) -> DataSize:
+    """The number of training prompts that are not too long, and the longest one.
+
+    Args:
+        with_environment: whether tool descriptions and observations count. This builds the
+            environment, and calls its `reset` for each prompt.
+    """
     tokenizer = build_tokenizer(cfg, given)
     limit = cfg.datamodule.max_prompt_tokens
     drop_overlap = cfg.datamodule.on_overlap == "drop"
-    return measure_prompts(build_source(cfg, given), tokenizer, limit, drop_overlap)
+    source = build_source(cfg, given)
+    environment = None
+    if with_environment and not is_agent_node(cfg.get("environment")):
+        stop_ids = eos_token_ids(cfg.model.path, tokenizer)
+        environment = build_environment(cfg, given, [source], tokenizer, stop_ids)
+    try:
+        return measure_prompts(source, tokenizer, limit, drop_overlap)
+    finally:
+        if environment is not None and given.environment is None:
+            environment.close()
 
 
 def count_prompts(cfg: Settings) -> DataSize:

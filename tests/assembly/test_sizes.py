@@ -8,12 +8,14 @@ import torch
 from omegaconf.errors import ReadonlyConfigError
 from transformers import GPT2Config
 
-from rlzoo.assembly.resolve import resolve
+from rlzoo.assembly.parts import build_source, build_tokenizer
+from rlzoo.assembly.resolve import resolve, resolve_data
 from rlzoo.assembly.sizes import resolve_num_validated, resolve_sizes
 from rlzoo.callbacks import Validation
 from rlzoo.callbacks.validation import VALIDATION_SHARE
 from rlzoo.config.composition import hydra_config
 from rlzoo.config.schema import check_settings
+from rlzoo.data.environment import make_environment
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
@@ -317,3 +319,22 @@ def test_passes_that_another_limit_replaces_are_named(seconds, warns, caplog, mo
     resolve_sizes(cfg, GPT2Config(), DataSize(200, 10))
     warn_unused(cfg)
     assert ("set limits.max_responses=${passes:5}" in caplog.text) is warns
+
+
+@pytest.mark.parametrize("environment", ["calculator", "guess_number"])
+def test_fitted_lengths_include_the_environment(environment, tmp_path):
+    file = tmp_path / "rows.jsonl"
+    rows = (f'{{"question": "{i}?", "answer": "{i}", "seed": {i}}}\n' for i in range(40))
+    file.write_text("".join(rows))
+    lengths = (
+        "sizes.max_prompt_tokens=${at_most:1024}",
+        "sizes.max_response_tokens=${at_most:3072}",
+    )
+    cfg = compose("data=file", f"data.path={file}", f"environment={environment}", *lengths)
+    model, _ = resolve_data(cfg)
+    source, tokenizer = build_source(cfg), build_tokenizer(cfg)
+    make_environment(cfg.environment, [source], tokenizer, [tokenizer.eos_token_id])
+    prompts = source.template.encode([*source.load("train"), *source.load("val")], tokenizer, 1024)
+    longest = max(len(prompt.token_ids) for prompt in prompts)
+    assert cfg.datamodule.max_prompt_tokens == longest
+    assert cfg.datamodule.max_response_tokens == model.max_position_embeddings - longest
