@@ -158,7 +158,7 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
         for split, files in (builder.config.data_files or {}).items()
     }
     used = {file_format(file) for files in splits.values() for file in files}
-    visible = (file for file in folder.rglob("*") if file.name != "dataset_infos.json")
+    visible = (file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder)))
     formats = {kind for file in visible if (kind := file_format(file))}
     if subset is None and formats - used:
         raise UserError(
@@ -166,6 +166,11 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
             " Choose one with a pattern, such as *.jsonl."
         )
     return splits
+
+
+def is_metadata(file: Path) -> bool:
+    """Whether a path within a data set is hidden, as .cache of `hf download`, or describes it."""
+    return file.name == "dataset_infos.json" or any(part.startswith(".") for part in file.parts)
 
 
 def image_folder_splits(folder: Path) -> dict[str, list[Path]]:

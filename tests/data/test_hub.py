@@ -8,6 +8,7 @@ import pytest
 from huggingface_hub.errors import LocalEntryNotFoundError
 from huggingface_hub.utils import validate_repo_id
 
+from rlzoo.data.files import find_files
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 
@@ -100,3 +101,15 @@ def test_one_file_has_no_splits(hub: list[tuple[str, str | None]], tmp_path: Pat
         source.load("test")
     benchmark = FilePrompts(str(file), split="test", test_split="test")
     assert len(benchmark.load("test")) == 2
+
+
+@pytest.mark.parametrize("hidden", [".cache/huggingface/trees/0a1b.json", ".notes.json"])
+def test_hidden_files_are_no_second_format(hidden: str, tmp_path: Path) -> None:
+    folder = tmp_path / ".data" / "sums"  # only names inside of the folder count
+    (folder / hidden).parent.mkdir(parents=True)
+    (folder / hidden).write_text("{}")
+    (folder / "train.csv").write_text("question,answer\n1+1?,2\n")
+    assert find_files(str(folder)) == [folder / "train.csv"]
+    (folder / "notes.json").write_text("{}")
+    with pytest.raises(UserError, match="several formats"):
+        find_files(str(folder))
