@@ -11,6 +11,7 @@ from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_se
 from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text
+from rlzoo.rewards.inputs import without_stop
 from rlzoo.rng import derive_seed
 
 
@@ -24,6 +25,7 @@ class Conversation:
     index: int  # of the response in its request
     max_tokens: int  # of all answers and results together
     last_answer: tuple[int, int] = (0, 0)  # (request, index in it), as the engine counts them
+    stop_strings: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         assert self.environment.format is not None, "Environment.prepare was not called"
@@ -55,8 +57,10 @@ class Conversation:
         self._receive(response, calls)
         if self._is_last_turn():
             return []
-        seed = self._environment_seed()
-        results = [self.environment.run_tool(self.tools, call, seed) for call in calls]
+        results = [
+            self.environment.run_tool(self.tools, call, self._environment_seed(i))
+            for i, call in enumerate(calls)
+        ]
         self.record.count(
             calls=len(calls),
             invalid_calls=sum(call.error is not None for call in calls),
@@ -91,9 +95,14 @@ class Conversation:
     def _is_last_turn(self) -> bool:
         return len(self.record.calls) >= self.environment.max_turns
 
-    def _environment_seed(self) -> int:
-        """The same for all responses to a prompt, so that luck is no difference between them."""
-        return derive_seed(self.prompt.id, len(self.record.calls))
+    def _environment_seed(self, call_index: int = 0) -> int:
+        """The same for all responses to a prompt, so that luck is no difference between them.
+
+        Args:
+            call_index: among the tool calls of the answer.
+        """
+        seed = derive_seed(self.prompt.id, len(self.record.calls))
+        return seed if call_index == 0 else derive_seed(seed, "call", call_index)
 
     def _next_request(self, results: Sequence[ToolResult]) -> Request | None:
         """The request for the answer to results; None if they do not fit into the response."""
@@ -138,7 +147,7 @@ class GameConversation(Conversation):
         turn.reward = 0.0
         if response.truncated:
             return []
-        action = self.record.messages[-1]["content"]
+        action = without_stop(self.record.messages[-1]["content"], self.stop_strings)
         steps = []
 
         def step() -> str:

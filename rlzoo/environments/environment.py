@@ -67,7 +67,8 @@ class Environment(ToolRunner):
         on_response: OnResponse,
     ) -> Episodes:
         """See `Episodes`."""
-        return Episodes(self, prompts, requests, params.max_response_tokens, on_response)
+        stop = () if params.stop is None else params.stop.strings
+        return Episodes(self, prompts, requests, params.max_response_tokens, on_response, stop)
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
         """Raises a UserError if the environment failed for too many responses, and warns if no

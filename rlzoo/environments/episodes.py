@@ -26,6 +26,7 @@ class Episodes:
     requests: Sequence[Request]
     max_tokens: int  # of each episode
     on_response: OnResponse  # called for each episode as it ends, in the thread that calls `take`
+    stop_strings: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         self.num_requests = len(self.requests)
@@ -36,7 +37,14 @@ class Episodes:
         }
         kind = GameConversation if self.environment.is_game else Conversation
         self.conversations = {
-            (i, k): kind(self.environment, record, self.requests[i], k, self.max_tokens)
+            (i, k): kind(
+                self.environment,
+                record,
+                self.requests[i],
+                k,
+                self.max_tokens,
+                stop_strings=self.stop_strings,
+            )
             for (i, k), record in self.records.items()
         }
         self.turns: dict[int, tuple[int, int]] = {}  # index of a follow-up -> conversation

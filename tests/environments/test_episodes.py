@@ -33,6 +33,7 @@ from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Verdict
+from rlzoo.rng import derive_seed
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts, collate
 from tests.helpers.zoo import build
@@ -472,3 +473,37 @@ def test_stop_string_ends_each_answer_and_the_call_still_runs():
     assert cut.responses[0].tolist() == whole.responses[0].tolist()[:-1]
     assert cut.lengths[0] == whole.lengths[0] - 2  # neither end token was sampled
     assert cut.correct.all() and not cut.truncated.any()
+
+
+def test_each_call_of_an_answer_has_its_own_seed():
+    def roll() -> str:
+        """Rolls a die."""
+        return str(random.random())
+
+    def answer(text: str) -> str:
+        return "Done" if "<tool_response>" in text else call("roll") * 3
+
+    rollouts = generate(answer, Environment(tools=[roll]), "boxed")
+    first, second = (re.findall(r"0\.\d+", TOKENIZER.decode(ids)) for ids in rollouts.responses)
+    assert len(set(first)) == 3 and first == second
+    assert first[0] == str(random.Random(derive_seed("p", 1)).random())
+
+
+@pytest.mark.parametrize(
+    ("stop", "action"), [("Observation:", "<a>left</a>\n"), ("</a>", "<a>left</a>")]
+)
+def test_game_reads_an_action_as_a_reward_does(stop, action):
+    actions = []
+
+    class Maze:
+        def reset(self, seed=None):
+            return "A wall.", {}
+
+        def step(self, action):
+            actions.append(action)
+            return "The exit.", 1.0, True, False, {}
+
+    text = "<a>left</a>\nObservation: a door"
+    strings = StopStrings([stop], TOKENIZER)
+    generate(lambda _: text, Environment(Maze), "environment", count=1, stop=strings)
+    assert actions == [action]
