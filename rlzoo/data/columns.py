@@ -38,6 +38,7 @@ from rlzoo.data.options import (
     detect_choice_format,
     detect_options,
     read_marks,
+    row_options,
 )
 from rlzoo.data.tables import InvalidRow, Row, Table, column_names, has_column, parse
 from rlzoo.errors import UserError
@@ -186,6 +187,8 @@ def table_columns(table: Table, settings: Columns, is_first: bool) -> list[Colum
         warn_of_damage(rows[: len(sampled)], columns, name)
         if AUTO in chosen.question:
             warn_of_unused_parts(rows, columns, chosen, name)
+        if columns.answer is None and chosen.options == (AUTO,):
+            warn_of_unused_options(rows, columns, name)
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
         result += [columns, *columns_of_other_rows(columns, chosen, rows, name)]
     return result or [NO_COLUMNS]
@@ -642,6 +645,24 @@ def warn_of_unused_parts(
             if name.lower() in IMAGES:
                 fix = f"if it has their images, set data.image_column={name}."
             log.warning(f"{table}: column {name!r} is not part of the prompts: {fix}")
+
+
+def warn_of_unused_options(rows: Sequence[Row], columns: Columns, table: str) -> None:
+    """Logs detected options that bare questions lack, because no answer column confirms them."""
+    names = detect_options(rows)
+    if not names or columns.is_prompt or columns.is_raw:
+        return
+    for row in rows:
+        with suppress(InvalidRow):
+            cells = {"options": row_options(row, names).texts}
+            is_bare = not is_chat(get_cell(row, columns.question[-1]))
+            if is_bare and not is_copied("options", columns.question, [{**row, **cells}]):
+                log.warning(
+                    f"{table}: the options in {', '.join(map(repr, names))} are not part of the"
+                    " prompts, because the data has no answer column. Set"
+                    f" data.options_column=[{','.join(names)}] to list them, or null for none."
+                )
+                return
 
 
 # Damaged text

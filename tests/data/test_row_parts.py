@@ -227,3 +227,32 @@ def test_unused_column_of_the_prompt_is_named(tmp_path, row, column, caplog):
 def test_used_or_excluded_columns_get_no_warning(tmp_path, row, options, caplog):
     load(tmp_path, [row | {"answer": "2"}], **options)
     assert "is not part" not in caplog.text
+
+
+CHOICE = {"question": "Which is prime?", "choices": [4, 7]}
+
+
+@pytest.mark.parametrize("question_column", ["auto", "question"])
+@pytest.mark.parametrize("answer_column", ["optional", None])
+def test_options_without_answers_are_named(tmp_path, question_column, answer_column, caplog):
+    columns = {"question_column": question_column, "answer_column": answer_column}
+    assert load(tmp_path, [CHOICE], **columns)[0].question == CHOICE["question"]
+    assert caplog.text.count("data.options_column=[choices]") == 1
+    listed = load(tmp_path, [CHOICE], options_column=("choices",), **columns)
+    assert listed[0].question.endswith("A. 4\nB. 7")
+
+
+@pytest.mark.parametrize(
+    ("row", "options"),
+    [
+        (CHOICE, {"options_column": None}),
+        (CHOICE, {"options_column": "choices"}),
+        (CHOICE | {"answer": "B"}, {}),
+        (CHOICE | {"question": "Is 4 or 7 prime?"}, {}),
+        (CHOICE | {"prompt": [USER]}, {}),
+        ({"question": "3 + 1", "a": 3, "b": 1}, {}),
+    ],
+)
+def test_options_that_need_no_setting_get_no_warning(tmp_path, row, options, caplog):
+    load(tmp_path, [row], answer_column="optional", **options)
+    assert "options_column" not in caplog.text
