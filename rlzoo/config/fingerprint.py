@@ -13,6 +13,7 @@ from typing import Any
 import rlzoo
 from rlzoo.compatibility import present_name
 from rlzoo.config.changes import format_value
+from rlzoo.config.choices import option_names
 from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.reward_arguments import is_without_effect
 from rlzoo.config.user_code import used_code
@@ -36,6 +37,7 @@ BY_NAME = re.compile(
     r"|on_verifier_trouble|max_unverifiable)"
 )
 DATA_KEY = re.compile(r"(data|eval|curate\.\w+\.suites)\b.*(path|sources)")
+SOURCE_KEY = re.compile(r"data\.sources\.[^.]+\.(choices\.)?data")  # a path or a name of conf/data
 FOLDER_KEY = re.compile(r"(.*\.)?(path|model|teacher|tokenizer|init_from|replay|rollouts)")
 WEIGHT_FILES = (".safetensors", ".bin", ".pt", ".distcp")
 FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")  # of models and rollouts
@@ -85,13 +87,20 @@ def named_files(key: str, text: str) -> list[Path]:
     path = expandvars(expanduser(text))
     if isfile(path):
         return [Path(path)]
-    if DATA_KEY.fullmatch(key) and not isdir(path):
+    if names_data_files(key, text) and not isdir(path):
         return [Path(name) for name in glob.glob(path, recursive=True) if isfile(name)]
-    if DATA_KEY.fullmatch(key):
+    if names_data_files(key, text):
         return data_files(Path(path))
     if FOLDER_KEY.fullmatch(key) and isdir(path):
         return [file for file in Path(path).iterdir() if file.suffix in FOLDER_FILES]
     return []
+
+
+def names_data_files(key: str, text: str) -> bool:
+    """Whether the text of a setting may be a folder or a pattern of data files."""
+    if SOURCE_KEY.fullmatch(key):
+        return text not in option_names("data")
+    return bool(DATA_KEY.fullmatch(key))
 
 
 def data_files(folder: Path) -> list[Path]:

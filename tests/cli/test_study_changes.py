@@ -9,6 +9,7 @@ import pytest
 
 from rlzoo.cli import study
 from rlzoo.cli.study_evaluation import plan_evaluation
+from rlzoo.cli.study_settings import variant_settings
 from rlzoo.config.fingerprint import describe_differences, make_fingerprint
 from rlzoo.errors import UserError
 
@@ -94,6 +95,28 @@ def test_fingerprint_follows_the_files_and_code_in_use(name, old, new, counts):
     edit(name, old, new)
     changes = describe_differences(before, make_fingerprint(SETTINGS, "out"))
     assert changes[:1] == ([f"{name} has changed"] if counts else [])
+
+
+@pytest.mark.parametrize("key", ["choices.data", "data"])
+@pytest.mark.parametrize("source", ["shards/*.jsonl", ["shards/*.jsonl"]])
+def test_fingerprint_follows_the_files_of_a_mixture(key, source):
+    settings = {"data": {"sources": {"mine": {key: source}}}}
+    before = make_fingerprint(settings, "out")
+    edit("shards/a.jsonl", "1", "2")
+    changes = describe_differences(before, make_fingerprint(settings, "out"))
+    assert changes == ["shards/a.jsonl has changed"]
+
+
+@pytest.mark.slow
+def test_mixture_follows_a_folder_but_no_built_in_name():
+    Path("gsm8k").mkdir()
+    Path("gsm8k/notes.jsonl").touch()
+    settings = variant_settings(SimpleNamespace(overrides=["data=[gsm8k,shards]"]))
+    before = make_fingerprint(settings, "out")
+    edit("shards/a.jsonl", "1", "2")
+    edit("gsm8k/notes.jsonl", "", "2")
+    (change,) = describe_differences(before, make_fingerprint(settings, "out"))
+    assert change.endswith("shards/a.jsonl has changed")
 
 
 def test_setting_that_a_later_version_adds_is_no_change():
