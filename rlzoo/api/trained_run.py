@@ -145,9 +145,10 @@ class TrainedRun:
         overrides = {"eval": names, "model.path": str(self.path), "run_dir": str(folder)} | settings
         if files:
             overrides["eval.file.path"] = files[0]
-        evaluate(configuration([f"{key}={text(value)}" for key, value in overrides.items()]))
-        results = json.loads((folder / "figures.json").read_text())
-        rows = {name: dict(flat_estimates(results[name])) for name in names}
+        cfg = configuration([f"{key}={text(value)}" for key, value in overrides.items()])
+        evaluate(cfg)
+        results = json.loads(Path(cfg.run_dir, "figures.json").read_text())
+        rows = {name: dict(flat_estimates(metrics)) for name, metrics in results.items()}
         return pd.DataFrame.from_dict(rows, orient="index")
 
     def report(self) -> Report:
