@@ -8,7 +8,8 @@ import subprocess
 import sys
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,24 @@ def parts(question: str) -> list[str]:
     return []
 
 
+def numeric_cells(rows: Dataset, column: str) -> Iterator[float | None]:
+    """The cells of a column as numbers, also if they are text, as in a CSV file; None if empty."""
+    for cell in cells(rows, column):
+        yield parse_number(cell, column) if isinstance(cell, str) else cell
+
+
+def parse_number(text: str, column: str) -> float | None:
+    if not text.strip():
+        return None
+    with suppress(ValueError):
+        if not math.isnan(value := float(text)):
+            return value
+    raise UserError(
+        f"column={column}: {short(text)!r} is no number. Write numbers such as 3 or 0.5, leave the"
+        " cell empty, or set another column."
+    )
+
+
 def between(
     rows: Dataset, *, column: Text, low: float | None = None, high: float | None = None
 ) -> list[str | None]:
@@ -113,7 +132,7 @@ def between(
             return f"{column} below {low}: {value:.3g}"
         return f"{column} above {high}: {value:.3g}" if high is not None and value > high else None
 
-    return [why(value) for value in cells(rows, column)]
+    return [why(value) for value in numeric_cells(rows, column)]
 
 
 def graded(
@@ -140,7 +159,7 @@ def graded(
             f"highest={highest}: set one number for each of levels={list(levels)}, ascending."
         )
     names: list[str | None] = []
-    for value in cells(rows, column):
+    for value in numeric_cells(rows, column):
         level = None if value is None else bisect_left(highest, value)
         if level == len(levels):
             raise UserError(f"{column}={value} is above the highest level's {highest[-1]}.")

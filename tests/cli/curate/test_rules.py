@@ -79,6 +79,24 @@ def test_graded_adds_the_level_of_each_number():
         graded(of("rate", 3.0), column="rate", **names)
 
 
+def test_numbers_in_a_text_column_are_compared():
+    rows = of("rate", "9", " 10 ", "2.5e-1", " ", None)
+    why = between(rows, column="rate", low=1, high=9)
+    assert why == [None, "rate above 9: 10", "rate below 1: 0.25", "no rate", "no rate"]
+    result = graded(rows, column="rate", levels=["low", "high"], highest=[9, 10])
+    assert result.columns == {"level": ["low", "high", "low", None, None]}
+
+
+@pytest.mark.parametrize("cell", ["Level 3", "0,5", "nan"])
+def test_cell_that_is_no_number_is_a_user_error(cell):
+    rows = of("rate", "1", cell)
+    message = f"column=rate: '{cell}' is no number"
+    with pytest.raises(UserError, match=message):
+        between(rows, column="rate", low=0)
+    with pytest.raises(UserError, match=message):
+        graded(rows, column="rate", levels=["all"], highest=[1])
+
+
 def test_a_mix_does_not_depend_on_the_order_of_rows():
     rows = of("level", *["hard", "easy", "easy"] * 20)
     settings = {"by": ["level"], "counts": {"hard": 5, "easy": 9}}
