@@ -77,6 +77,7 @@ def kinds(policy: str, overrides: list[str], prompts: int, responses: int) -> tu
     shuffled = [prompts_[i] for i in np.random.default_rng(cfg.seed).permutation(len(prompts_))]
     first_prompts = shuffled[:count]
     others = shuffled[count : count + auto.pool * prompts]
+    auto.difficulty.learn_template(others)  # as `choose` does in a run, before any observation
     params = sampling_params(cfg.datamodule, tokenizer)
     with candidate(cfg, tokenizer, ProgressBars()) as generator:
         first = generator.generate(

@@ -10,6 +10,7 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.samplers import Auto
 from rlzoo_bench import gradient_variance, selection
 from rlzoo_bench._gradient_pool import load_pool
 from tests.helpers import number_run
@@ -87,6 +88,21 @@ def test_selection_takes_the_limits_of_the_model(tmp_path, monkeypatch):
     with pytest.raises(Generating) as stopped:
         selection.main([str(folder), "--prompts", "2"])
     assert 96 < stopped.value.args[0].max_response_tokens < config["max_position_embeddings"]
+
+
+@pytest.mark.slow
+def test_selection_fits_and_predicts_with_equal_features(tmp_path, monkeypatch):
+    fitted = []
+
+    def record_features(auto, observation):
+        fitted.append((auto, observation.prompts, auto.difficulty.features(observation.prompts)))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Auto, "observe", record_features)
+    small = ["datamodule.max_response_tokens=4", "reward.parts.accuracy.num_workers=1"]
+    selection.kinds("tiny", small, prompts=2, responses=2)
+    ((auto, prompts, features),) = fitted
+    assert (auto.difficulty.features(prompts) == features).all()
 
 
 def test_selection_reads_a_reward_that_is_only_a_number():
