@@ -31,7 +31,8 @@ from rlzoo.logs.scores import AGENT
 from rlzoo.values import leaves, value_at
 
 MAX_SHOWN = 400  # characters of a response on the terminal
-IN_PROGRAM = "rlzoo.config.local."  # begins the `_target_` of an object that only its program has
+# Begins the import path of an object that only its program has
+IN_PROGRAM = re.compile(r"(?<![\w./])(rlzoo\.config\.local|__main__)\.")
 
 
 @dataclass(frozen=True, repr=False)
@@ -118,7 +119,7 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
             notes.append(describe_silent(part, weights[part], analysis, pattern is not None))
     commands: dict[str, str] = {}
     for x in incentives:
-        if x.is_harmful and x.part in parts and IN_PROGRAM not in str(settings):
+        if x.is_harmful and x.part in parts and not IN_PROGRAM.search(str(settings)):
             commands.setdefault(x.part, branch_command(run_dir, settings, parts[x.part].key, x))
     return Explanation(incentives, notes, commands, describe_sample(sample))
 

@@ -198,6 +198,17 @@ def test_why_prints_finding_examples_and_command(hacked, capsys):
     assert lines[-1].endswith("384 responses in 48 groups, from 4 of 4 rollout steps.")
 
 
+@pytest.mark.parametrize(
+    ("target", "has_command"),
+    [("__main__.c", False), ("rlzoo.config.local.c", False), ("mine.__main__.c", True)],
+)
+def test_command_needs_importable_rewards(hacked, tmp_path, target, has_command):
+    (tmp_path / "rollouts").symlink_to(hacked / "rollouts")
+    settings = (hacked / "config.yaml").read_text()
+    (tmp_path / "config.yaml").write_text(settings.replace("a.c", target))
+    assert ("bonus" in rlzoo.why(tmp_path).commands) == has_command
+
+
 @pytest.mark.parametrize("pattern", [SHORTCUT, r"tr\w+ me", has_shortcut])
 def test_pattern_is_the_only_behaviour_tested(hacked, pattern):
     harmful, accuracy = rlzoo.why(hacked, pattern).incentives
