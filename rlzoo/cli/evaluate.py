@@ -84,7 +84,7 @@ def main() -> None:
             from rlzoo.evaluation.runner import rescore_evaluation
 
             check_rescorable(Path(cfg.rescore).expanduser())
-            rescore_evaluation(cfg)
+            rescore_evaluation(cfg, has_default_reward=not chooses_reward(arguments))
         else:
             evaluate(cfg)
     except KeyboardInterrupt:
@@ -97,6 +97,11 @@ def main() -> None:
         if os.environ.get("LOCAL_RANK", "0") == "0":  # once on every machine
             print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
         sys.exit(2)
+
+
+def chooses_reward(arguments: Sequence[str]) -> bool:
+    """Whether a command line has `reward=`."""
+    return any(text.lstrip("+").startswith("reward=") for text in arguments)
 
 
 def command_overrides(arguments: Sequence[str]) -> list[str]:

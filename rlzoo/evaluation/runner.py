@@ -29,7 +29,15 @@ from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log
 from rlzoo.data.templates import has_answers
 from rlzoo.errors import UserError
-from rlzoo.evaluation.conditions import GENERATION, MODEL_CONFIG, REWARD, has_only_tasks
+from rlzoo.evaluation.conditions import (
+    GENERATION,
+    MODEL_CONFIG,
+    REWARD,
+    SUMMARIES,
+    describe_changes,
+    has_only_tasks,
+    read_conditions,
+)
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
 from rlzoo.evaluation.overlap import trained_row_keys, warn_of_overlap
 from rlzoo.evaluation.report import metrics_tables, suite_metrics
@@ -309,7 +317,20 @@ def write_metrics(
     bars.print_line(f"\n{text}\n\nAll files are in {run_dir}.")
 
 
-def rescore_evaluation(cfg: DictConfig) -> None:
+def warn_of_default_reward(cfg: DictConfig) -> None:
+    """For `rescore=` without `reward=`: warns if the responses were graded by another reward."""
+    source = Path(cfg.rescore).expanduser()
+    keys = (REWARD, *SUMMARIES[REWARD])
+    pair = read_conditions(source, evaluated_suites(source)[0]), reward_conditions(cfg)
+    old, new = ({key: conditions[key] for key in keys if key in conditions} for conditions in pair)
+    if changes := describe_changes(old, new):
+        log.warning(
+            f"rescore={source} was graded by another reward: {'; '.join(changes)}. Without reward=,"
+            " the responses are graded by reward=math. Set reward= to choose the reward."
+        )
+
+
+def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> None:
     """Scores the responses of an evaluation with the configured reward, into another folder."""
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
@@ -317,6 +338,8 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     reward = as_reward(cfg.reward)
     try:
+        if has_default_reward:
+            warn_of_default_reward(cfg)
         for name in names:
             folders = suite_folder(source, name), suite_folder(target, name)
             only_tasks = has_only_tasks(source, name)

@@ -94,6 +94,21 @@ def test_what_was_drawn_is_judged_anew_beside_the_old_verdicts(whole, tmp_path):
     assert "k=5, but" in refused(f"rescore={whole}", f"run_dir={tmp_path / 'more'}", "k=5")
 
 
+@pytest.mark.slow
+def test_rescore_warns_if_default_reward_replaces_another(whole, tmp_path, monkeypatch, caplog):
+    for name in ("rescore", "write_metrics"):
+        monkeypatch.setattr(f"rlzoo.evaluation.runner.{name}", lambda *_: None)
+    other = shutil.copytree(whole, tmp_path / "other")
+    (about,) = other.rglob("_about.json")
+    about.write_text(about.read_text().replace("rlzoo.rewards.math.verifier.MathReward", "a.b"))
+    passed(f"rescore={whole}", f"run_dir={tmp_path / 'same'}")
+    passed(f"rescore={other}", "reward=math")
+    assert "another reward" not in caplog.text
+    passed(f"rescore={other}")
+    assert caplog.text.count("another reward") == 1
+    assert "_target_=a.b, now" in caplog.text
+
+
 def test_two_evaluations_are_compared_question_by_question(whole, tmp_path):
     others = "temperature=0.01", "reward.parts.accuracy.wrong=-1", "template=qwen_boxed"
     passed(*ASKED, *others, f"run_dir={tmp_path / 'cold'}")
