@@ -95,6 +95,7 @@ class Trial(Callback):
     Args:
         segment_tokens: of the partial rollouts to try after the last step; None tries none.
         is_whole: whether the steps have the size of the run's, so that their times are the run's.
+        has_lower_limit: whether responses end at `MAX_TOKENS`, before the run's length limit.
 
     Attributes:
         gain: of partial rollouts.
@@ -103,9 +104,15 @@ class Trial(Callback):
         seconds: by phase, see `Ledger`.
     """
 
-    def __init__(self, segment_tokens: int | None = None, is_whole: bool = True) -> None:
+    def __init__(
+        self,
+        segment_tokens: int | None = None,
+        is_whole: bool = True,
+        has_lower_limit: bool = False,
+    ) -> None:
         self.segment_tokens = segment_tokens
         self.is_whole = is_whole
+        self.has_lower_limit = has_lower_limit
         self.gain: Gain | None = None
         self.incentive_watch: IncentiveWatch | None = None
         self.signals: dict[str, Signal] = {}
@@ -206,9 +213,9 @@ def try_run(cfg: DictConfig) -> None:
     parameters = empty_model(model, cfg.model.trust_remote_code).num_parameters()
     step = one_step(cfg, whole, parameters)
     is_whole = step.datamodule.responses_per_step == whole.datamodule.responses_per_step
-    if is_reduced(cfg, parameters):
-        is_whole &= whole.datamodule.max_response_tokens <= MAX_TOKENS
-    trial = Trial(segment_tokens_of(whole), is_whole)
+    limit = whole.datamodule.max_response_tokens
+    has_lower_limit = is_reduced(cfg, parameters) and limit > MAX_TOKENS
+    trial = Trial(segment_tokens_of(whole), is_whole and not has_lower_limit, has_lower_limit)
     train(step, [trial], check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
@@ -279,6 +286,12 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     steps = count_work(cfg, signal.tokens, updates=trial.updates_per_step).steps
     length = "1 rollout step" if steps == 1 else f"{steps:,} rollout steps"
     yield f"The run has {length} and takes {duration(hours)} on this machine."
+    if trial.has_lower_limit and signal.ended < 1:
+        yield (
+            f"This is a lower bound: {1 - signal.ended:.0%} of the responses reach the trial's"
+            f" limit of {MAX_TOKENS} tokens, and the run allows"
+            f" {cfg.datamodule.max_response_tokens:,}."
+        )
     if trial.gain and (note := trial_note(cfg, trial.gain)):
         yield note
     found = list(advice(cfg, trial, hours))

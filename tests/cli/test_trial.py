@@ -82,3 +82,12 @@ def test_trial_in_a_program(tmp_path, capsys):
 
 def test_short_run_does_not_take_zero_minutes():
     assert [*map(duration, (1e-4, 0.5, 2))] == ["0.4 seconds", "30.0 minutes", "2.0 hours"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("tiny", "is_lower_bound"), [(0, True), (5e7, False)])
+def test_time_is_a_lower_bound_if_the_trial_truncates(tiny, is_lower_bound, tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.cli.trial.TINY", tiny)
+    monkeypatch.setattr("rlzoo.cli.trial.MAX_TOKENS", 2)
+    output = warm.passed(tmp_path, "trial=true", "max_response_tokens=3")
+    assert ("This is a lower bound: 100% of the responses" in output) == is_lower_bound
