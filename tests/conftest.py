@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import logging
 import os
 import shutil
 import tempfile
@@ -163,6 +164,15 @@ def frozen_heap() -> None:
     """Collections of garbage skip what earlier files have imported. vLLM thaws all at its end."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def kept_log_levels() -> Iterator[None]:
+    """A command that runs in this process turns INFO on, which later files would capture."""
+    levels = {logger: logger.level for logger in map(logging.getLogger, (None, "rlzoo"))}
+    yield
+    for logger, level in levels.items():
+        logger.setLevel(level)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -125,7 +125,7 @@ def test_every_number_is_converted_or_refused(cls):
             assert type(received(cls, name, np.float32(0.25))) is float, name
         wrong = [math.nan, np.float32("nan"), -math.inf, "many", object()]
         wrong += [] if name in LIMITS else [math.inf]
-        wrong += [] if name == "lr" else ["4"]
+        wrong += [] if name in ("lr", "critic_lr") else ["4"]
         wrong += [] if takes_bool else [True, np.True_]
         wrong += [] if mentions(annotation, float) else [4.5]
         for value in wrong:

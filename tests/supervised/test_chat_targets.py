@@ -208,6 +208,7 @@ def test_solution_ends_with_eos_token_if_asked(tmp_path):
     ],
 )
 def test_key_of_a_message_is_used_or_named(tmp_path, caplog, first, last, warning):
+    caplog.set_level("WARNING")
     trained(one_chat(tmp_path, template(), assistant("5") | first, ASK, assistant("7") | last))
     assert caplog.text.count(warning) == 1 if warning else "essages" not in caplog.text
 
