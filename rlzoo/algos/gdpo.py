@@ -6,7 +6,8 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.ignored import warn_of_ignored, warn_of_ignored_shaping
 from rlzoo.learning.advantages import group_advantages
-from rlzoo.rewards.agent_outcomes import comparable_scores, is_agent_column
+from rlzoo.logs.scores import is_agent_column
+from rlzoo.rewards.agent_outcomes import comparable_scores
 from rlzoo.rewards.failures import counted_scores
 from rlzoo.rewards.weighted import UNNAMED
 from rlzoo.types import Rollouts

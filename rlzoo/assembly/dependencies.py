@@ -90,11 +90,16 @@ def model_warnings(before: Dependencies, now: Dependencies) -> list[str]:
 
 def object_warnings(before: Dependencies, now: Dependencies) -> list[str]:
     """The warning for changed rewards and samplers that `rlzoo.train` got as objects."""
-    old, new = ({**x.get("rewards", {}), "sampler": x.get("sampler") or {}} for x in (before, now))
-    changed = changed_settings(old, new)
+    new = object_settings(now)
+    changed = changed_settings(object_settings(before), new)
     of_objects = {key: pair for key, pair in changed.items() if INSTANCE in key.split(".")}
     texts = describe_changes(of_objects, None, new)
     return difference_warnings(texts["weights"] + texts["fixed"])
+
+
+def object_settings(dependencies: Dependencies) -> dict[str, Any]:
+    """The nodes of the rewards and of the sampler, under the keys of the configuration."""
+    return dependencies.get("rewards", {}) | {"sampler": dependencies.get("sampler") or {}}
 
 
 def difference_warnings(changes: Sequence[str]) -> list[str]:

@@ -95,7 +95,7 @@ class Trial(Callback):
     Args:
         segment_tokens: of the partial rollouts to try after the last step; None tries none.
         is_whole: whether the steps have the size of the run's, so that their times are the run's.
-        has_lower_limit: whether responses end at `MAX_TOKENS`, before the run's length limit.
+        truncates_early: whether responses end at `MAX_TOKENS`, before the run's length limit.
 
     Attributes:
         gain: of partial rollouts.
@@ -108,11 +108,11 @@ class Trial(Callback):
         self,
         segment_tokens: int | None = None,
         is_whole: bool = True,
-        has_lower_limit: bool = False,
+        truncates_early: bool = False,
     ) -> None:
         self.segment_tokens = segment_tokens
         self.is_whole = is_whole
-        self.has_lower_limit = has_lower_limit
+        self.truncates_early = truncates_early
         self.gain: Gain | None = None
         self.incentive_watch: IncentiveWatch | None = None
         self.signals: dict[str, Signal] = {}
@@ -214,8 +214,8 @@ def try_run(cfg: DictConfig) -> None:
     step = one_step(cfg, whole, parameters)
     is_whole = step.datamodule.responses_per_step == whole.datamodule.responses_per_step
     limit = whole.datamodule.max_response_tokens
-    has_lower_limit = is_reduced(cfg, parameters) and limit > MAX_TOKENS
-    trial = Trial(segment_tokens_of(whole), is_whole and not has_lower_limit, has_lower_limit)
+    truncates_early = is_reduced(cfg, parameters) and limit > MAX_TOKENS
+    trial = Trial(segment_tokens_of(whole), is_whole and not truncates_early, truncates_early)
     train(step, [trial], check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
@@ -286,7 +286,7 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     steps = count_work(cfg, signal.tokens, updates=trial.updates_per_step).steps
     length = "1 rollout step" if steps == 1 else f"{steps:,} rollout steps"
     yield f"The run has {length} and takes {duration(hours)} on this machine."
-    if trial.has_lower_limit and signal.ended < 1:
+    if trial.truncates_early and signal.ended < 1:
         yield (
             f"This is a lower bound: {1 - signal.ended:.0%} of the responses reach the trial's"
             f" limit of {MAX_TOKENS} tokens, and the run allows"

@@ -8,6 +8,10 @@ from typing import Any, NamedTuple
 AGENT = "agent"  # the column of an agent's own reward, beside those of the parts; its weight is 1
 
 
+def is_agent_column(name: str) -> bool:
+    return name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
+
+
 def scored_mean(scores: Any, unscored: Any) -> float:
     """The mean over the responses or questions that have a score; NaN if none has.
 

@@ -15,7 +15,7 @@ import torch
 
 from rlzoo.data.rollout_files import GAP, GENERATED, answer_spans
 from rlzoo.errors import UserError
-from rlzoo.logs.scores import AGENT, scored_mean
+from rlzoo.logs.scores import is_agent_column, scored_mean
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.report.runs import Run, numbered_files
 from rlzoo.rewards.failures import failure_column
@@ -191,7 +191,7 @@ def part_scores(
         if name not in failure_marks
         if not math.isnan(score) or scores.get(failure_column(name)) == 1
     }
-    of_agents = {name: 1.0 for name in scores if name.rpartition(".")[2] == AGENT}
+    of_agents = {name: 1.0 for name in scores if is_agent_column(name)}
     summands = of_agents | dict(weights)
     total = np.nansum([weight * scores.get(name, 0.0) for name, weight in summands.items()])
     is_sum = math.isclose(total, stored["reward"], rel_tol=1e-4, abs_tol=ROUNDING)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rlzoo.logs.scores import AGENT
+from rlzoo.logs.scores import AGENT, is_agent_column
 from rlzoo.rewards.base import Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.failures import worst_score
@@ -57,10 +57,6 @@ def aborted_mask(rollouts: Rollouts) -> Tensor:
     """[N] bool; see `Episode.is_aborted`."""
     flags = [episode is not None and episode.is_aborted for episode in rollouts.episodes]
     return torch.tensor(flags, dtype=torch.bool)
-
-
-def is_agent_column(name: str) -> bool:
-    return name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
 
 
 def comparable_scores(

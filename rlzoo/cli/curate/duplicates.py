@@ -458,8 +458,9 @@ class EvaluationIndex:
         )
         is_copy = shares >= COPIED
         is_match = is_copy | (same_answer & ((shares >= PARTLY_COPIED) | same_words))
-        similarity = (shares + weight / (1 + larger)) / 2  # in [0, 1)
-        best = np.where(is_match, 1 + is_copy + similarity, 0).argmax(1)  # [B]
+        candidates = np.where(is_copy.any(1, keepdims=True), is_copy, is_match)
+        similarity = shares + weight / (1 + larger)
+        best = np.where(candidates, similarity, -1).argmax(1)  # [B]
         return [
             Match(self.prompts[q], bool(is_copy[i, q])) if is_match[i, q] else None
             for i, q in enumerate(best)

@@ -55,8 +55,9 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
         """The higher, the more a block looks like the end of the program."""
         if called:
             tested = defined[i] & {*called, "Solution"}
-            own = {name for match in DEFINITION.findall(blocks[i]) for name in match[:2]}
-            return 2 if tested & own else bool(tested), i  # an example may import the function
+            if tested & names_without_imports(blocks[i]):  # an example may import the function
+                return 2, i
+            return (1 if tested else 0), i
         is_whole = used[i] & INPUT and used[i] & OUTPUT and STATEMENT.search(blocks[i])
         return 2 if is_whole else bool(used[i] & OUTPUT.union(*defined[:i])), i
 
@@ -70,6 +71,11 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
             needed = needed | used[i]
             known = known | defined[i]
     return program
+
+
+def names_without_imports(block: str) -> set[str]:
+    """The functions, classes and variables that a block defines."""
+    return {definition or variable for definition, variable, _ in DEFINITION.findall(block)}
 
 
 def code_blocks(text: str) -> list[str]:

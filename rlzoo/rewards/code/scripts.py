@@ -55,7 +55,7 @@ def run_script(script: str, names: dict[str, Any]) -> str | None:
     members = {name: x for name, x in names.items() if x is not program_names.get(name)}
     tests = prepare_tests(members)
     if not tests:
-        results.num_passed += has_checks(tree)
+        results.num_passed = 1 if has_checks(tree) else 0
     elif USES_PYTEST.search(ast.unparse(tree)) or not all(map(is_plain, tests.values())):
         others = {name: x for name, x in members.items() if not isinstance(x, type)}
         run_with_pytest(others | tests, results)

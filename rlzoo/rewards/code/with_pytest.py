@@ -74,7 +74,8 @@ class ScriptPlugin:
         report = outcome.get_result()
         raised = raised or call.excinfo  # and adds the exceptions of a TestCase
         if raised is None:
-            self.results.num_passed += report.passed and call.when == "call"
+            if report.passed and call.when == "call":
+                self.results.num_passed += 1
         elif report.failed and call.when == "setup" and is_from_pytest(raised.value):
             self.results.problems.append(setup_problem(raised.value))
         elif report.failed or is_skip(raised.value):  # not a failure that the script expects
