@@ -2,7 +2,7 @@
 # Any causal language model in Hugging Face format: model=hf model.path=PATH
 lr: ${default_lr:null}   # peak learning rate, or auto; default: by the model's size, LoRA and the rate that the model declares
 critic_lr: 1.0e-5        # of PPO's critic; released code
-sizes:                   # defaults that depend on the model's size, read by the settings named here
+sizes:                   # defaults that depend on the model's size, read by the settings named here;
                          # at_most: less if the data has fewer prompts, or the model a shorter context
   prompts_per_epoch: ${at_most:1024}   # datamodule.prompts_per_epoch; GVM's paper
   responses_per_step: ${at_most:1024}  # datamodule.responses_per_step

@@ -1,9 +1,9 @@
 # @package _global_
 # The tiny policy, which comes with rlzoo: 0.9M parameters, trained by experiments/tiny_policy
+# default_lr: auto with LoRA
 lr: ${default_lr:1.0e-4} # peak learning rate, or auto
-                         # default_lr: auto with LoRA
 critic_lr: 1.0e-3        # of PPO's critic
-sizes:                   # defaults that depend on the model's size, read by the settings named here
+sizes:                   # defaults that depend on the model's size, read by the settings named here;
                          # at_most: less if the data has fewer prompts
   prompts_per_epoch: ${at_most:64}    # datamodule.prompts_per_epoch
   responses_per_step: ${at_most:256}  # datamodule.responses_per_step

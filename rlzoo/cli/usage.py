@@ -202,11 +202,21 @@ def comments_in(file: Path, package: str) -> dict[str, str]:
             yield from walk(child, f"{prefix}{key.value}.")
 
     text = file.read_text("utf-8")
-    lines = ["", *text.splitlines()]
-    return {
-        key: [*re.findall(" # ?(.*)", lines[i + 1]), *re.findall("^ *# ?(.*)", lines[i]), ""][0]
-        for key, i in walk(yaml.compose(text), f"{package}." if package else "")
-    }
+    lines = text.splitlines()
+    keys = walk(yaml.compose(text), f"{package}." if package else "")
+    return {key: comment_at(lines, i) for key, i in keys}
+
+
+def comment_at(lines: Sequence[str], i: int) -> str:
+    """The comment beside a line, with those aligned below it; else the one just above the line."""
+    beside = re.search("(?<= )# ?(.*)", lines[i])
+    if beside is None:
+        indent = lines[i].removesuffix(lines[i].lstrip())
+        above = re.fullmatch(f"{indent}# ?(.*)", lines[i - 1]) if i else None
+        return above[1] if above else ""
+    start = " " * beside.start() + "#"
+    below = itertools.takewhile(lambda line: line.startswith(start), lines[i + 1 :])
+    return " ".join([beside[1], *(line.removeprefix(start).strip() for line in below)])
 
 
 def choices(group: str) -> dict[str, str]:

@@ -22,7 +22,7 @@ class Curve(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """Columns with one explanation: a row of a table in docs/output.md."""
+    """Columns with one explanation: a row of a table in docs/reference/metrics.md."""
 
     names: Sequence[str]
     meaning: str
@@ -42,6 +42,7 @@ class MetricTable(NamedTuple):
     """The contents of metrics.yaml."""
 
     sections: Mapping[str, Sequence[Metric]]  # by heading
+    notes: Mapping[str, str]  # on a whole section, by its heading
     panels: Sequence[Panel]
     built_in: re.Pattern[str]  # matches the names of all columns
 
@@ -55,7 +56,7 @@ def metric_table() -> MetricTable:
     metrics = [metric for section in sections.values() for metric in section]
     names = [name for metric in metrics for name in metric.names]
     built_in = re.compile("|".join(map(name_pattern, [*names, *table["reserved"]])))
-    return MetricTable(sections, read_panels(table["panels"], metrics), built_in)
+    return MetricTable(sections, table["notes"], read_panels(table["panels"], metrics), built_in)
 
 
 def read_metric(row: Mapping[str, Any]) -> Metric:

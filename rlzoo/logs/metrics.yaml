@@ -1,5 +1,6 @@
-# The columns of metrics.csv that rlzoo writes. `python -m tests.helpers.documented` writes the
-# tables of docs/output.md from this file. In a name, `...` and words in capitals stand for any text.
+# The columns of metrics.csv that rlzoo writes. `python docs/generate.py` writes
+# docs/reference/metrics.md from this file. In a name, `...` and words in capitals stand for any
+# text. Links begin in docs/.
 
 # The charts, in the order in which one reads them. Values times `scale` have the unit.
 panels:
@@ -33,7 +34,19 @@ panels:
   Speed: {unit: tokens per second}
 
 # Other columns with such names get no chart of their own, whoever has written them.
-reserved: [fate/..., logprob_gap/..., reward/..., source/..., time/...]
+reserved: [agent/..., fate/..., logprob_gap/..., reward/..., source/..., time/..., tools/...]
+
+# What holds for a whole section, by its heading.
+notes:
+  Tools and agents: >-
+    These are means over the [episodes](agents.md) of a step. A run with an agent has the columns
+    `tools/...` too.
+  Time of the step, in seconds: >-
+    In `ledger.csv`, and in `metrics.csv` of `algo=sft`, these columns are totals since the start of
+    the run.
+  Cost: >-
+    These columns of `metrics.csv` and `ledger.csv` are totals since the start of the run, over all
+    resumes and ranks. Steps that a resume repeats count once.
 
 # The metrics, by the heading of their table. `curves` says where a column is drawn: its panel, its
 # label, in which {} is the first word in capitals, and its position among the panel's curves.
@@ -97,7 +110,7 @@ sections:
     - names: [val/restarted, val/reward_restarted]
       meaning: >-
         1 in the extra validation after a resume that [changed the
-        meaning](resuming.md#scores-after-a-change) of all scores, or only of the reward. This row
+        meaning](resuming.md#change-the-reward-or-the-validation) of all scores, or only of the reward. This row
         has the checkpoint's `rollout_step`
     - names: [val/loss]
       meaning: loss on held-out examples (`algo=sft`)
@@ -192,7 +205,7 @@ sections:
         plan/gain: {panel: Gain from the choice of prompts, label: estimate}
     - names: [partial/unfinished, partial/waiting]
       meaning: >-
-        with [partial rollouts](long_responses.md): number of responses that continue in the next
+        with [partial rollouts](asynchronous.md): number of responses that continue in the next
         step, and number of finished responses that wait for their group
     - names: [partial/old_tokens]
       meaning: share of the step's tokens that were sampled with older weights
@@ -200,21 +213,54 @@ sections:
       meaning: optimizer steps since a token was sampled
     - names: [curriculum/level]
       meaning: highest [level of difficulty](tasks.md#rising-difficulty) that the run trains on. Levels that are texts are numbered from 0
-    - names: [tools/...]
-      meaning: >-
-        [metrics of tools](tools.md#output)
+
+  Tools and agents:
+    - names: [tools/turns]
+      meaning: answers of the policy; with an agent, its calls of the policy
       curves:
         tools/turns: {panel: Turns and calls, label: turns, position: 1}
-        tools/calls: {panel: Turns and calls, label: calls, position: 2}
-        tools/invalid_calls: {panel: Turns and calls, label: invalid calls, position: 3}
-        tools/errors: {panel: Turns and calls, label: errors of tools, position: 4}
-        tools/seconds: {panel: Time in tools, label: mean}
-    - names: [agent/...]
+    - names: [tools/calls]
       meaning: >-
-        [metrics of agents](agents.md#output)
+        tool calls. Those in the last turn that `environment.max_turns` allows neither run nor count
+      curves:
+        tools/calls: {panel: Turns and calls, label: calls, position: 2}
+    - names: [tools/invalid_calls]
+      meaning: calls that cannot be parsed, have an invalid argument or name an unknown tool
+      curves:
+        tools/invalid_calls: {panel: Turns and calls, label: invalid calls, position: 3}
+    - names: [tools/errors]
+      meaning: calls that raised an exception, except outages
+      curves:
+        tools/errors: {panel: Turns and calls, label: errors of tools, position: 4}
+    - names: [tools/failed]
+      meaning: share of the responses whose environment failed
+    - names: [tools/tokens]
+      meaning: >-
+        tokens of the tool results and of the chat template around them. `length/mean` counts only
+        the tokens that the policy generated
+    - names: [tools/seconds]
+      meaning: time spent in tools; with an agent, its own time
+      curves:
+        tools/seconds: {panel: Time in tools, label: mean}
+    - names: [agent/sequences]
+      meaning: >-
+        sequences of an episode: 1 if each call extends the one before. A value near `tools/turns`
+        means that calls do not [continue each other](agents.md#what-trains), which makes training
+        more expensive
+    - names: [agent/errors]
+      meaning: >-
+        share of the episodes that ended with an exception, without those that count in
+        `tools/failed` or `agent/limit_reached`
       curves:
         agent/errors: {panel: Aborted episodes, label: errors, position: 1}
+    - names: [agent/limit_reached]
+      meaning: share of the episodes that ended at a limit
+      curves:
         agent/limit_reached: {panel: Aborted episodes, label: at a limit, position: 2}
+    - names: [agent/refused_calls]
+      meaning: requests that got an error, for example because the context was too long
+    - names: [agent/retries]
+      meaning: requests that a client sent again
 
   Updates:
     - names: [loss]
@@ -224,7 +270,7 @@ sections:
         loss: {panel: Loss, label: training, position: 1}
     - names: [entropy]
       meaning: >-
-        entropy of the policy. For [responses without a gradient](#responses-without-a-gradient), it
+        entropy of the policy. For [responses without a gradient](output.md#responses-without-a-gradient), it
         is estimated from the engine's log-probs; replayed ones among them are left out
       curves:
         entropy: {panel: Entropy, label: policy}
@@ -239,7 +285,7 @@ sections:
     - names: [step_kl, step_entropy]
       meaning: >-
         KL divergence between the policy before and after a rollout step, and the entropy before the
-        step. rlzoo [measures](choosing.md#automatic-learning-rate) both on a few responses, in some
+        step. rlzoo [measures](choosing.md#let-the-run-find-a-learning-rate) both on a few responses, in some
         steps
       curves:
         step_kl: {panel: KL, label: of a whole rollout step, position: 3}
@@ -282,7 +328,7 @@ sections:
         number of optimizer steps made before the step's newest tokens were generated
     - names: [logprob_gap/mean, logprob_gap/p99, logprob_gap/max]
       meaning: >-
-        absolute [difference](engines.md#log-prob-mismatch-between-engine-and-trainer) between the
+        absolute [difference](engines.md#fix-a-log-prob-mismatch) between the
         trainer's and the engine's log-prob of a token. After the first step, rlzoo makes no extra
         forward pass for this, so some responses may be left out
       curves:
@@ -319,14 +365,14 @@ sections:
       meaning: in the first rollout step, testing whether the engine's tokens are the policy's
     - names: [time/rehearsal]
       meaning: >-
-        on a GPU, [testing](scale.md#running-out-of-memory) before the first step whether the
+        on a GPU, [testing](scale.md#recover-from-running-out-of-memory) before the first step whether the
         largest microbatch fits
     - names: [time/planning]
       meaning: setting budgets, including GVM's gradient norms
     - names: [time/weight_sync, time/engine_start]
       meaning: copying new weights to the engine; starting the engine
     - names: [time/offload]
-      meaning: moving the trainer to [host memory](scale.md#the-trainer-in-host-memory) and back
+      meaning: moving the trainer to [host memory](scale.md#move-the-trainer-to-host-memory) and back
     - names: [time/checkpointing, time/validating, time/other]
       meaning: >-
         saving checkpoints after the previous step; computing `val/loss` (`algo=sft`); everything
@@ -359,7 +405,7 @@ sections:
       meaning: >-
         responses and tokens of each stream: `train`, `pilot`, `val`, `ahead` (generated by
         `pipeline=one_step` for the next step), `stored` ([experience
-        replay](extending.md#experience-replay)) and `replay` (read with `replay=`). Responses move
+        replay](extending.md#replay-earlier-responses)) and `replay` (read with `replay=`). Responses move
         from `pilot` and `ahead` to `train` when a step uses them
     - names: [decoding_steps]
       meaning: >-
@@ -390,7 +436,7 @@ sections:
         with partial rollouts: tokens of unfinished groups, which have not trained yet
     - names: [out_of_memory]
       meaning: >-
-        how often the trainer [ran out of memory](scale.md#running-out-of-memory) and repeated its
+        how often the trainer [ran out of memory](scale.md#recover-from-running-out-of-memory) and repeated its
         work. `forward/...` and `backward/...` include the failed attempts
     - names: [hints/too_long]
       meaning: >-
