@@ -38,7 +38,7 @@ BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 NO_CODE = ("text", "json")  # output and data
 NEEDS_GPU = re.compile(r"(?:#!.*\n)?# Needs (?:a GPU|several GPUs)\b.*\n")
 FILE_NAME = re.compile(r"(?:#!.*\n)?# (\S+\.(?:py|yaml|sh))\b")
-SETUP = re.compile(r"(make|pip install|source) ")
+SETUP = re.compile(r"(\w+=\S+ +)*(make|(python -m |uv )?pip install|source) ")
 SHELL_SYNTAX = {"|", "||", "&&", ";", "<", "<<", ">", ">>", ">&"}
 RLZOO_COMMAND = re.compile(r"(?:\brlzoo |-m rlzoo[. ])(run|evaluate) (.*)")
 
@@ -261,6 +261,7 @@ def follow_page(
     files: Mapping[str, str] | None = None,
     run_settings: Sequence[str] = (),
     refused: Sequence[str] = (),
+    tested_elsewhere: Sequence[str] = (),
 ) -> Reader:
     """Runs all blocks of a page, or of several pages that continue each other.
 
@@ -271,8 +272,12 @@ def follow_page(
         files: the text of files that the page takes for granted, by name.
         run_settings: added to every `rlzoo run`, to shorten it.
         refused: parts of the commands that must fail. Each must occur.
+        tested_elsewhere: parts of the blocks that another test runs. Each must occur.
     """
     blocks = read_blocks(page) if isinstance(page, str) else read_blocks(*page)
+    for part in tested_elsewhere:
+        assert any(part in block.code for block in blocks), f"No block contains {part!r}."
+        blocks = [block for block in blocks if part not in block.code]
     reader = Reader(folder, run_settings, refused)
     with reader.in_folder():
         for name, text in (files or {}).items():
