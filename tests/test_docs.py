@@ -2,11 +2,12 @@
 
 import ast
 import functools
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.helpers.doc_pages import HISTORY, PAGES, REPORTS, ROOT, rows_of
+from tests.helpers.doc_pages import GUIDE, HISTORY, INDEX, PAGES, REPORTS, ROOT, rows_of
 from tests.helpers.layers import LAYERS
 
 SOURCES = [
@@ -127,18 +128,25 @@ def test_every_algorithm_and_sampler_is_in_the_tables():
         {path.stem for path in (ROOT / "conf" / group).glob("*.yaml")}
         for group in ("algo", "sampler")
     )
-    pages = ("choosing.md", "formulas.md", "samplers.md")
+    pages = ("choosing.md", "formulas.md")
     named = [{*re.findall(r"`(\w+)`", (ROOT / "docs" / name).read_text())} for name in pages]
     bases = {"shared", "clipped"}  # keys that algorithms share
     assert not algos - bases - named[0]
     assert not algos - bases - named[1]
-    assert not samplers - named[2]
+    assert not samplers - named[0]
 
 
 def test_the_index_lists_every_page():
-    index = ROOT / "docs/README.md"
-    pages = {*ROOT.glob("docs/*.md")} - {index}
-    assert not [page.name for page in pages if f"]({page.name})" not in index.read_text()]
+    """Except those that have moved, and are only a heading and a link."""
+    pages = {page for page in ROOT.glob("docs/**/*.md") if len(page.read_text().splitlines()) > 4}
+    listed = {INDEX.parent / target for target in LINK.findall(INDEX.read_text())}
+    assert not pages - listed - {INDEX}
+
+
+def test_each_page_of_the_guide_leads_to_the_next():
+    assert {ROOT / page for page in GUIDE} == {*ROOT.glob("docs/guide/*.md")}
+    for page, following in itertools.pairwise(GUIDE):
+        assert LINK.findall((ROOT / page).read_text())[-1] == Path(following).name
 
 
 def test_every_study_is_in_the_list_of_studies():
@@ -147,18 +155,13 @@ def test_every_study_is_in_the_list_of_studies():
     assert not [name for name in studies if f"]({name}/README.md)" not in index]
 
 
-def test_each_step_of_the_walkthrough_names_a_function():
-    steps = rows_of("docs/architecture.md", "Code walkthrough")
-    assert steps
-    assert not [step for step in steps if len(re.findall(r"`rlzoo/[\w/]+\.py::\w", step)) != 1]
-
-
 def test_every_invariant_has_a_test():
     invariants = [row for row in rows_of("tests/README.md", "Invariants") if "**" not in row]
     assert invariants
     assert not [row for row in invariants if not re.search(r"`tests/[\w/]+\.py::test_", row)]
 
 
-def test_the_package_layout_lists_every_package_in_import_order():
-    lines = [row.split("|")[1] for row in rows_of("docs/architecture.md", "Package layout")]
-    assert tuple(re.findall(r"`([a-z_.]+)/?`", " ".join(lines))) == LAYERS
+def test_architecture_lists_every_package_once():
+    titles = ("The core", "The other packages")
+    cells = [row.split("|")[1] for x in titles for row in rows_of("docs/architecture.md", x)]
+    assert sorted(re.findall(r"`([a-z_.]+)/?`", " ".join(cells))) == sorted(LAYERS)

@@ -4,7 +4,6 @@ import configparser
 import re
 import shlex
 from importlib import metadata
-from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
@@ -12,8 +11,7 @@ from packaging.requirements import Requirement
 from rlzoo.cli import doctor
 from rlzoo.config import environment_class
 from rlzoo.errors import UserError, install_command
-
-ROOT = Path(__file__).parents[1]
+from tests.helpers.doc_pages import ROOT, rows_of
 
 
 def read_extras() -> dict[str, list[str]]:
@@ -50,13 +48,13 @@ def test_agent_without_its_packages_gets_the_common_hint(monkeypatch):
 
 
 def test_nothing_installs_rlzoo_by_its_name():
-    files = [*ROOT.glob("rlzoo*/**/*.py"), *ROOT.glob("docs/*.md"), ROOT / "README.md"]
+    files = [*ROOT.glob("rlzoo*/**/*.py"), *ROOT.glob("docs/**/*.md"), ROOT / "README.md"]
     assert [file.name for file in files if "rlzoo-llm[" in file.read_text()] == []
 
 
 def test_manual_lists_every_extra():
-    section = (ROOT / "docs/start.md").read_text().partition("## Requirements")[2]
-    assert [extra for extra in EXTRAS if f"`{extra}`" not in section.partition("###")[0]] == []
+    table = "\n".join(rows_of("docs/installation.md", "Add an extra"))
+    assert [extra for extra in EXTRAS if f"`{extra}`" not in table] == []
 
 
 def test_doctor_checks_a_package_of_every_feature():

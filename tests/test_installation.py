@@ -106,7 +106,7 @@ def test_pip_makes_that_wheel_from_other_sources(kind: str, wheel: Path, tmp_pat
 def test_deepspeed_is_installed_without_nvcc(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its setup.py asks for nvcc if there is a GPU, or a CUDA folder and no architecture."""
     variable = "DS_IGNORE_CUDA_DETECTION=1"
-    assert f'{variable} pip install ".[train]"' in (ROOT / "docs/start.md").read_text()
+    assert f'{variable} pip install ".[train]"' in (ROOT / "docs/installation.md").read_text()
     assert install_command("deepspeed").startswith(f"{variable} pip install 'deepspeed")
     monkeypatch.setattr(metadata, "requires", lambda _: metadata.distribution("not-installed"))
     assert install_command("deepspeed") == f"{variable} pip install -e '.[deepspeed]'"

@@ -28,8 +28,8 @@ def test_the_overview_fits_a_screen_and_names_what_there_is():
     assert "+callbacks.NAME._target_=MODULE.CLASS" in text
 
 
-def test_settings_to_change_first_are_those_of_the_readme():
-    names = [row.split("`")[1] for row in rows_of("README.md", "Settings")]
+def test_settings_to_change_first_are_those_of_the_guide():
+    names = [row.split("`")[1] for row in rows_of("docs/guide/data.md", "Change the settings")]
     lines = usage.overview().splitlines()[2:12]
     assert [line.split("=")[0].strip() for line in lines] == names
     assert "  lr=0.0001                peak learning rate, or auto" in lines

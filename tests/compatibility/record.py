@@ -55,9 +55,10 @@ def documented(root: Path) -> dict[str, Any]:
     pages = {path: path.read_text() for path in sorted(root.rglob("*.md"))}
     manual = [text for path, text in pages.items() if "tests" not in path.parts]
     programs = {path.name: path.read_text() for path in sorted(root.glob("examples/*.py"))}
-    for page in (root / "README.md", *sorted(root.glob("docs/*.md"))):
+    for page in (root / "README.md", *sorted(root.glob("docs/**/*.md"))):
         blocks = [code for kind, code in BLOCK.findall(pages[page]) if kind == "python"]
-        programs |= {f"{page.stem}_{i}.py".lower(): code for i, code in enumerate(blocks)}
+        name = f"guide_{page.stem}" if page.parent.name == "guide" else page.stem
+        programs |= {f"{name}_{i}.py".lower(): code for i, code in enumerate(blocks)}
     conf = {path.relative_to(root / "conf"): path for path in sorted(root.glob("conf/**/*.yaml"))}
     code = [path.read_text() for path in root.glob("experiments/**/*.py")]
     return {

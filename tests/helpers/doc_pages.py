@@ -1,12 +1,15 @@
 """The pages of the documentation, and the rows of their tables."""
 
+import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
-PATTERNS = ("*.md", "docs/*.md", "examples/*.md", "tests/*.md")
+PATTERNS = ("*.md", "docs/**/*.md", "examples/*.md", "tests/*.md")
 PAGES = sorted({page for pattern in PATTERNS for page in ROOT.glob(pattern)} - {HISTORY})
 REPORTS = sorted(ROOT.glob("experiments/**/*.md"))
+INDEX = ROOT / "docs/README.md"
+GUIDE = [f"docs/{name}" for name in re.findall(r"^\d+\. \[.+?\]\((.+?)\)", INDEX.read_text(), re.M)]
 
 
 def rows_of(page: str, title: str) -> list[str]:

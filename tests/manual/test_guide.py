@@ -1,0 +1,102 @@
+"""Runs the guide's pages in order, in one project, with shorter runs.
+
+The run for a GPU is planned as it is written, and must fit. It then runs on the CPU with the tiny
+policy, and with files of sums in place of GSM8K.
+"""
+
+import csv
+import json
+import re
+import subprocess
+
+import pytest
+
+import rlzoo
+from tests.helpers.doc_pages import GUIDE, ROOT
+from tests.helpers.forked_popen import ForkedPopen
+from tests.helpers.manual import Reader, follow_page, read_blocks
+
+MAKEFILE = (ROOT / "Makefile").read_text()
+FIRST_RUN = "run algo=grpo sampler=gvm"
+GPU_RUN = "experiment=gsm8k_lora trainer.devices=1"
+SHORT_RUN = (
+    "datamodule.prompts_per_epoch=4 datamodule.responses_per_prompt=4"
+    " datamodule.responses_per_step=16 datamodule.val_responses=1"
+    " datamodule.max_prompt_tokens=128 datamodule.max_response_tokens=32"
+    " limits.max_responses=16 report=false"
+)
+LOCAL_SUITE = "eval.gsm8k.path=sums.jsonl eval.gsm8k.max_response_tokens=32"
+LOCAL_DATA = "data.path=solutions.jsonl data.val_path=sums.jsonl"
+STAND_INS = {
+    "make run": f"rlzoo {FIRST_RUN} run_dir=outputs/DATE/TIME {SHORT_RUN}",
+    "max_responses: 1024": "max_responses: 64\nresponses_per_step: 64",
+    "max_responses=1024": "max_responses=64, responses_per_step=64",
+    "[:100]": "[:10]",
+    "[100:]": "[100:200]",  # of which 8 are validated
+    "--seeds 3": "--seeds 1 --jobs 1",
+    "# Needs a GPU\n": "",
+    GPU_RUN: f"{GPU_RUN} trainer=cpu model.path=tiny {LOCAL_DATA} {LOCAL_SUITE} {SHORT_RUN}",
+    "model=Qwen/Qwen2.5-1.5B-Instruct": "model=tiny",
+    "eval=gsm8k_lora": f"eval=gsm8k_lora {LOCAL_SUITE}",
+}
+
+
+class StudyPopen(ForkedPopen):
+    """Forks the processes of the study, except the run that has to find the reader's module."""
+
+    def can_fork(self, command: list[str]) -> bool:
+        return super().can_fork(command) and "algo=mine.WithNLL" not in command
+
+
+def sums(numbers: range) -> str:
+    """Questions with worked solutions, in the format of GSM8K."""
+    rows = [
+        {"question": f"What is {n} + 7?", "answer": f"{n}+7={n + 7} #### {n + 7}"} for n in numbers
+    ]
+    return "\n".join(map(json.dumps, rows))
+
+
+def test_make_has_the_targets_of_the_manual():
+    blocks = read_blocks("README.md", "docs/installation.md", *GUIDE)
+    targets = {name for block in blocks for name in re.findall(r"^make (\S+)", block.code, re.M)}
+    assert {"run", "test"} <= targets <= {*re.findall(r"^([\w-]+):", MAKEFILE, re.M)}
+    assert f"-m rlzoo.{FIRST_RUN} $(ARGS)" in MAKEFILE
+
+
+def test_every_block_of_the_readme_is_run():
+    """Its commands are those of make, and tests/api/test_api.py runs each of its programs."""
+    commands, *programs = read_blocks("README.md")
+    assert all(line.startswith("make ") for line in commands.code.splitlines())
+    tested = re.findall(r'readme_program\("(.+?)"\)', (ROOT / "tests/api/test_api.py").read_text())
+    assert len(programs) == len({*tested})
+
+
+@pytest.mark.slow
+def test_run_for_a_gpu_fits(tmp_path):
+    assert "It fits." in Reader(tmp_path).run(f"rlzoo run {GPU_RUN} plan=h100")
+
+
+@pytest.mark.slow
+def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
+    monkeypatch.setattr(subprocess, "Popen", StudyPopen)
+    files = {"sums.jsonl": sums(range(30, 34)), "solutions.jsonl": sums(range(10, 30))}
+    reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, files=files)
+
+    assert "prompts that teach" in reader.output_of("trial=true")
+    row = rlzoo.load(tmp_path / "outputs/nll").metrics.iloc[-1]
+    assert row["mine/nll"] > 0 and row["reward/short"] > 0
+    assert row["mine/accuracy"] == pytest.approx(row["accept_rate"])
+    assert row["reward"] == pytest.approx(row["reward/accuracy"] + 0.1 * row["reward/short"])
+    with open(tmp_path / "study/table.csv", newline="") as file:
+        scores = {x["variant"]: float(x["heldout/avg_at_4"]) for x in csv.DictReader(file)}
+    assert scores.keys() == {"GRPO", "Ours"} and min(scores.values()) > 0
+    assert "vs GRPO" in (tmp_path / "study/table.md").read_text()
+    with reader.in_folder():
+        assert reader.scope["run"].metrics["mine/nll"].iloc[-1] > 0
+    for written in (
+        *("report.html", "study/table.tex", "study/figure.pdf", "trained/config.json"),
+        *("outputs/evaluation/comparison/comparison.csv", "exported/adapter/adapter_config.json"),
+        *("outputs/gsm8k/policy/config.json", "outputs/gsm8k/adapter/adapter_config.json"),
+    ):
+        assert (tmp_path / written).is_file(), written
