@@ -2,8 +2,8 @@
 
     python docs/site.py build/site        # pip install -e '.[docs]'
 
-Pages of docs/ are taken as they are; others are made from the README, the notebook and conf/. Any
-warning of Sphinx is an error.
+Pages of docs/ are taken as they are, and docs/README.md gives the sidebar. Other pages are made
+from the README, the changelog, the notebook and conf/. Any warning of Sphinx is an error.
 """
 
 from __future__ import annotations
@@ -20,127 +20,103 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from algorithm_settings import settings_page
 from matplotlib.figure import Figure
 
 from rlzoo.cli.usage import choices
-from rlzoo.config.other_libraries import tables
 
 ROOT = Path(__file__).parents[1]
 GROUPS = {"algo": "Algorithms", "sampler": "Samplers"}  # whose choices have a page each
 TASK = "experiments/zoo_tiny"
 LINK = re.compile(r"(!?)\[([^\]]*)\]\(([^)\s]+)\)")
-SECTIONS = {
-    "Guide": "start glossary data rewards choosing samplers extending report scale python",
-    "Running": "troubleshooting settings coming_from lightning output evaluation resuming",
-    "Data and models": "mixtures templates vision tasks curation models sft",
-    "Rewards": "why verifier code_rewards tools agents",
-    "Algorithms": "algo algorithm_settings sampler formulas distillation tutorial",
-    "Engines and machines": "engines long_responses launching",
-    "Background": "architecture classes translations trust changes",
+INDEX_ENTRY = re.compile(r"^(?:-|\d+\.) \[(.+?)\]\((.+?)\)", re.MULTILINE)
+RENAMED = {  # pages of the site, by their source in the repository
+    "README.md": "index.md",
+    "CHANGELOG.md": "changes.md",
+    "docs/README.md": "contents.md",
+    "docs/tutorial.ipynb": "tutorial.md",
 }
-CLASSES = {  # on the page of classes and functions, by heading
-    "Python interface": "rlzoo.RolloutDataModule rlzoo.train rlzoo.load rlzoo.TrainedRun",
-    "Data": "rlzoo.Source rlzoo.types.Prompt rlzoo.types.Rollouts"
-    " rlzoo.types.RolloutBatch rlzoo.types.Credit",
-    "Algorithms": "rlzoo.algos.PolicyAlgorithm",
-    "Samplers": "rlzoo.samplers.Sampler rlzoo.samplers.base.Observation",
-    "Rewards": "rlzoo.rewards.base.Reward rlzoo.rewards.base.Verdict"
-    " rlzoo.rewards.weighted.WeightedReward rlzoo.rewards.math.verifier.MathReward",
-    "Engines": "rlzoo.engines.base.Engine rlzoo.engines.base.Request rlzoo.engines.base.Response"
-    " rlzoo.engines.base.SamplingParams",
-    "Callbacks": "rlzoo.callbacks.state.Run rlzoo.callbacks.Validation rlzoo.callbacks.RolloutLog"
-    " rlzoo.callbacks.Checkpoint rlzoo.callbacks.WeightSync",
-}
+SITE_ONLY = {"Reference": [*GROUPS], "Background": ["changes"]}  # added to the sidebar's sections
+MOVED_PAGE_LINES = 4  # a heading and a link, which the sidebar leaves out
 
 
 def main(folder: Path) -> None:
-    """Writes all pages into FOLDER/pages, and the site beside them."""
-    pages = folder / "pages"
-    shutil.rmtree(pages, ignore_errors=True)
-    for group in GROUPS:
-        (pages / group).mkdir(parents=True)
-    made = {path.name: path.read_text() for path in (ROOT / "docs").glob("*.md")}
-    del made["README.md"]  # an index for readers of the repository; the site has its own
-    made |= {"index.md": root_page(ROOT / "README.md") + sidebar()}
-    made |= {"changes.md": root_page(ROOT / "CHANGELOG.md")}
-    made |= {"classes.md": class_page(), "translations.md": translation_page()}
-    made |= {"algorithm_settings.md": settings_page()}
-    made |= {"tutorial.md": notebook_page(ROOT / "docs/tutorial.ipynb", pages)}
-    for group in GROUPS:
-        made[f"{group}.md"] = group_page(group)
-        made |= {
-            f"{group}/{name}.md": choice_page(group, name, x) for name, x in choices(group).items()
-        }
-    for name, text in made.items():
-        (pages / name).write_text(convert_links(text, name, {*made}, pages))
+    """Writes all pages into FOLDER/pages, and the site into FOLDER/html."""
+    pages, html = folder / "pages", folder / "html"
+    for old in (pages, html):
+        shutil.rmtree(old, ignore_errors=True)
+    pages.mkdir(parents=True)
+    texts = page_texts(pages)
+    for source, text in texts.items():
+        page = pages / site_path(source)
+        page.parent.mkdir(exist_ok=True)
+        if len(text.splitlines()) <= MOVED_PAGE_LINES:
+            text = f"---\norphan: true\nnosearch: true\n---\n{text}"
+        page.write_text(convert_links(text, source, {*texts}, pages))
     for name in read_curves():
         plot_curves(name).savefig(pages / f"algo/{name}.svg")
     sphinx = [sys.executable, "-m", "sphinx", "-W", "--keep-going", "-q", "-c", str(ROOT / "docs")]
-    subprocess.run([*sphinx, str(pages), str(folder / "html")], check=True)
+    subprocess.run([*sphinx, str(pages), str(html)], check=True)
 
 
-def sidebar() -> str:
-    """The table of contents at the side of each page."""
-    return "".join(
-        "\n```{toctree}\n:hidden:\n:caption: "
-        + "\n".join([caption, "", *names.split()])
-        + "\n```\n"
-        for caption, names in SECTIONS.items()
-    )
+def page_texts(folder: Path) -> dict[str, str]:
+    """The Markdown of every page, by the path from which its links start in the repository."""
+    files = [ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/**/*.md")]
+    texts = {str(file.relative_to(ROOT)): file.read_text() for file in files}
+    texts["README.md"] += sidebar(texts["docs/README.md"])
+    texts["docs/tutorial.ipynb"] = notebook_page(ROOT / "docs/tutorial.ipynb", folder)
+    for group in GROUPS:
+        texts[f"docs/{group}.md"] = group_page(group)
+        for name, about in choices(group).items():
+            texts[f"docs/{group}/{name}.md"] = choice_page(group, name, about)
+    return texts
+
+
+def site_path(source: str) -> str:
+    return RENAMED.get(source, source.removeprefix("docs/"))
+
+
+def sidebar(index: str) -> str:
+    """The table of contents at the side of each page: the lists of the index, by heading."""
+    trees = [toctree([":hidden:"], ["All pages <contents>"])]
+    for section in re.split(r"^#+ ", index, flags=re.MULTILINE):
+        caption = section.partition("\n")[0]
+        links = INDEX_ENTRY.findall(section)
+        entries = [f"{title} <{site_path(f'docs/{page}')}>" for title, page in links]
+        if entries:
+            entries += SITE_ONLY.get(caption, [])
+            trees.append(toctree([":hidden:", f":caption: {caption}"], entries))
+    return "".join(trees)
+
+
+def toctree(options: list[str], entries: list[str]) -> str:
+    return "\n".join(["", "```{toctree}", *options, "", *entries, "```", ""])
 
 
 def group_page(group: str) -> str:
     """The page that lists the choices of a group."""
     names = [f"{group}/{name}" for name in choices(group)]
-    return "\n".join([f"# {GROUPS[group]}", "", "```{toctree}", *names, "```", ""])
+    return f"# {GROUPS[group]}\n" + toctree([":maxdepth: 1"], names)
 
 
-def translation_page() -> str:
-    """Every setting of TRL and verl that an error message translates."""
-    lines = [line.removeprefix("#") for line in tables()]  # headings go up a level
-    return "\n".join(["# Settings of TRL and verl", "", *lines])
+def convert_links(text: str, source: str, sources: set[str], folder: Path) -> str:
+    return LINK.sub(lambda match: convert_link(match, source, sources, folder), text)
 
 
-def class_page() -> str:
-    """The docstrings of public classes and functions, which Sphinx reads from the code."""
-    parts = ["# Classes and functions"]
-    for heading, names in CLASSES.items():
-        parts += [f"## {heading}", "```{eval-rst}"]
-        for name in names.split():
-            is_class = name.rpartition(".")[2][0].isupper()
-            parts += [f".. auto{'class' if is_class else 'function'}:: {name}"]
-            parts += ["   :members:"] * is_class + [""]
-        parts += ["```", ""]
-    return "\n".join(parts)
-
-
-def convert_links(text: str, page: str, pages: set[str], folder: Path) -> str:
-    return LINK.sub(lambda match: convert_link(match, page, pages, folder), text)
-
-
-def convert_link(match: re.Match[str], page: str, pages: set[str], folder: Path) -> str:
+def convert_link(match: re.Match[str], source: str, sources: set[str], folder: Path) -> str:
     """A link for the site: images are copied, and links to files outside the site become names."""
     image, text, target = match.groups()
-    path, _, anchor = target.partition("#")
+    path, separator, anchor = target.partition("#")
     if not path or "://" in path:
         return match[0]
-    place = os.path.normpath(os.path.join(os.path.dirname(page), path)).removeprefix("../")
-    picture = next((x for x in (ROOT / "docs" / place, ROOT / place) if x.is_file()), None)
-    if image and picture:
-        (folder / place).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(picture, folder / place)
-        return f"![{text}]({os.path.relpath(place, os.path.dirname(page) or '.')})"
-    place = place.replace(".ipynb", ".md")
-    if image or place in pages:
-        where = os.path.relpath(place, os.path.dirname(page) or ".")
-        return f"{image}[{text}]({where}{'#' * bool(anchor)}{anchor})"
-    return text if text.strip("`") == place else f"{text} (`{place}`)"
-
-
-def root_page(path: Path) -> str:
-    """A page of the repository's root, with links relative to docs/."""
-    return LINK.sub(lambda m: f"{m[1]}[{m[2]}]({m[3].removeprefix('docs/')})", path.read_text())
+    linked = os.path.normpath(os.path.join(os.path.dirname(source), path))
+    if not image and linked not in sources:
+        return text if text.strip("`") == linked else f"{text} (`{linked}`)"
+    if image and (ROOT / linked).is_file():  # the others are plotted for the site
+        copy = folder / site_path(linked)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / linked, copy)
+    relative = os.path.relpath(site_path(linked), Path(site_path(source)).parent)
+    return f"{image}[{text}]({relative}{separator}{anchor})"
 
 
 def notebook_page(path: Path, folder: Path) -> str:
@@ -167,7 +143,7 @@ def choice_page(group: str, name: str, about: str) -> str:
     if group == "algo":
         use, limits = row_of("docs/choosing.md", name, 4)[1:3]
     else:
-        rule, use, limits = row_of("docs/samplers.md", name, 5)[1:4]
+        rule, use, limits = row_of("docs/choosing.md", name, 5)[1:4]
     parts = [f"# {name}", f"{about}.", f"**Use it** {use}."]
     parts += [f"**Limits:** {limits}."] if limits != "–" else []
     packages = "algos|distillation|samplers|supervised"
@@ -179,7 +155,7 @@ def choice_page(group: str, name: str, about: str) -> str:
         parts += [quote_formulas("Loss", loss), quote_formulas("Advantage", advantage)]
         parts += [quote_formulas("Trains on", trains)]
     if group == "sampler":
-        parts += [f"Rule: {rule}. [Samplers](../samplers.md) has more."]
+        parts += [f"Rule: {rule}. [Choose a sampler](../choosing.md#choose-a-sampler) has more."]
     if group == "algo" and name in read_curves():
         parts += [
             "## Results on a small task",
@@ -189,9 +165,7 @@ def choice_page(group: str, name: str, about: str) -> str:
     parts += ["## Configuration", f"`{group}={name}` is `conf/{group}/{name}.yaml`:"]
     parts += [f"```yaml\n{text.strip()}\n```"]
     if group == "algo":
-        parts += [
-            "[Settings of the algorithms](../algorithm_settings.md) has its class's defaults."
-        ]
+        parts += ["[Settings](../reference/settings.md#algo) has the defaults of its class."]
     return "\n\n".join(parts)
 
 

@@ -23,10 +23,13 @@ def test_site_builds_with_a_page_for_every_choice(tmp_path):
     assert (
         "min(s A, clip(s, 1 - low" in (tmp_path / "pages/algo/grpo").with_suffix(".md").read_text()
     )
-    assert "clip_high" in (html / "algorithm_settings.html").read_text()
+    assert "clip_high" in (html / "reference/settings.html").read_text()
     assert "## How it works" in (tmp_path / "pages/algo/dapo").with_suffix(".md").read_text()
-    pages = {path.stem for path in (ROOT / "docs").glob("*.md")} - {"README"}  # GitHub's index
-    assert pages < {path.stem for path in html.iterdir()}
+    pages = {path.relative_to(ROOT / "docs") for path in ROOT.glob("docs/**/*.md")}
+    pages -= {Path("README.md")}  # contents.html
+    assert not [page for page in pages if not (html / page).with_suffix(".html").is_file()]
+    sidebar = (html / "trust.html").read_text()
+    assert 'href="guide/start.html"' in sidebar and 'href="start.html"' not in sidebar
 
 
 @pytest.mark.slow
