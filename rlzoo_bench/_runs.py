@@ -9,9 +9,10 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from rlzoo.logs.panels import NOT_PHASES
 from rlzoo_bench._random_policies import save_policy
 
-NOT_THE_STEP = ("engine_start", "other", "seconds", "tokens_per_second", "training_tflops", "mfu")
+NOT_THE_STEP = ("engine_start", "other", *NOT_PHASES)
 BARE = (  # what a rollout step costs, and nothing beside it
     "num_threads=1",
     "sampler=uniform",

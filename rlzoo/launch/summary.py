@@ -223,6 +223,8 @@ def token_usage(shares: dict[str, float]) -> str:
         "no_credit": "had an advantage of 0",
         "filtered": "were not trained on",
         "unfinished": "were in groups that had not ended",
+        "ahead": "were for steps that had not trained",
+        "discarded": "were discarded with unfinished groups",
         "pilot": "were pilots that did not train",
         "val": "were for validation",
     }

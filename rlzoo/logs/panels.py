@@ -20,7 +20,8 @@ COST_COLUMNS = {column.removeprefix("time/"): column for column in COSTS}  # by 
 Metrics = Mapping[str, Iterable[float | None]]  # values by column; None or NaN in empty cells
 
 NUM_LEADING = 3  # panels before those of a user's columns
-NOT_PHASES = ("seconds", "tokens_per_second", "training_tflops", "mfu")  # other `time/` columns
+# Other `time/` columns
+NOT_PHASES = ("seconds", "tokens_per_second", "training_tflops", "mfu", "idle_share")
 
 
 def phase_columns(names: Iterable[str]) -> dict[str, str]:

@@ -21,6 +21,13 @@ from rlzoo.logs.early_ends import MOST, EarlyEnds, count_early_ends
 from rlzoo.logs.panels import phase_columns
 from rlzoo.report.incentives import Z_95, explain, find_conflict
 from rlzoo.report.runs import Run, damage, numbered_files
+from rlzoo.report.staleness_gain import (
+    advised_staleness,
+    describe_idle_share,
+    describe_prediction,
+    measured_steps,
+    run_has_server,
+)
 
 LAST = 5  # rollout steps whose mean is the recent value of a column
 LARGE_KL = 0.1  # nats per token within a rollout step
@@ -50,7 +57,8 @@ def diagnose(run: Run) -> list[Finding]:
         *(episodes_without_result, misleading_reward, endless_responses),
         *(learning_rate, large_updates),
         *(few_correct, constant_rewards, update_problems, response_problems),
-        *(missing_signal, validation_trend, skipped_updates, damaged_files, slow_phase),
+        *(missing_signal, validation_trend, skipped_updates, damaged_files),
+        *(slow_phase, idle_steps),
     )
     if early_share(run) > MOST:
         about_rewards = (learning_rate, few_correct, constant_rewards, missing_signal)
@@ -392,6 +400,17 @@ def slow_phase(run: Run) -> Iterator[Finding]:
         if seconds[name] >= 0.4 * total:
             evidence = f"It takes {seconds[name] / total:.0%} of the time."
             yield Finding("watch", f"{name.capitalize()} is slow", evidence, fix, is_cause=False)
+
+
+def idle_steps(run: Run) -> Iterator[Finding]:
+    """On-policy steps that wait for slow episodes or rewards, if the run could overlap them."""
+    if run.config.get("datamodule.max_staleness") or run.environment.get("staleness_obstacle"):
+        return
+    steps = measured_steps(run)
+    if prediction := advised_staleness(steps, run_has_server(run)):
+        evidence = f"{describe_idle_share(steps)} {describe_prediction(prediction)}"
+        fix = f"Set max_staleness={prediction.max_staleness}. Training is then slightly off-policy."
+        yield Finding("watch", "Engine and trainer often wait", evidence, fix, is_cause=False)
 
 
 def damaged_files(run: Run) -> Iterator[Finding]:
