@@ -41,6 +41,26 @@ def all_gather(item: Any) -> list[Any]:
     return items
 
 
+class Barrier:
+    """A barrier at which a rank may go on working until the others have arrived; collective."""
+
+    def __init__(self) -> None:
+        self._work: Any = None
+
+    def _arrive(self) -> Any:
+        if self._work is None:
+            self._work = dist.barrier(gloo_group(), async_op=True)
+        return self._work
+
+    def is_passed(self) -> bool:
+        """Arrives, at the first call, and tells whether all ranks have."""
+        return world()[1] == 1 or bool(self._arrive().is_completed())
+
+    def wait(self) -> None:
+        if world()[1] > 1:
+            self._arrive().wait()
+
+
 def share_seed(owner: Any) -> None:
     """Gives an object the `seed` that it has on rank 0, if it has one; collective."""
     seed = getattr(owner, "seed", None)

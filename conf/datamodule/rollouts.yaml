@@ -2,15 +2,16 @@
 _target_: rlzoo.rollouts.datamodule.RolloutDataModule
 seed: ${seed}
 prompts_per_epoch: ${sizes.prompts_per_epoch}  # prompts whose budgets are set together; sizes are set by model=
-responses_per_prompt: 8  # mean budget; more for hard questions, so that some responses are correct
-responses_per_step: ${sizes.responses_per_step}  # responses under one policy version
+responses_per_prompt: 8  # mean number of responses to a prompt (the group size); more for hard questions, so that some responses are correct
+responses_per_step: ${sizes.responses_per_step}  # responses of a rollout step, over all processes
 refresh_every: null      # rollout steps after which budgets are set anew; null: an epoch, or what the sampler needs
-max_prompt_tokens: ${sizes.max_prompt_tokens}  # longest prompt
-max_response_tokens: ${sizes.max_response_tokens}  # longest response
+max_prompt_tokens: ${sizes.max_prompt_tokens}  # tokens of the longest prompt
+max_response_tokens: ${sizes.max_response_tokens}  # tokens after which a response is cut off
+max_staleness: 0         # rollout steps after the next one whose episodes are already under way; 0: on-policy
 partial_rollout_tokens: null  # new tokens of a response in one rollout step; a longer one goes on in the next. null: a step waits for all
 on_too_long: ${sizes.on_too_long}  # a longer prompt: error, or drop (with a count)
 on_overlap: warn         # a training prompt that is validated on: warn, drop it, or error
-temperature: 1.0         # of sampling
+temperature: 1.0         # sampling temperature
 top_p: 1.0               # nucleus sampling: total probability of the tokens to sample from, in (0, 1]; 1 is all
 top_k: 0                 # samples from this many of the most probable tokens; 0 is all
 stop: null               # texts that end a response; null: stop_strings of the model's generation_config.json; []: none

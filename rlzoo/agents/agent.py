@@ -82,6 +82,8 @@ class Agent:
         self.max_failures = max_failures
         self.renderers: list[Renderer] = []  # of the training data, and of suites
         self.loop: AgentLoop | None = None  # of an `async def`, while it runs
+        self.num_replaced_loops = 0
+        self.open_episodes: list[AgentEpisodes] = []  # of the rollout steps, the oldest first
         self._warn_once = WarnOnce(log)
         self.has_logged_prompt = False
         self.failed_in_a_row: list[Episode | None] = []  # in calls in which all episodes failed
@@ -102,6 +104,7 @@ class Agent:
         requests: Sequence[Request],
         params: SamplingParams,
         on_response: OnResponse,
+        notify: Callable[[], None] | None = None,
     ) -> AgentEpisodes:
         episodes = {}
         limits = self.limits._replace(context_tokens=self.max_context_tokens)
@@ -110,7 +113,7 @@ class Agent:
             for k, seed in enumerate(request.seeds):
                 record = EpisodeRecord(prompt)
                 episodes[i, k] = AgentEpisode(record, request, seed, params, limits, renderer)
-        return AgentEpisodes(self, episodes, episode_priorities(requests), on_response)
+        return AgentEpisodes(self, episodes, episode_priorities(requests), on_response, notify)
 
     def start(self, prompt: Prompt) -> tuple[None, None]:
         """An agent has no instance, and adds nothing to a question."""
@@ -173,6 +176,7 @@ class Agent:
         if self.loop is not None:
             self.loop.close()
         self.loop = None
+        self.num_replaced_loops += 1
 
     def blocking_key(self) -> object:
         """The API key of the episode that blocks the event loop, if one does."""

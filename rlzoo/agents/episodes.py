@@ -1,9 +1,10 @@
 """Runs the episodes of an agent beside the engine, whose running batch their calls join.
 
 Agents run in threads, and report requests and their end as events. All else happens in the thread
-of the engine, when it asks for further requests.
+that asks for further requests: the engine's, or with `max_staleness` that of the rollout step.
 """
 
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +19,7 @@ from rlzoo.agents.chat_api import ApiError, ChatRequest
 from rlzoo.agents.endpoint import Endpoint, Received, invalid_key
 from rlzoo.agents.episode import AgentEpisode, LimitReached, Sampling, deliver
 from rlzoo.agents.outcomes import Ending, write_outcome
-from rlzoo.data.environment import OnResponse
+from rlzoo.data.environment import Conversation, OnResponse
 from rlzoo.engines.base import Request, Response
 from rlzoo.environments.record import EpisodeRecord, PolicyCall, write_records
 from rlzoo.ranks import rank_status
@@ -31,12 +32,17 @@ Key = tuple[int, int]  # (request, index in it) of a response
 PATIENCE_SECONDS = 2.0
 CHECK_SECONDS = 0.1  # between two searches for episodes that are over their time
 
+# The episodes of several rollout steps share `max_episodes`, the endpoint and the event loop.
+SHARED = threading.RLock()
+
 
 class Runner(Protocol):
     """Starts and stops the agent's function; see `rlzoo.agents.Agent`."""
 
     name: str
     max_episodes: int
+    num_replaced_loops: int
+    open_episodes: list["AgentEpisodes"]
 
     @property
     def endpoint(self) -> Endpoint: ...
@@ -64,6 +70,7 @@ class Running:
     api_key: str = ""
     result: Future[Ending] | None = None
     ending: Ending | None = None
+    loop_number: int = 0  # `Runner.num_replaced_loops` at its start
 
 
 class AgentEpisodes:
@@ -73,6 +80,7 @@ class AgentEpisodes:
         episodes: by their keys, in order.
         priorities: of their calls, by the same keys.
         on_response: called for each episode as it ends.
+        notify: see `Environment.begin`. With it, there are no first `requests` to wait for.
 
     Attributes:
         requests: the first calls of the agents, with which the engine starts.
@@ -84,8 +92,10 @@ class AgentEpisodes:
         episodes: dict[Key, AgentEpisode],
         priorities: dict[Key, int],
         on_response: OnResponse,
+        notify: Callable[[], None] | None = None,
     ) -> None:
         self.runner = runner
+        self.notify = notify
         self.priorities = priorities
         self.on_response = on_response
         self.records: dict[Key, EpisodeRecord] = {k: each.record for k, each in episodes.items()}
@@ -102,11 +112,12 @@ class AgentEpisodes:
         self.requests: list[Request] = []
 
     def __enter__(self) -> Self:
+        with SHARED:
+            self.runner.open_episodes.append(self)
         try:
-            self._wait("all")
-            self.requests = self._hand_over(share_prompts=True)
-            if self.requests:
-                self.runner.note_prompt(self.requests[0].token_ids)
+            if self.notify is None:
+                self._wait("all")
+                self.requests = self._hand_over(share_prompts=True)
         except BaseException:
             self.__exit__()
             raise
@@ -114,6 +125,8 @@ class AgentEpisodes:
 
     def __exit__(self, *exception: object) -> None:
         """After an error, no agent is left waiting for a reply."""
+        with SHARED:
+            self.runner.open_episodes.remove(self)
         for running in self.running.values():
             self._disconnect(running)
             for completion in running.episode.in_order():
@@ -132,7 +145,7 @@ class AgentEpisodes:
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
         """See `FollowUps`."""
         self._wait(wait_for)
-        return self._hand_over(share_prompts=False)
+        return self._hand_over(share_prompts=self.notify is not None)
 
     def add(self, request: int, index: int, response: Response) -> None:
         """Gives an answer to its agent; the engine's `on_response`."""
@@ -147,8 +160,9 @@ class AgentEpisodes:
         """All sequences of each episode, in order, once all episodes have ended."""
         return [record.merged.response for record in self.records.values()]
 
-    def record(self, rollouts: Rollouts) -> None:
-        write_records(rollouts, [*self.records.values()])
+    def record(self, rollouts: Rollouts, keys: Sequence[Key] | None = None) -> None:
+        keys = [*self.records] if keys is None else keys
+        write_records(rollouts, [self.records[key] for key in keys])
 
     def _hand_over(self, share_prompts: bool) -> list[Request]:
         """The new calls as requests, in an order that does not depend on timing.
@@ -172,6 +186,8 @@ class AgentEpisodes:
             request = sampling.request._replace(seeds=seeds, continues=continues, priority=priority)
             requests.append(request)
         self.new = []
+        if requests:
+            self.runner.note_prompt(requests[0].token_ids)
         return requests
 
     # Events
@@ -242,13 +258,31 @@ class AgentEpisodes:
     # The start and end of an episode
 
     def _start_queued(self) -> None:
-        while self.queued and len(self.running) < self.runner.max_episodes:
-            self._launch(self.queued.popleft())
+        while self.queued:
+            with SHARED:
+                if not self._has_room():
+                    return
+                self._launch(self.queued.popleft())
+
+    def _has_room(self) -> bool:
+        """Whether a further episode may start: those of older rollout steps come first."""
+        steps = self.runner.open_episodes
+        is_next = not any(step.queued for step in steps[: steps.index(self)])
+        return is_next and sum(len(step.running) for step in steps) < self.runner.max_episodes
+
+    def _offer_room(self) -> None:
+        """Wakes the rollout step whose episode starts next."""
+        waiting = next((step for step in [*self.runner.open_episodes] if step.queued), None)
+        if waiting is not None and waiting.notify is not None:
+            waiting.notify()
 
     def _launch(self, running: Running) -> None:
         def report(content: Received | Ending) -> None:
             self.events.put(Event(api_key, content, time.monotonic()))
+            if self.notify is not None:
+                self.notify()
 
+        running.loop_number = self.runner.num_replaced_loops
         api_key = running.api_key = self.runner.endpoint.new_key(report)
         self.running[api_key] = running
         running.episode.restart()
@@ -258,20 +292,28 @@ class AgentEpisodes:
         self._update(running)
 
     def _stop_overdue(self) -> None:
-        """Ends the episodes that are over their time. If one of them blocks the event loop, the
-        others on it start again, and get the replies that they have had."""
+        """Looks, from time to time, for episodes that are over their time."""
         now = time.monotonic()
         if now - self.last_check < CHECK_SECONDS or not self.events.empty():
             return
         self.last_check = now
         rank_status.record_progress()  # agents have a time limit of their own
+        with SHARED:
+            self._restart_stranded()
+            self._stop_overdue_at(now)
+            self._restart_stranded()
+
+    def _stop_overdue_at(self, now: float) -> None:
+        """Ends the episodes that are over their time. If one of them blocks the event loop, that
+        is replaced."""
         active = [running for running in self.running.values() if running.ending is None]
         overdue = [
             each for each in active if each.episode.seconds(now) > each.episode.limits.seconds
         ]
         blocking_key = self.runner.blocking_key() if overdue else None
         if blocking_key is not None:
-            blocking = [running for running in active if running.api_key == blocking_key]
+            found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
+            blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
                 return  # the others cannot go on, which is not their fault
             overdue = blocking
@@ -280,10 +322,14 @@ class AgentEpisodes:
             self._stop(running, Ending(limit="seconds"))
         if blocking_key is not None:
             self.runner.replace_loop()
-            for running in active:
-                if running.ending is None:
-                    self._disconnect(self.running.pop(running.api_key))
-                    self._launch(running)
+
+    def _restart_stranded(self) -> None:
+        """Starts the episodes of a replaced event loop again; they get the replies that they have
+        had."""
+        for running in [*self.running.values()]:
+            if running.ending is None and running.loop_number != self.runner.num_replaced_loops:
+                self._disconnect(self.running.pop(running.api_key))
+                self._launch(running)
 
     def _stop(self, running: Running, ending: Ending) -> None:
         running.ending = ending
@@ -312,9 +358,15 @@ class AgentEpisodes:
         for call in record.calls:
             self.continuable.pop(call, None)
         write_outcome(record, running.ending, self.runner.name, running.episode.refusal)
-        record.end(partial(self.on_response, *running.key))
+        record.end(partial(self._pass_on, running))
+        self._offer_room()
+
+    def _pass_on(self, running: Running, response: Response, conversation: Conversation) -> None:
+        """Completes the record of an episode before another thread may score it."""
+        record = running.episode.record
         num_sequences = len({turn.context for turn in record.merged.turns})
         record.episode = record.episode._replace(sequences=num_sequences)
+        self.on_response(*running.key, response, conversation)
 
 
 def without_seed(new: tuple[Running, Sampling]) -> Request:

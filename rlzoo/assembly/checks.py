@@ -7,8 +7,9 @@ from typing import cast
 
 from rlzoo.assembly.connection import connect
 from rlzoo.assembly.protocols import Algorithm, AssembledData
-from rlzoo.engines.base import runs_in_own_process
+from rlzoo.engines.base import Engine, runs_in_own_process
 from rlzoo.errors import UserError
+from rlzoo.introspection import VARIADIC
 from rlzoo.learning.traits import kl_in_reward
 from rlzoo.logs.limits import Limits
 from rlzoo.rewards.by_source import trained_rewards
@@ -36,6 +37,8 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
         )
     if data.prefetch:
         check_pipeline(algo, data)
+    if data.max_staleness and (problem := staleness_obstacle(algo, data)):
+        raise UserError(f"max_staleness={data.max_staleness}: {problem}; or set max_staleness=0.")
     check_groups(algo, data)
     check_sampler(data, limits)
     connect(algo, data)
@@ -118,6 +121,42 @@ def check_pipeline(algo: Algorithm, data: AssembledData) -> None:
         )
     if problem:
         raise UserError(f"pipeline=one_step: {problem}; or set pipeline=none.")
+
+
+def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
+    """Why a run cannot have a `max_staleness` above 0, with the fix; None if it can."""
+    engine = data.engine
+    if data.prefetch:
+        return "pipeline=one_step is another way to generate ahead. Set pipeline=none"
+    if data.partial_rollout_tokens is not None:
+        return "it continues responses across updates by itself. Leave out partial_rollout_tokens"
+    if not algo.uses_advantages:
+        return (
+            f"the loss of {type(algo).__name__} has no advantages, so importance weights cannot"
+            " correct for tokens of older weights. Use an algorithm such as algo=grpo"
+        )
+    if data.sampler.max_rounds > 1:
+        return (
+            f"{type(data.sampler).__name__} needs the rewards of a round before it generates the"
+            " next, within one rollout step. Use sampler=auto, uniform or gvm"
+        )
+    if (size := getattr(engine, "tensor_parallel", 1)) > 1:
+        return (
+            f"with engine.tensor_parallel={size}, the processes that share an engine would send it"
+            " different requests. Use engine=vllm_server"
+        )
+    if engine is not None and not takes_follow_ups(engine):
+        return (
+            f"{type(engine).__name__} takes no requests while it generates. Give it the parameter"
+            " `follow_ups` of rlzoo.engines.base.Engine"
+        )
+    return None
+
+
+def takes_follow_ups(engine: Engine) -> bool:
+    generate = getattr(engine, "sample_responses", engine.generate)  # the former of a `BaseEngine`
+    parameters = inspect.signature(generate).parameters
+    return "follow_ups" in parameters or any(x.kind in VARIADIC for x in parameters.values())
 
 
 def usual_segment_tokens(max_response_tokens: int) -> int:

@@ -31,6 +31,7 @@ class AssembledData(Protocol):
     steps_per_allocation: int
     partial_rollout_tokens: int | None
     prefetch: bool
+    max_staleness: int
     replay: str | None
     tokens_per_microbatch: int
     needs_offload: bool

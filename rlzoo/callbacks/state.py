@@ -1,30 +1,24 @@
-"""The state of a run: its costs and limits, its engine, and the rollout step that is prefetched."""
+"""The state of a run: its costs and limits, its engine, and its queue of rollout steps."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Sequence
-from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Protocol
 
+from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
 from rlzoo.logs.pace import RunProgress
 from rlzoo.memory.offload import NoOffload
 from rlzoo.ranks import all_gather
-from rlzoo.rewards.threads import in_background
 from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.rollouts.pilot_buffer import PilotBuffer
-from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
-from rlzoo.types import Prompt, Rollouts
+from rlzoo.rollouts.queue import RolloutQueue
+from rlzoo.types import Rollouts
 
 if TYPE_CHECKING:
-    from rlzoo.engines.base import Engine, ServerError
+    from rlzoo.engines.base import Engine
     from rlzoo.logs.ledger import Ledger, Limits
     from rlzoo.logs.progress import ProgressBars
-    from rlzoo.rollouts.generate import Part, RolloutGenerator, SamplingRequest
-
-
-PREFETCHED = "ahead"  # stream of the costs until the rollouts are trained on
+    from rlzoo.rollouts.generate import RolloutGenerator
 
 
 class DataPosition(Protocol):
@@ -53,6 +47,7 @@ class Run:
         exact: False if a resume starts the optimizer anew (`resume=weights`).
         prefetches: whether the next rollout step is generated during training
             (`pipeline=one_step`).
+        max_staleness: rollout steps after the next one that are generated with it.
 
     Attributes:
         rollouts: the responses of the current rollout step; None in supervised training.
@@ -77,6 +72,7 @@ class Run:
         record: dict[str, Any] | None = None,
         exact: bool = True,
         prefetches: bool = False,
+        max_staleness: int = 0,
     ) -> None:
         self.limits = limits
         self.ledger = ledger
@@ -91,7 +87,7 @@ class Run:
         self.row: dict[str, float] = {}
         self.last_row: dict[str, float] = {}
         self.progress = RunProgress()
-        self._prefetcher = None if generator is None else Prefetcher(generator)
+        self._queue = None if generator is None else RolloutQueue(generator, max_staleness)
         self.prefetches = prefetches
         self.received_signal: str | None = None
         self.stop_requested = False
@@ -103,13 +99,18 @@ class Run:
         return self._generator
 
     @property
-    def prefetcher(self) -> Prefetcher:
-        assert self._prefetcher is not None, "supervised training generates no responses"
-        return self._prefetcher
+    def queue(self) -> RolloutQueue:
+        assert self._queue is not None, "supervised training generates no responses"
+        return self._queue
 
     @property
     def engine(self) -> Engine:
         return self.generator.engine
+
+    @property
+    def generates_during_updates(self) -> bool:
+        is_asynchronous = self.queue.max_staleness > 0
+        return self.prefetches or (is_asynchronous and runs_in_own_process(self.engine))
 
     def sleep_engine(self) -> None:
         """Leaves the GPU to the trainer, until the next weight sync."""
@@ -133,14 +134,6 @@ class Run:
         requested = "trainer.should_stop" if any(stop for _, stop in results) else None
         self.ended_by = results[0][0] or requested
 
-    def will_continue(self, updates: int) -> bool:
-        """Whether another rollout step follows the current one, which has some updates left, as far
-        as counts can tell: time limits and signals are not predictable."""
-        most = self.limits.max_updates
-        remaining = None if most is None else most - updates
-        limits = dataclasses.replace(self.limits, max_seconds=None, max_updates=remaining)
-        return self.ledger.exceeded(limits) is None
-
     def signal_of_any_rank(self) -> str | None:
         """The signal that asked any rank to stop; collective."""
         return next((signal for signal in all_gather(self.received_signal) if signal), None)
@@ -158,11 +151,9 @@ class Run:
         return None if self._generator is None else type(self.engine).__name__
 
     def state_dict(self) -> dict[str, Any]:
-        # The prefetcher first: it waits for the engine.
-        prefetched = None if self._prefetcher is None else self._prefetcher.state_dict()
         generated = {} if self._generator is None else self._generator.state_dict()
         return {
-            "ahead": prefetched,
+            "queue": [] if self._queue is None else self._queue.state_dict(),
             "partial": self.partial.state_dict(),
             "pilots": self.pilots.state_dict(),
             "ledger": self.ledger.state_dict(),
@@ -172,8 +163,9 @@ class Run:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continues from the state that `rlzoo.models.checkpoints.run_state` returns. Raises a
-        UserError if the run is to continue exactly, but with another engine."""
+        """Continues from the state that `rlzoo.models.checkpoints.run_state` returns, except for
+        the queue, which needs the data. Raises a UserError if the run is to continue exactly, but
+        with another engine."""
         before = state["drawn_by"]
         now = self.engine_name
         if self.exact and before is not None and before != now:
@@ -187,69 +179,3 @@ class Run:
         self.pilots.load_state_dict(state["pilots"])
         if self._generator is not None:
             self._generator.load_state_dict(state)
-        if self._prefetcher is not None:
-            self._prefetcher.load_state_dict(state["ahead"])
-
-
-class Prefetcher:
-    """Holds at most one rollout step that is being generated or waits for its training.
-
-    Each rank generates and scores its part in a thread. The ranks exchange their parts in
-    `complete`, on the main thread, since all ranks must communicate in the same order.
-    """
-
-    def __init__(self, generator: RolloutGenerator) -> None:
-        self.generator = generator
-        self._running: tuple[SamplingRequest, Future[Part | ServerError]] | None = None
-        self._rollouts: Rollouts | None = None
-        self._saved: dict[str, Any] | None = None  # from a checkpoint, see `state_dict`
-
-    def begin(self, prompts: list[Prompt], budgets: list[int], rollout_step: int) -> None:
-        """Starts the generation. The engine's weights must not change until `complete`."""
-        request = self.generator.request(prompts, budgets, "train", rollout_step)
-        request = request._replace(stream=PREFETCHED)
-        part = in_background(
-            lambda: self.generator.sample(request, concurrently=True), "rlzoo-ahead"
-        )
-        self._running = request, part
-
-    def complete(self) -> None:
-        """Waits for the generation and exchanges the parts of all ranks; collective."""
-        if self._running is None:
-            return
-        request, future = self._running
-        self._running = None
-        with self.generator.ledger.phase(f"waiting/{PREFETCHED}"):
-            part = future.result()
-        self._rollouts = self.generator.gather(request, part)
-
-    def take(self, prompts: Sequence[Prompt], corrected: bool) -> Rollouts | None:
-        """The prefetched rollouts, to be trained on now; None if there are none. Raises a UserError
-        if they are of an older policy and no importance weights correct for it (`corrected`).
-        `prompts` of the epoch contain those of a checkpoint's rollouts."""
-        if self._saved is not None:
-            self._rollouts = restore_rollouts(self._saved, prompts)
-            self._saved = None
-        rollouts = self._rollouts
-        self._rollouts = None
-        if rollouts is not None:
-            ledger = self.generator.ledger
-            ledger.move_responses(PREFETCHED, "train", rollouts.lengths.tolist())
-            rollouts.lag = ledger.updates - rollouts.policy_version
-            if rollouts.lag and not corrected:
-                raise UserError(
-                    f"The checkpoint holds a rollout step that was generated {rollouts.lag} updates"
-                    " ago (pipeline=one_step), and algo.tis_cap=null would train on it as if it"
-                    " were on-policy. Set algo.tis_cap=2.0."
-                )
-        return rollouts
-
-    def state_dict(self) -> dict[str, Any] | None:
-        """The rollouts that wait for their training, in types that a checkpoint may hold."""
-        self.complete()
-        if self._rollouts is None:
-            return self._saved
-        return rollouts_state(self._rollouts)
-
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        self._saved = state

@@ -42,6 +42,7 @@ def refuse_broken(policy: nn.Module) -> None:
 
 
 CHECKED_SYNCS = 2  # with check=first: at the start, and after the engine has slept once
+OnDevice = Callable[[], AbstractContextManager[None]]
 
 
 @checked
@@ -51,7 +52,8 @@ class WeightSync(Callback):
     Args:
         check: when the engine's weights are compared with the trainer's: "first" (the first two
             syncs), "always" or "never". Compares checksums, or log-probs if the engine packs its
-            weights so that they cannot be read back.
+            weights so that they cannot be read back. With `max_staleness`, "first" also compares
+            a few log-probs after every other sync, by `algo.max_logprob_gap`.
         probe_tolerance: largest mean difference of these log-probs, nats. None: what rounding
             explains in this model, see `rlzoo.models.rounding`.
     """
@@ -93,6 +95,9 @@ class WeightSync(Callback):
             run.engine.wake()
             run.engine.load_weights(engine_weights(algo, run.engine.dtype), run.ledger.updates)
             error = self.compare(run.engine, data, algo, on_device) if check else None
+            if not check and self.check == "first" and algo.mismatch.is_asynchronous:
+                check = True
+                error = self.compare_roughly(run.engine, data, algo, on_device)
         self.num_syncs += 1  # a sync that has failed and is repeated keeps its check
         if check and (errors := [message for message in all_gather(error) if message]):
             fail_check(errors[0], RuntimeError)
@@ -102,7 +107,7 @@ class WeightSync(Callback):
         engine: Engine,
         data: RolloutDataModule,
         algo: PolicyAlgorithm,
-        on_device: Callable[[], AbstractContextManager[None]] = nullcontext,
+        on_device: OnDevice = nullcontext,
     ) -> str | None:
         """How this rank's engine differs from the trainer; None if it does not. Collective if
         weights are sharded. `on_device` is that of `probe_mismatch`."""
@@ -115,9 +120,31 @@ class WeightSync(Callback):
                     " sample from another policy than the one being trained."
                 )
             return None
+        longest = data.max_prompt_tokens + data.params.max_response_tokens
+        return self.compare_logprobs(engine, data, algo, on_device, longest, self.probe_tolerance)
+
+    def compare_roughly(
+        self, engine: Engine, data: RolloutDataModule, algo: PolicyAlgorithm, on_device: OnDevice
+    ) -> str | None:
+        """A cheap `compare`, in place of the limit on a step's log-probs, which tokens of older
+        weights escape; collective. It allows what that limit allows, and what rounding explains."""
+        limit = algo.mismatch.allowed_mean(first=True)
+        if not any(all_gather(self.compare_logprobs(engine, data, algo, on_device, 0, limit))):
+            return None
+        return self.compare_logprobs(engine, data, algo, on_device, 0, self.probe_tolerance)
+
+    def compare_logprobs(
+        self,
+        engine: Engine,
+        data: RolloutDataModule,
+        algo: PolicyAlgorithm,
+        on_device: OnDevice,
+        longest: int,
+        limit: float | None,
+    ) -> str | None:
+        """`compare` by the log-probs of a few prompts; see `probe_mismatch`."""
         from rlzoo.diagnosis.causes import probe_mismatch
 
-        longest = data.max_prompt_tokens + data.params.max_response_tokens
         prompts = data.train_prompts
         probe = probe_mismatch(
             algo,
@@ -126,7 +153,7 @@ class WeightSync(Callback):
             autocast=False,
             max_tokens=longest,
             on_device=on_device,
-            limit=self.probe_tolerance,
+            limit=limit,
         )
         if probe.mismatch <= probe.limit:
             return None

@@ -55,6 +55,7 @@ def upgrade_data_state(state: dict[str, Any]) -> None:
     state.setdefault("fingerprint", None)
     if "allocator" in state:
         state.setdefault("has_released_sampler", True)
+        state.setdefault("steps_ahead", 0)
     shard = state.get("shard")
     if "total_budget" in state and shard and isinstance(shard, list | tuple):
         data_pass, position = shard
@@ -106,15 +107,29 @@ def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
 
 def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("record", None)
-    run.setdefault("ahead", None)
     run.setdefault("partial", None)
     run.setdefault("pilots", None)
     run.setdefault("lengths", {})
     run.setdefault("has_verdicts", None)
     run.setdefault("source_verdicts", {})
     run.setdefault("reductions", {})
-    if run["ahead"] is not None:
-        upgrade_rollouts(run["ahead"])
+    if "queue" not in run:
+        ahead = run.pop("ahead", None)
+        run["queue"] = [] if ahead is None else [prefetched_step(ahead)]
+
+
+def prefetched_step(rollouts: dict[str, Any]) -> dict[str, Any]:
+    """The rollouts that `pipeline=one_step` has saved, as a step of the queue."""
+    upgrade_rollouts(rollouts)
+    return {
+        "rollout_step": rollouts["rollout_step"],
+        "prompt_ids": None,
+        "budgets": [],
+        "finished": rollouts,
+        "unparsed_references": [],
+        "is_complete": True,
+        "counted": [0, 0],
+    }
 
 
 def upgrade_rollouts(rollouts: dict[str, Any]) -> None:

@@ -26,7 +26,8 @@ class Episodes(FollowUps, Protocol):
 
     def add(self, request: int, index: int, response: Response) -> None: ...
     def responses(self) -> list[Response]: ...
-    def record(self, rollouts: Rollouts) -> None: ...
+    def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
+        """Adds what happened in some ended episodes, or in all, to the rollouts of these."""
 
 
 class Environment(Protocol):
@@ -45,7 +46,15 @@ class Environment(Protocol):
         requests: Sequence[Request],
         params: SamplingParams,
         on_response: OnResponse,
-    ) -> AbstractContextManager[Episodes]: ...
+        notify: Callable[[], None] | None = None,
+    ) -> AbstractContextManager[Episodes]:
+        """The episodes of some requests. Those that were begun earlier come first.
+
+        Args:
+            notify: for a caller that never waits for follow-ups. It is called, in any thread, when
+                there may be some to take.
+        """
+
     def start(self, prompt: Prompt) -> tuple[Any, str | None]: ...
     def release(self, instance: Any, failed: bool = False) -> None: ...
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None: ...

@@ -36,6 +36,9 @@ class MismatchMonitor:
     limit: float | Literal["auto"]  # `algo.max_logprob_gap`, mean nats a token
     first: float | None = None  # mean of the run's first rollout step, nats; None before it
     probe: Probe | None = None  # from the run's start; None without `callbacks.logprob_check`
+    # With `max_staleness`, timing decides how many tokens of a step are new, and there may be too
+    # few for a limit. `WeightSync` then applies the limit after each sync.
+    is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
         self.rounding = 0.0  # nats a token that rounding explains, once a step has needed it
@@ -100,12 +103,16 @@ class MismatchMonitor:
     def is_exact(self, rollouts: Rollouts) -> bool:
         """Whether the engine's log-probs of a later rollout step can replace the trainer's: both
         compute in float32, in one process, and agreed on the run's first step."""
-        if self.first is None or self.probe is None or rollouts.is_first or rollouts.has_old_tokens:
+        if self.first is None or self.probe is None or rollouts.is_first:
+            return False
+        if rollouts.has_old_tokens or self.is_asynchronous:  # then as in a replay, in every step
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
 
     def check(self, module: TrainedModule) -> None:
         """Raises a UserError, on every rank, if the difference is over the limit; collective."""
+        if self.is_asynchronous and self.rollouts is not None and self.rollouts.has_old_tokens:
+            return
         if not self.exceeds_limit(self.is_first):
             return
         trainer, engine = self.num_broken

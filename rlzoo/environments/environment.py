@@ -1,7 +1,7 @@
 """The environment of a policy: its tools in the prompts, and the episodes of its responses."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from transformers import PreTrainedTokenizerBase
@@ -13,6 +13,7 @@ from rlzoo.environments.chat import RESULT, ToolFormat
 from rlzoo.environments.episodes import Episodes
 from rlzoo.environments.failures import check_failures
 from rlzoo.environments.games import GameFormat
+from rlzoo.environments.priority import PriorityPool
 from rlzoo.environments.tools import EnvironmentFailure, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.ranks import world
@@ -35,6 +36,11 @@ class Environment(ToolRunner):
     @cached_property
     def warn_once(self) -> WarnOnce:
         return WarnOnce(log)
+
+    @cached_property
+    def pool(self) -> PriorityPool:
+        """The threads in which tools reply, for the episodes of all rollout steps."""
+        return PriorityPool(self.threads, "rlzoo-episode")
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -70,10 +76,12 @@ class Environment(ToolRunner):
         requests: Sequence[Request],
         params: SamplingParams,
         on_response: OnResponse,
+        notify: Callable[[], None] | None = None,
     ) -> Episodes:
         """See `Episodes`."""
         stop = () if params.stop is None else params.stop.strings
-        return Episodes(self, prompts, requests, params.max_response_tokens, on_response, stop)
+        limit = params.max_response_tokens
+        return Episodes(self, self.pool, prompts, requests, limit, on_response, stop, notify)
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
         """Raises a UserError if the environment failed for too many responses. Warns if the turn

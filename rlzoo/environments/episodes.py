@@ -3,8 +3,8 @@
 Episodes do not wait for each other. Tools run in threads while the engine generates other answers.
 """
 
-from collections.abc import Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from collections.abc import Callable, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal, Self
@@ -12,7 +12,7 @@ from typing import Literal, Self
 from rlzoo.data.environment import OnResponse
 from rlzoo.engines.base import Request, Response
 from rlzoo.environments.conversation import Conversation, GameConversation
-from rlzoo.environments.priority import episode_priorities
+from rlzoo.environments.priority import PriorityPool, episode_priorities
 from rlzoo.environments.record import EpisodeRecord, write_records
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.types import Prompt, Rollouts
@@ -23,11 +23,13 @@ class Episodes:
     """The episodes of a call of `Engine.generate`; its `follow_ups`."""
 
     environment: ToolRunner
+    pool: PriorityPool
     prompts: Sequence[Prompt]  # of each request
     requests: Sequence[Request]
     max_tokens: int  # of each episode
     on_response: OnResponse  # called for each episode as it ends, in the thread that calls `take`
     stop_strings: Sequence[str] = ()
+    notify: Callable[[], None] | None = None  # see `Environment.begin`
 
     def __post_init__(self) -> None:
         self.priorities = episode_priorities(self.requests)
@@ -55,13 +57,24 @@ class Episodes:
         }
         self.turns: dict[int, tuple[int, int]] = {}  # index of a follow-up -> conversation
         self.replies: dict[tuple[int, int], Future[Request | None]] = {}
-        self.executor = ThreadPoolExecutor(self.environment.threads, "rlzoo-episode")
+        self.pool_priority = self.pool.next_priority()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.executor.shutdown(wait=False, cancel_futures=True)
+    def __exit__(self, error_type: object, *exception: object) -> None:
+        """After an error, each instance is closed as soon as no tool uses it."""
+        if error_type is None:
+            return
+        for key, record in [*self.records.items()]:
+            reply = self.replies.get(key)
+            if reply is None or reply.cancel():
+                self._abandon(record)
+            else:
+                reply.add_done_callback(partial(self._abandon, record))
+
+    def _abandon(self, record: EpisodeRecord, *_: object) -> None:
+        self.environment.release(record.instance, failed=True)
 
     @property
     def is_open(self) -> bool:
@@ -72,7 +85,10 @@ class Episodes:
         key = self.turns.pop(request, (request, index))
         conversation = self.conversations[key]
         conversation.last_answer = (request, index)
-        self.replies[key] = self.executor.submit(conversation.reply, response)
+        reply = self.pool.submit(partial(conversation.reply, response), self.pool_priority)
+        self.replies[key] = reply
+        if (notify := self.notify) is not None:
+            reply.add_done_callback(lambda _: notify())
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
         """See `FollowUps`."""
@@ -101,8 +117,10 @@ class Episodes:
         """All tokens after each prompt, in order, once all episodes have ended."""
         return [record.merged.response for record in self.records.values()]
 
-    def record(self, rollouts: Rollouts) -> None:
-        """Adds what tools did to the rollouts of these responses, and releases the instances."""
-        write_records(rollouts, [*self.records.values()])
-        for record in self.records.values():
+    def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
+        """Adds what tools did to the rollouts of some responses or all, and releases their
+        instances."""
+        records = [self.records.pop(key) for key in ([*self.records] if keys is None else keys)]
+        write_records(rollouts, records)
+        for record in records:
             self.environment.release(record.instance, record.episode.failed is not None)

@@ -1,8 +1,15 @@
-"""The order in which an engine serves the calls of episodes."""
+"""The order in which an engine and tools serve the calls of episodes."""
 
-from collections.abc import Sequence
+import heapq
+import itertools
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Any, TypeVar
 
 from rlzoo.engines.base import Request, longest_first
+
+T = TypeVar("T")
 
 
 def episode_priorities(requests: Sequence[Request]) -> dict[tuple[int, int], int]:
@@ -13,3 +20,46 @@ def episode_priorities(requests: Sequence[Request]) -> dict[tuple[int, int], int
     episode's next call would wait for all other episodes, which evict its prefix from the cache.
     """
     return {key: position for position, key in enumerate(longest_first(requests))}
+
+
+class PriorityPool:
+    """Runs calls in at most `size` threads, those with lower priority values first. Unlike a
+    `ThreadPoolExecutor`, it does not keep the process alive for a call that nobody waits for."""
+
+    def __init__(self, size: int, name: str) -> None:
+        self.size = size
+        self.name = name
+        self.num_threads = 0
+        self.numbers = itertools.count()
+        self.waiting: list[tuple[int, int, Callable[[], Any], Future[Any]]] = []  # a heap
+        self.lock = threading.Lock()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return PriorityPool, (self.size, self.name)
+
+    def next_priority(self) -> int:
+        """One that comes after all that this method has returned."""
+        return next(self.numbers)
+
+    def submit(self, call: Callable[[], T], priority: int) -> Future[T]:
+        future: Future[T] = Future()
+        with self.lock:
+            heapq.heappush(self.waiting, (priority, next(self.numbers), call, future))
+            needs_thread = self.num_threads < self.size
+            self.num_threads += needs_thread
+        if needs_thread:
+            threading.Thread(target=self._work, name=self.name, daemon=True).start()
+        return future
+
+    def _work(self) -> None:
+        while True:
+            with self.lock:
+                if not self.waiting:
+                    self.num_threads -= 1
+                    return
+                *_, call, future = heapq.heappop(self.waiting)
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(call())
+                except BaseException as error:  # raised again by `future.result`
+                    future.set_exception(error)

@@ -11,11 +11,13 @@ from typing import Any
 
 import torch
 
+from rlzoo.logs.engine_clock import EngineClock
 from rlzoo.logs.limits import Limits as Limits
 from rlzoo.logs.limits import Spent
 from rlzoo.ranks import rank_status
 
 PAID = ("train", "pilot")  # streams whose responses count towards the limits
+WAITING = ("sampling", "verifying", "gathering", "waiting")  # phases in which the trainer is idle
 TOKEN_USES = ("credit", "no_credit", "filtered")  # see `Ledger.record_token_usage`
 
 
@@ -31,12 +33,17 @@ class Ledger:
             by phase, prompts included; updates and skipped updates.
         phases: seconds by phase; `spent` adds the phase in progress and "other".
         peaks: records the memory of each phase; None records nothing.
+        idle_seconds: in which this process has waited for responses while its engine had none to
+            generate, since the process began; not those of validations.
     """
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.phases: dict[str, float] = {}
         self.peaks: Peaks | None = None
+        self.engine_clock = EngineClock()
+        self.idle_seconds = 0.0
+        self._engine_mark = 0.0  # the engine's clock at `_mark`
         self._earlier = 0.0  # seconds before the resume
         self._stack: list[str] = []
         self._start = self._mark = time.perf_counter()
@@ -49,8 +56,8 @@ class Ledger:
         """Counts generated responses.
 
         Args:
-            stream: "train", "pilot" or "val"; "ahead" for prefetched responses; "stored" for
-                those that train again.
+            stream: "train", "pilot" or "val"; "ahead" for responses of later rollout steps;
+                "stored" for those that train again.
             lengths: generated tokens of each response.
             read: tokens that the policy read from tools.
         """
@@ -117,12 +124,17 @@ class Ledger:
 
     def _record_time(self) -> None:
         now = time.perf_counter()
+        engine_now = self.engine_clock.seconds
         if self._stack:
             name = self._stack[-1]
             self.phases[name] = self.phases.get(name, 0.0) + now - self._mark
+            kind, _, stream = name.partition("/")
+            if kind in WAITING and stream != "val":
+                self.idle_seconds += max(0.0, now - self._mark - engine_now + self._engine_mark)
             if self.peaks is not None:
                 self.peaks.record(name)
         self._mark = now
+        self._engine_mark = engine_now
 
     @property
     def responses(self) -> int:

@@ -141,6 +141,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         stop: texts that end a response; None: `stop_strings` of the model's generation_config.json.
         val_responses: responses per validation prompt, the k of avg@k.
         prefetch: whether a rollout step is generated while the previous one trains.
+        max_staleness: rollout steps after the next one whose episodes are already under way, so
+            that no step waits for its slowest. 0 trains on-policy (docs/asynchronous.md).
         partial_rollout_tokens: new tokens of a response in one rollout step; a longer one goes on
             in the next step. None: every step waits for its longest response.
         offload_trainer: whether the trainer's models and optimizer states move to host memory while
@@ -199,6 +201,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         stop: Annotated[Text | Sequence[Text] | None, Effect.SCORES] = None,
         val_responses: Annotated[AtLeast1, Effect.EXECUTION] = 8,
         prefetch: bool = False,
+        max_staleness: Annotated[AtLeast0, Effect.EXECUTION] = 0,
         partial_rollout_tokens: Annotated[AtLeast1 | None, Effect.EXECUTION] = None,
         offload_trainer: Annotated[bool | Literal["auto"], Effect.EXECUTION] = "auto",
         replay: Annotated[PathText | None, Effect.CONTENT] = None,
@@ -226,6 +229,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.stop = stop
         self.val_responses = val_responses
         self.prefetch = prefetch
+        self.max_staleness = max_staleness
         self.partial_rollout_tokens = partial_rollout_tokens
         self.offload_trainer = offload_trainer
         self.replay = replay
@@ -587,6 +591,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         """
         return {
             "rollout_step": self.rollout_step,
+            "steps_ahead": self.steps_ahead,
             "fingerprint": self.fingerprint(),
             "shard": self.order.state_dict(),
             "budgets": self.budgets,
@@ -626,6 +631,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
                 changes += prompt_changes(fingerprint["val"], now["val"], "validation")
             check_changes(changes, fingerprint.get("newest_parser", 1), self.has_images)
         self.rollout_step = state["rollout_step"]
+        self.steps_ahead = state["steps_ahead"]
         self.budgets = state["budgets"]
         self.next_prompt = state["next_prompt"]
         self.drawn = state["drawn"]

@@ -9,7 +9,7 @@ again, by the parts that compare responses only.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import torch
@@ -90,6 +90,23 @@ def score_groups(
     for piece in pieces:
         count_failures(piece, reward.grouped)
     return unparsed_references
+
+
+def score_rank_groups(
+    reward: WeightedReward, rollouts: Rollouts, left_out: Collection[str]
+) -> list[str]:
+    """`score_groups` for whole groups of training that this rank has, without the other ranks.
+
+    Args:
+        left_out: the ids of prompts whose groups get further responses, and are scored then.
+    """
+    ids = dict.fromkeys(rollouts.prompts[i].id for i in rollouts.group_ids.tolist())
+    pairs = zip(ids, find_groups([rollouts]), strict=True)
+    groups = [group for prompt_id, group in pairs if prompt_id not in left_out]
+    members = [member for group in groups for member in group]
+    result = score_members(reward, members, rollouts.policy_version, True, lambda done: None)
+    write_scores([rollouts], groups, result)
+    return result.unparsed_references
 
 
 def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:

@@ -20,6 +20,7 @@ from rlzoo.learning.microbatching import balance
 from rlzoo.logs.ledger import Ledger
 from rlzoo.ranks import world
 from rlzoo.rng import response_seed
+from rlzoo.rollouts.ages import age_columns
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, gather_parts
 from rlzoo.rollouts.segments import (
@@ -128,15 +129,7 @@ class PartialRollouts:
             "partial/unfinished": num_unfinished,
             "partial/waiting": num_responses - num_unfinished,
         }
-        if not len(rollouts):
-            return columns
-        assert rollouts.token_ages is not None, "set by `advance_groups`"
-        ages = torch.cat(rollouts.token_ages)
-        return columns | {
-            "partial/old_tokens": int(ages.count_nonzero()) / len(ages),
-            "partial/mean_age": int(ages.sum()) / len(ages),
-            "partial/max_age": int(ages.max()),
-        }
+        return columns | age_columns(rollouts, "partial")
 
     def state_dict(self) -> dict[str, Any] | None:
         if not self.has_groups:
@@ -250,7 +243,7 @@ def sample_segments(
 
     segment_params = params._replace(max_response_tokens=segment_tokens)
     with generator.bars.phase("sampling", sum(num_unfinished.values()), "responses") as advance:
-        segments = generator.engine.generate(requests, segment_params, version, on_segment)
+        segments = generator.call_engine(requests, segment_params, version, on_segment)
     return [len(segment.token_ids) for request in segments for segment in request]
 
 

@@ -6,17 +6,18 @@ engine.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from rlzoo.rollouts.ages import at_version
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate
 from rlzoo.rollouts.position import BudgetPosition
 from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
-from rlzoo.types import Rollouts
+from rlzoo.types import Prompt, Rollouts
 
 
 class PilotBuffer:
@@ -42,7 +43,7 @@ class PilotBuffer:
 
     def waiting(self, data: BudgetPosition) -> Rollouts | None:
         if self._saved is not None:
-            self._pilots = restore_rollouts(self._saved, data.allocation_prompts())
+            self._pilots = restore_rollouts(self._saved, data.order.chosen.prompts)
             self._saved = None
         return self._pilots
 
@@ -57,20 +58,24 @@ class PilotBuffer:
         return Counter(prompt_ids(pilots) if pilots else ())
 
     def add_to(
-        self, rollouts: Rollouts, data: BudgetPosition, generator: RolloutGenerator
+        self,
+        rollouts: Rollouts,
+        prompts: Sequence[Prompt],
+        data: BudgetPosition,
+        generator: RolloutGenerator,
     ) -> Rollouts:
         """The new responses of a rollout step with the pilots of its prompts, which the ledger then
         counts as responses for training."""
         pilots = self.waiting(data)
         if not pilots:
             return rollouts
-        due_ids = {prompt.id for prompt in data.allocation_prompts()[: data.next_prompt]}
+        due_ids = {prompt.id for prompt in prompts}
         is_due = torch.tensor([prompt_id in due_ids for prompt_id in prompt_ids(pilots)])
         due = subset(pilots, is_due)
         self._pilots = subset(pilots, ~is_due)
         generator.ledger.move_responses("pilot", "train", due.lengths.tolist())
-        if age := rollouts.policy_version - due.policy_version:
-            due = with_age(due, age)
+        if rollouts.policy_version != due.policy_version:
+            due = at_version(due, rollouts.policy_version)
         rollouts = concatenate([due, rollouts])
         generator.score_groups([rollouts])  # those that keep only some of their pilots
         generator.count_worst(rollouts)
@@ -101,9 +106,3 @@ def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
         failed=dict(Counter(name for x in counts for name in x.failed_parts)),
         sampling_seconds=share * rollouts.sampling_seconds,
     )
-
-
-def with_age(rollouts: Rollouts, age: int) -> Rollouts:
-    """The rollouts with the same `token_ages` for all tokens."""
-    ages = [torch.full(x.shape, age, dtype=torch.int32) for x in rollouts.responses]
-    return replace(rollouts, token_ages=ages)

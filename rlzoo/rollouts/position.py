@@ -28,7 +28,8 @@ class BudgetPosition:
     steps_per_allocation: int
     prompts_per_allocation: int
     responses_per_allocation: int
-    rollout_step: int = 0
+    rollout_step: int = 0  # steps whose training has begun
+    steps_ahead: int = 0  # further ones whose prompts are handed out
     budgets: dict[str, int] | None = None
     next_prompt: int = 0  # index in `allocation_prompts`
     drawn: int = 0  # responses of the allocation that were generated
@@ -79,22 +80,27 @@ class BudgetPosition:
         return self.rollout_step // self.steps_per_epoch
 
     @property
+    def upcoming_step(self) -> int:
+        """The rollout step whose prompts are handed out next."""
+        return self.rollout_step + self.steps_ahead
+
+    @property
     def allocation_index(self) -> int:
-        """The allocation of the next rollout step, counted from the start of the run."""
-        return self.rollout_step // self.steps_per_allocation
+        """The allocation of the upcoming step, counted from the start of the run."""
+        return self.upcoming_step // self.steps_per_allocation
 
     @property
     def has_budgets(self) -> bool:
-        """Whether the next rollout step has budgets."""
+        """Whether the upcoming step has budgets."""
         return self.budgets is not None
 
     def upcoming_budgets(self) -> dict[str, int]:
-        """The budgets of the next rollout step, by prompt id.
+        """The budgets of the upcoming step, by prompt id.
 
         Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
         """
         assert self.budgets is not None, "set_budgets was not called"
-        step_of_allocation = self.rollout_step % self.steps_per_allocation
+        step_of_allocation = self.upcoming_step % self.steps_per_allocation
         remaining = (step_of_allocation + 1) * self.responses_per_step - self.drawn
         budgets = {}
         for prompt in self.allocation_prompts()[self.next_prompt :]:
@@ -105,15 +111,22 @@ class BudgetPosition:
         return budgets
 
     def next_prompts(self) -> tuple[list[Prompt], list[int]]:
-        """Hands out the prompts of the next rollout step and their budgets."""
+        """Hands out the prompts of the upcoming step and their budgets."""
         budgets = [*self.upcoming_budgets().values()]
         start = self.next_prompt
         self.next_prompt += len(budgets)
         self.drawn += sum(budgets)
         return self.allocation_prompts()[start : self.next_prompt], budgets
 
+    def step_queued(self) -> None:
+        """Makes the step after that of `next_prompts` the upcoming one."""
+        self.steps_ahead += 1
+        if self.upcoming_step % self.steps_per_allocation == 0:
+            self.budgets = None
+
     def step_drawn(self) -> None:
         """Moves to the next rollout step; called before this one is trained on."""
+        if not self.steps_ahead:
+            self.step_queued()
+        self.steps_ahead -= 1
         self.rollout_step += 1
-        if self.rollout_step % self.steps_per_allocation == 0:
-            self.budgets = None

@@ -80,30 +80,33 @@ def next_requests(
     """Requests for the next segments of a group, each with the indices of its responses."""
     limit = params.max_response_tokens
     prompt = group.prompt
+    first = Request(
+        prompt.token_ids,
+        tuple(response.seed for response in group.responses),
+        max_tokens=min(segment_tokens, limit),
+        media_hash=prompt.media_hash,
+        images=prompt.images,
+    )
     if not group.num_tokens:  # one request, so that the engine reads the prompt once
-        seeds = tuple(response.seed for response in group.responses)
-        request = Request(
-            prompt.token_ids,
-            seeds,
-            max_tokens=min(segment_tokens, limit),
-            media_hash=prompt.media_hash,
-            images=prompt.images,
-        )
-        return [(request, group.unfinished(params))]
+        return [(first, group.unfinished(params))]
     requests = []
     for k in group.unfinished(params):
         response = group.responses[k]
-        request = Request(
-            (*prompt.token_ids, *response.token_ids.tolist()),
-            # With the response's own seed, vLLM would repeat the noise of the first segment.
-            (derive_seed(response.seed, "segment", response.length),),
-            max_tokens=min(segment_tokens, limit - response.length),
-            prefix=Prefix(response.seed, response.length),
-            media_hash=prompt.media_hash,
-            images=prompt.images,
-        )
-        requests.append((request, [k]))
+        end = min(response.length + segment_tokens, limit)
+        requests.append((continued_request(first, response, end), [k]))
     return requests
+
+
+def continued_request(request: Request, response: PartialResponse, end: int) -> Request:
+    """The request for the further tokens of a response to `request`, until it has `end` tokens."""
+    return request._replace(
+        token_ids=(*request.token_ids, *response.token_ids.tolist()),
+        # With the response's own seed, vLLM would repeat the noise of the first segment.
+        seeds=(derive_seed(response.seed, "segment", response.length),),
+        max_tokens=end - response.length,
+        continues=None,
+        prefix=Prefix(response.seed, response.length),
+    )
 
 
 def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:

@@ -18,6 +18,22 @@ class Slice(NamedTuple):
     stop: int
 
 
+def share_whole_groups(
+    prompt_tokens: Sequence[int],
+    budgets: Sequence[int],
+    response_tokens: float,
+    num_ranks: int,
+    rollout_step: int,
+) -> list[list[Slice]]:
+    """`split_over_ranks` without splitting a group, for steps that are generated together. Each
+    step begins at another rank, so that all have work if a step has fewer groups than ranks."""
+    costs = [p + n * response_tokens for p, n in zip(prompt_tokens, budgets, strict=True)]
+    shares = balance(costs, num_ranks)
+    first = rollout_step * len(budgets)
+    rotated = (shares[(rank - first) % num_ranks] for rank in range(num_ranks))
+    return [[Slice(i, 0, budgets[i]) for i in sorted(share)] for share in rotated]
+
+
 def split_over_ranks(
     prompt_tokens: Sequence[int], budgets: Sequence[int], response_tokens: float, num_ranks: int
 ) -> list[list[Slice]]:

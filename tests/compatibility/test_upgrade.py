@@ -91,7 +91,7 @@ def test_prefetched_rollouts_with_old_fields_are_restored():
         "num_unparsed_golds": 2,
     }
     state = run_state({"callbacks": {"Loop": {"ahead": ahead}}})
-    rollouts = restore_rollouts(state["ahead"], [Prompt("a", "1 + 1?", "2")])
+    rollouts = restore_rollouts(state["queue"][0]["finished"], [Prompt("a", "1 + 1?", "2")])
     assert rollouts.engine_logprobs == logprobs
     assert rollouts.num_unparsed_references == 2
 

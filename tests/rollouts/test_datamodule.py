@@ -7,7 +7,7 @@ from rlzoo import rng
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
-from rlzoo.rollouts.generate import RolloutGenerator, generate_in_rounds
+from rlzoo.rollouts.generate import RolloutGenerator, add_further_rounds
 from rlzoo.samplers import GVM, Dynamic, Observation, Sampler, TwoRounds, Uniform
 from rlzoo.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.types import Rollouts
@@ -60,11 +60,16 @@ class Draws(RolloutGenerator):
             rollout_step=rollout_step,
         )
 
+    def score_groups(self, pieces: list) -> None:
+        """No reward compares responses."""
+
 
 def draw_step(data: RolloutDataModule, generator: RolloutGenerator) -> Rollouts:
     """The next rollout step, as the loop draws it."""
     observe = lambda part: data.sampler.observe(Observation.from_rollouts(part))  # noqa: E731
-    rollouts = generate_in_rounds(generator, data, data.sampler, observe)
+    prompts, budgets = data.next_prompts()
+    first = generator.generate(prompts, budgets, "train", data.rollout_step)
+    rollouts = add_further_rounds(generator, data, prompts, first, observe)
     data.step_drawn()
     return rollouts
 
@@ -110,8 +115,9 @@ def test_data_set_is_shuffled_once_an_epoch(monkeypatch):
 def test_pilots_that_are_trained_on_leave_less_to_later_rounds():
     data, generator = make(TwoRounds(first=2)), Draws()
     begin_epoch(data, [2] * 4)
-    pilots = {prompt.id: 1 for prompt in data.allocation_prompts()}
-    rollouts = generate_in_rounds(generator, data, data.sampler, lambda part: None, pilots)
+    prompts, _ = data.next_prompts()
+    first = generator.generate(prompts, [1] * 4, "train", 0)
+    rollouts = add_further_rounds(generator, data, prompts, first, lambda part: None, num_pilots=4)
     assert len(rollouts) == 12 and [sum(n) for _, _, n in generator.draws] == [4, 8]
 
 

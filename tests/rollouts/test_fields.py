@@ -334,10 +334,10 @@ def test_pilots_keep_every_field_over_a_resume(seed, tmp_path):
     buffer.fill(pilots, {"p0": 2, "p1": 2, "p2": 2})
     resumed = PilotBuffer()
     resumed.load_state_dict(through_checkpoint(buffer.state_dict(), tmp_path))
-    data = SimpleNamespace(allocation_prompts=lambda: PROMPTS, next_prompt=2)
+    data = SimpleNamespace(order=SimpleNamespace(chosen=SimpleNamespace(prompts=PROMPTS)))
     scoring = {"score_groups": lambda pieces: None, "count_worst": lambda rollouts: None}
     generator = SimpleNamespace(ledger=Ledger(), **scoring)
-    step = resumed.add_to(required_only(pilots).at([]), data, generator)
+    step = resumed.add_to(required_only(pilots).at([]), PROMPTS[:2], data, generator)
     expected = by_response(pilots, lasts)
     assert by_response(step, lasts) == [expected[i] for i in (0, 1, 3, 4)]
     assert by_response(resumed.waiting(data), lasts) == expected[5:]

@@ -134,9 +134,9 @@ def test_pilots_count_in_the_step_that_trains_on_them(tmp_path):
     torch.save(buffer.state_dict(), tmp_path / "state")
     buffer.load_state_dict(torch.load(tmp_path / "state", weights_only=True))
     counts = []
-    for next_prompt in (2, 3):
-        data = SimpleNamespace(allocation_prompts=lambda: prompts, next_prompt=next_prompt)
-        step = buffer.add_to(generator.generate(prompts[2:], [1], "train", 0), data, generator)
+    data = SimpleNamespace(order=SimpleNamespace(chosen=SimpleNamespace(prompts=prompts)))
+    for due in (prompts[:2], prompts[2:]):
+        step = buffer.add_to(generator.generate(prompts[2:], [1], "train", 0), due, data, generator)
         counts.append((len(step), step.failed, step.num_unparsed_references, step.num_near_ties))
     assert counts == [(4, {"": 2}, 1, 5), (4, {}, 0, 7)]
 
@@ -147,9 +147,9 @@ def test_aborted_pilot_gets_the_lowest_reward_of_its_step():
     pilots = replace(recorded_rollouts((2,)), rewards=torch.zeros(2), episodes=episodes)
     buffer = PilotBuffer()
     buffer.fill(pilots, {pilots.prompts[0].id: 2})
-    data = SimpleNamespace(allocation_prompts=lambda: step.prompts, next_prompt=1)
     generator = RolloutGenerator(None, Troubled(), None, None, Ledger(), None, 0)
-    assert buffer.add_to(step, data, generator).rewards.tolist() == [-3.0, 0.0, -3.0, 1.0]
+    step = buffer.add_to(step, step.prompts, None, generator)
+    assert step.rewards.tolist() == [-3.0, 0.0, -3.0, 1.0]
 
 
 def test_checkpoint_holds_responses_with_tools(tmp_path):

@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlzoo.callbacks.state import Prefetcher
+from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
 from rlzoo.engines.base import ServerError
 from tests.helpers import forked
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
@@ -51,11 +51,12 @@ def server_errors(rank: int) -> list[str]:
     if rank == dist.get_world_size() - 1:
         engine.generate = fail
     generator = drawer_of(engine)
-    prefetcher = Prefetcher(generator)
+    queue = RolloutQueue(generator)
 
     def generate_ahead() -> None:
-        prefetcher.begin(PROMPTS[:2], BUDGETS[:2], 0)
-        prefetcher.complete()
+        queue.steps.append(QueuedStep(0, PROMPTS[:2], BUDGETS[:2]))
+        queue.start(queue.steps[0], is_due=False)
+        queue.collect()
 
     for generate in (
         lambda: generator.generate(PROMPTS[:2], BUDGETS[:2], "val", 0),

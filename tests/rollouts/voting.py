@@ -127,6 +127,7 @@ def make_loop(sampler: str, mode: str, length: Length) -> RolloutLoop:
     loop.memory = SimpleNamespace(repeat=lambda name, work: work())
     loop.rollout_log = mock.Mock()
     loop.is_synced = True
+    loop.pace = SimpleNamespace(last_step=None)
     return loop
 
 
@@ -137,6 +138,7 @@ def resumed(loop: RolloutLoop, new: RolloutLoop, pool: list) -> tuple[RolloutLoo
     run_state, data_state, pool = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
     new.run.load_state_dict(run_state)
     new.data.load_state_dict(data_state)
+    new.run.queue.load_state_dict(run_state["queue"], new.data)
     return new, pool
 
 
@@ -186,7 +188,7 @@ def run_steps(sampler: str, mode: str) -> dict:
                 pieces.append(with_stored(loop, pieces[0], pool))
             counts["wrong"] += int(count_wrong(*pieces))
             counts["checked"] += sum(map(len, pieces))
-            loop.run.prefetcher.complete()
+            loop.run.queue.collect()
             loop.run.ledger.record_update(None)
     validation = loop.run.generator.generate(loop.data.val_prompts, [5, 5], "val", 6)
     counts["wrong"] += int(count_wrong(validation))

@@ -1,0 +1,310 @@
+"""The rollout steps whose prompts are drawn, and that have not trained yet.
+
+    setting              steps in the queue                        worker of a step
+    (default)            the next one                              generates when it is due
+    pipeline=one_step    one more, which ends before each sync     generates in a thread
+    max_staleness=K      K more, which go on across syncs          shares the engine with them
+
+Workers never communicate. The ranks exchange what theirs have finished in `exchange`, on the main
+thread, so that every rank holds all finished groups, which is what a checkpoint keeps.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import torch
+
+from rlzoo.data.lazy import find_prompts
+from rlzoo.engines.base import ServerError
+from rlzoo.ranks import Barrier
+from rlzoo.rewards.streaming import increments
+from rlzoo.rollouts.ages import at_version
+from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.generate import RolloutGenerator, gather_parts
+from rlzoo.rollouts.saved import restore_rollouts, rollouts_state
+from rlzoo.rollouts.shared_engine import SharedEngine
+from rlzoo.rollouts.workers import GroupWorker, Report, StepWorker, Worker
+from rlzoo.types import Prompt, Rollouts, join_rollouts
+
+AHEAD = "ahead"  # stream of the costs of a step that started early, until it trains
+
+
+@dataclass(eq=False)
+class QueuedStep:
+    """A rollout step with the groups that it has so far. Only its worker differs between ranks."""
+
+    rollout_step: int
+    prompts: list[Prompt]  # P
+    budgets: list[int]  # [P] responses to generate, which may be 0
+    finished: list[Rollouts] = field(default_factory=list)  # whole groups; one item once complete
+    unparsed_references: list[str] = field(default_factory=list)  # of these
+    is_complete: bool = False
+    stream: str = AHEAD  # under which the ledger has its responses
+    counted: tuple[int, int] = (0, 0)  # responses and tokens in the ledger, until it is complete
+    kept_tokens: int = 0  # of the groups that were finished before its worker started
+    worker: Worker | None = None
+
+    @property
+    def finished_tokens(self) -> int:
+        return sum(int(part.lengths.sum()) for part in self.finished)
+
+    def missing_budgets(self) -> list[int]:
+        """[P] the budgets, with 0 for the groups that are finished."""
+        done = {part.prompts[i].id for part in self.finished for i in part.group_ids.tolist()}
+        pairs = zip(self.prompts, self.budgets, strict=True)
+        return [0 if prompt.id in done else budget for prompt, budget in pairs]
+
+    def merged(self) -> Rollouts:
+        """The finished groups in the order of the prompts, whichever ended first."""
+        first, *others = self.finished
+        if not others and first.token_ages is None:
+            return first
+        version = max(part.policy_version for part in self.finished)
+        parts = [at_version(part, version) for part in self.finished]
+        ids = [part.prompts[i].id for part in parts for i in part.group_ids.tolist()]
+        present = set(ids)
+        prompts = [prompt for prompt in self.prompts if prompt.id in present]
+        position = {prompt.id: i for i, prompt in enumerate(prompts)}
+        group_ids = torch.tensor([position[prompt_id] for prompt_id in ids], dtype=torch.long)
+        order = group_ids.argsort(stable=True).tolist()
+        return join_rollouts(parts, prompts, group_ids).at(order)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "rollout_step": self.rollout_step,
+            "prompt_ids": [prompt.id for prompt in self.prompts],
+            "budgets": [*self.budgets],
+            "finished": rollouts_state(self.merged()) if self.finished else None,
+            "unparsed_references": [*self.unparsed_references],
+            "is_complete": self.is_complete,
+            "counted": [*self.counted],
+        }
+
+
+def restore_step(state: dict[str, Any], data: RolloutDataModule) -> QueuedStep:
+    """The inverse of `QueuedStep.state_dict`."""
+    if state["prompt_ids"] is None:  # released versions have saved the position alone
+        prompts = data.allocation_prompts()[: data.next_prompt]
+        data.step_queued()
+    else:
+        by_id = find_prompts(data.train_prompts, state["prompt_ids"])
+        prompts = [by_id[prompt_id] for prompt_id in state["prompt_ids"]]
+    finished = [] if state["finished"] is None else [restore_rollouts(state["finished"], prompts)]
+    responses, tokens = state["counted"]
+    return QueuedStep(
+        state["rollout_step"],
+        prompts,
+        [*state["budgets"]],
+        finished,
+        [*state["unparsed_references"]],
+        state["is_complete"],
+        counted=(responses, tokens),
+    )
+
+
+class RolloutQueue:
+    """Generates the steps that are added, and hands them out in their order.
+
+    Args:
+        max_staleness: steps after the next one that share the engine with it.
+
+    Attributes:
+        steps: the oldest first.
+    """
+
+    def __init__(self, generator: RolloutGenerator, max_staleness: int = 0) -> None:
+        self.generator = generator
+        self.ledger = generator.ledger
+        self.max_staleness = max_staleness
+        self.steps: list[QueuedStep] = []
+
+    @cached_property
+    def shared(self) -> SharedEngine:
+        generator = self.generator
+        return SharedEngine(generator.engine, generator.params, self.ledger.engine_clock)
+
+    @property
+    def workers(self) -> list[Worker]:
+        return [step.worker for step in self.steps if step.worker is not None]
+
+    # --- generating -------------------------------------------------------------------------
+
+    def start(self, step: QueuedStep, is_due: bool, with_pilots: Collection[str] = ()) -> None:
+        """Starts the groups of a step that are not finished, with the engine's present weights.
+
+        Args:
+            is_due: whether the run waits for this step.
+            with_pilots: see `GroupWorker`.
+        """
+        generator = self.generator
+        is_shared = self.max_staleness > 0
+        self._discard_unfinished(step)
+        budgets = step.missing_budgets()
+        request = generator.request(
+            step.prompts, budgets, "train", step.rollout_step, whole_groups=is_shared
+        )
+        step.stream = "train" if is_due and not is_shared else AHEAD
+        request = request._replace(stream=step.stream)
+        if is_shared:
+            step.worker = GroupWorker(generator, request, self.shared, with_pilots)
+        else:
+            step.worker = StepWorker(generator, request, in_thread=not is_due)
+
+    def _discard_unfinished(self, step: QueuedStep) -> None:
+        """Counts what an earlier worker has generated for the groups that it did not finish."""
+        responses, tokens = step.counted
+        step.kept_tokens = step.finished_tokens
+        self._count_discarded(tokens - step.kept_tokens)
+        self._recount(step, responses, step.kept_tokens)
+
+    def wait(self, steps: Sequence[QueuedStep], gives_up: Callable[[], bool] = bool) -> None:
+        """Returns when some steps are complete; collective. The other steps go on meanwhile.
+
+        Args:
+            gives_up: whether to stop waiting for steps that share the engine.
+        """
+        workers = [step.worker for step in steps if step.worker is not None]
+        if self.max_staleness:
+            self._serve([worker for worker in workers if isinstance(worker, GroupWorker)], gives_up)
+        elif any(worker.request.stream == AHEAD for worker in workers):
+            with self.ledger.phase(f"waiting/{AHEAD}"):
+                raise_errors(workers)
+        self.exchange()
+
+    def _serve(self, workers: Sequence[GroupWorker], gives_up: Callable[[], bool]) -> None:
+        """Lets the engine generate until these workers have ended, on all ranks."""
+        total = sum(len(request.seeds) for x in workers for request in x.request.requests)
+        bar = self.generator.bars.phase("sampling", total, "responses")
+        with self.ledger.phase("sampling/train"), bar as advance:
+            show = increments(advance)
+            barrier = Barrier()
+
+            def have_ended() -> bool:
+                show(sum(worker.num_ended for worker in workers))
+                ended = [worker for worker in workers if worker.future.done()]
+                if any(worker.future.exception() for worker in ended):
+                    return True
+                return (len(ended) == len(workers) or gives_up()) and barrier.is_passed()
+
+            self.shared.serve(have_ended)
+            raise_errors([worker for worker in workers if worker.future.done()])
+            barrier.wait()
+
+    # --- between the ranks ------------------------------------------------------------------
+
+    def exchange(self) -> None:
+        """Gives all ranks the groups that have finished, and counts their cost; collective.
+
+        Raises:
+            ServerError: see `gather_parts`.
+        """
+        steps = [step for step in self.steps if step.worker is not None]
+        if not steps:
+            return
+        with self.ledger.phase(f"gathering/{steps[0].stream}"):
+            reports = [worker.report() for worker in self.workers]
+            error = next((x for x in reports if isinstance(x, ServerError)), None)
+            try:
+                by_rank: list[Any] = gather_parts(error or reports)
+            except ServerError:
+                self.close()
+                raise
+        for step, step_reports in zip(steps, zip(*by_rank, strict=True), strict=True):
+            self._receive(step, step_reports)
+
+    def _receive(self, step: QueuedStep, reports: Sequence[Report]) -> None:
+        """Adds what the workers of all ranks have reported for a step."""
+        assert step.worker is not None
+        parts = [part for report in reports for part in report.parts]
+        step.finished += step.worker.merge([rollouts for rollouts, _ in parts])
+        step.unparsed_references += [i for _, ids in parts for i in ids]
+        if rereads := sum(report.num_reread_tokens for report in reports):
+            self.ledger.counts["reread_tokens"] += rereads
+        tokens = step.kept_tokens + sum(report.num_tokens for report in reports)
+        if not all(report.is_done for report in reports):
+            self._recount(step, sum(map(len, step.finished)), tokens)
+            return
+        step.worker = None
+        step.finished = [step.merged()]
+        step.is_complete = True
+        self._recount(step, 0, 0)
+        self._count_discarded(tokens - step.finished_tokens)  # such as those after a stop string
+        self.generator.record(step.finished[0], step.stream, step.unparsed_references)
+
+    def _recount(self, step: QueuedStep, responses: int, tokens: int) -> None:
+        """Replaces what the ledger has of a step that is not complete."""
+        if step.counted != (responses, tokens):
+            self.ledger.counts[f"responses/{AHEAD}"] += responses - step.counted[0]
+            self.ledger.counts[f"tokens/{AHEAD}"] += tokens - step.counted[1]
+            step.counted = (responses, tokens)
+
+    def _count_discarded(self, tokens: int) -> None:
+        if tokens > 0:
+            self.ledger.counts["tokens/discarded"] += tokens
+
+    # --- for the training loop --------------------------------------------------------------
+
+    @contextmanager
+    def oldest(self) -> Iterator[tuple[list[Prompt], Rollouts]]:
+        """The prompts and rollouts of the step that trains next, once it is complete; collective.
+        After an error in the block the step stays in the queue, to be generated again."""
+        step = self.steps[0]
+        self.wait([step])
+        (rollouts,) = step.finished
+        step.finished = []
+        step.is_complete = False
+        if step.stream == AHEAD:
+            self.ledger.move_responses(AHEAD, "train", rollouts.lengths.tolist())
+        if rollouts.token_ages is None:
+            rollouts = replace(rollouts, lag=self.ledger.updates - rollouts.policy_version)
+        else:
+            rollouts = at_version(rollouts, self.ledger.updates)
+        yield step.prompts, rollouts
+        del self.steps[0]
+
+    def collect(self) -> None:
+        """Takes what is finished after an update. A step that has the engine to itself ends first;
+        collective."""
+        if self.max_staleness:
+            self.exchange()
+        else:
+            self.wait(self.steps)
+
+    def pause(self) -> None:
+        """Frees the engines of all ranks for a weight sync or other responses; collective."""
+        if self.max_staleness:
+            self.shared.pause()
+        self.collect()
+
+    def stop(self) -> None:
+        """Gives up this rank's episodes that have not ended, since the run ends."""
+        for worker in self.workers:
+            worker.stop()
+        if self.max_staleness:
+            self.shared.pause()
+            self.shared.drop_calls()
+
+    def close(self) -> None:
+        """Ends all threads. The steps keep the groups that the ranks have exchanged."""
+        for worker in self.workers:
+            worker.stop()
+        if self.max_staleness:
+            self.shared.close()
+        for step in self.steps:
+            step.worker = None
+
+    def state_dict(self) -> list[dict[str, Any]]:
+        return [step.state_dict() for step in self.steps]
+
+    def load_state_dict(self, state: list[dict[str, Any]], data: RolloutDataModule) -> None:
+        """Restores the steps of a checkpoint, after the data's position."""
+        self.steps = [restore_step(step, data) for step in state]
+
+
+def raise_errors(workers: Sequence[Worker]) -> None:
+    """Waits for some workers, and raises the first error of one."""
+    for worker in workers:
+        worker.future.result()

@@ -1,0 +1,232 @@
+"""Workers generate and score this rank's part of a rollout step, without the other ranks."""
+
+from collections import deque
+from collections.abc import Collection, Sequence
+from concurrent.futures import Future, wait
+from contextlib import ExitStack
+from dataclasses import replace
+from queue import SimpleQueue
+from typing import NamedTuple, Protocol
+
+from rlzoo.data.environment import Conversation, Episodes
+from rlzoo.engines.base import Response, ServerError
+from rlzoo.ranks import world
+from rlzoo.rewards.threads import in_background
+from rlzoo.rollouts.generate import Part, RolloutGenerator, SamplingRequest, merge_ranks
+from rlzoo.rollouts.groups import score_rank_groups
+from rlzoo.rollouts.shared_engine import EngineClient, SharedEngine
+from rlzoo.types import Rollouts
+
+CHECK_SECONDS = 0.1  # between two looks at the time limits of episodes
+
+
+class Report(NamedTuple):
+    """What a worker has done."""
+
+    parts: list[Part]  # that it has finished since its last report
+    is_done: bool
+    num_tokens: int  # that it has generated in all, also for responses that have not ended
+    num_reread_tokens: int = 0  # since its last report
+
+
+class Worker(Protocol):
+    request: SamplingRequest
+
+    @property
+    def future(self) -> Future[object]:
+        """Done when the worker has ended; it holds its error."""
+
+    def report(self) -> Report | ServerError: ...
+
+    def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
+        """Whole groups with their prompts, from the parts that all ranks have reported."""
+
+    def stop(self) -> None:
+        """Gives up the episodes that have not ended, if the worker can."""
+
+
+class StepWorker:
+    """Has the engine to itself, whose weights must not change, and reports all responses at once.
+    The responses do not depend on timing.
+
+    Args:
+        in_thread: False generates at once, in the calling thread.
+    """
+
+    def __init__(
+        self, generator: RolloutGenerator, request: SamplingRequest, in_thread: bool
+    ) -> None:
+        self.request = request
+        self.future: Future[object] = Future()
+        self.part: Part | ServerError | None = None
+
+        def run() -> None:
+            self.part = generator.sample(request, concurrently=in_thread)
+
+        if in_thread:
+            self.future = in_background(run, "rlzoo-ahead")
+        else:
+            run()
+            self.future.set_result(None)
+
+    def report(self) -> Report | ServerError:
+        assert self.part is not None, "wait for the future"
+        if isinstance(self.part, ServerError):
+            return self.part
+        return Report([self.part], True, int(self.part[0].lengths.sum()))
+
+    def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
+        return [merge_ranks(self.request, parts)]
+
+    def stop(self) -> None:
+        """Lets the step end, so that a checkpoint holds all of it and resumes exactly."""
+
+
+class Stopped(Exception):
+    """Ends the thread of a worker whose episodes are given up."""
+
+
+class Ended(NamedTuple):
+    """A response that waits for its reward."""
+
+    response: Response
+    conversation: Conversation | None
+
+
+class GroupWorker:
+    """Shares the engine with other rollout steps, and scores each group when it has ended.
+
+    One thread passes calls and responses between episodes and engine. A second one calls the
+    reward, with all groups that have ended since its last call.
+
+    Args:
+        request: whose slices are whole groups.
+        with_pilots: the ids of the prompts whose groups are not complete without their pilots.
+
+    Attributes:
+        num_ended: responses so far, for a progress bar.
+    """
+
+    def __init__(
+        self,
+        generator: RolloutGenerator,
+        request: SamplingRequest,
+        shared: SharedEngine,
+        with_pilots: Collection[str] = (),
+    ) -> None:
+        self.generator = generator
+        self.request = request
+        self.with_pilots = with_pilots
+        self.num_ended = 0
+        self.client = EngineClient(shared, request.rollout_step, request.version)
+        self.indices = [slice_.prompt for slice_ in request.slices[world()[0]]]  # of the prompts
+        self.groups: list[dict[int, Ended]] = [{} for _ in self.indices]
+        self.ended_groups: SimpleQueue[int | None] = SimpleQueue()  # None: no more will come
+        self.parts: deque[Part] = deque()
+        self.is_stopped = False
+        self.num_reported_rereads = 0
+        self.episodes: Episodes | None = None
+        self.stack = ExitStack()
+        generator.check_reward()
+        if generator.environment is not None:  # in this thread, so that older steps come first
+            prompts = [request.prompts[i] for i in self.indices]
+            arguments = (prompts, request.requests, request.params, self._add)
+            episodes = generator.environment.begin(*arguments, notify=self.client.news.set)
+            self.episodes = self.stack.enter_context(episodes)
+        self.future: Future[object] = in_background(self._run, "rlzoo-step")
+        self.future.add_done_callback(lambda _: shared.notify())
+
+    # The main thread
+
+    def report(self) -> Report | ServerError:
+        client = self.client
+        is_done = self.future.done() and self.future.exception() is None and not self.is_stopped
+        parts = [self.parts.popleft() for _ in range(len(self.parts))]
+        rereads = client.num_reread_tokens - self.num_reported_rereads
+        self.num_reported_rereads += rereads
+        return client.shared.server_error or Report(parts, is_done, client.num_tokens, rereads)
+
+    def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
+        return [replace(part, prompts=self.request.prompts) for part in parts]
+
+    def stop(self) -> None:
+        if not self.future.done():
+            self.is_stopped = True
+            self.client.news.set()
+            wait([self.future])
+
+    # The thread of the step
+
+    def _run(self) -> None:
+        scoring = in_background(self._score_all, "rlzoo-step-reward")
+        scoring.add_done_callback(lambda _: self.client.news.set())
+        try:
+            with self.stack:
+                self._pass_messages(scoring)
+                scoring.result()
+        except Stopped:
+            pass
+        finally:
+            self.ended_groups.put(None)
+
+    def _pass_messages(self, scoring: Future[None]) -> None:
+        client = self.client
+        episodes = self.episodes
+        client.submit(self.request.requests if episodes is None else episodes.requests)
+        add = self._add if episodes is None else episodes.add
+        while not scoring.done():
+            if self.is_stopped:
+                raise Stopped
+            for request, index, response in client.responses():
+                add(request, index, response)
+            if episodes is not None:
+                client.submit(episodes.take("no"))
+            client.news.wait(CHECK_SECONDS)
+            client.news.clear()
+
+    def _add(
+        self, group: int, index: int, response: Response, conversation: Conversation | None = None
+    ) -> None:
+        self.num_ended += 1
+        self.groups[group][index] = Ended(response, conversation)
+        if len(self.groups[group]) == len(self.request.requests[group].seeds):
+            self.ended_groups.put(group)
+
+    # The thread of the reward
+
+    def _score_all(self) -> None:
+        if not self.groups:  # a step without responses has rollouts too
+            self.parts.append(self._score([]))
+        remaining = len(self.groups)
+        while remaining:
+            ended = [self.ended_groups.get()]
+            ended += [self.ended_groups.get() for _ in range(self.ended_groups.qsize())]
+            groups = sorted(group for group in ended if group is not None)
+            if self.is_stopped or len(groups) < len(ended):
+                return
+            self.parts.append(self._score(groups))
+            remaining -= len(groups)
+
+    def _score(self, groups: Sequence[int]) -> Part:
+        generator = self.generator
+        request = self.request
+        keys = [(group, k) for group in groups for k in range(len(self.groups[group]))]
+        ended = [self.groups[group].pop(k) for group, k in keys]
+        indices = [self.indices[group] for group, _ in keys]
+        prompts = [request.prompts[i] for i in indices]
+        with generator.scorer(prompts, request.params, request.version, request.stream) as scorer:
+            for row, (response, conversation) in enumerate(ended):
+                scorer.add(row, response.token_ids, response.truncated, conversation)
+            scores = scorer.scores()
+        responses = [each.response for each in ended]
+        table = scorer.table
+        step = request.rollout_step
+        rollouts = generator.scored_rollouts(indices, responses, table, scores, step, seconds=0.0)
+        if self.episodes is not None:
+            self.episodes.record(rollouts, keys)
+        unparsed_references = [*table.unparsed_references]
+        if generator.reward.grouped:
+            rollouts.prompts = request.prompts
+            unparsed_references += score_rank_groups(generator.reward, rollouts, self.with_pilots)
+            rollouts.prompts = []  # every rank has them
+        return rollouts, unparsed_references
