@@ -94,10 +94,10 @@ class CountingEngine(VLLMEngine):
         with mock.patch.object(scheduler, "schedule", counted):
             super().sample_responses(*arguments)
 
-    def _enqueue(self, requests: Sequence[Request], params: SamplingParams, start: int = 0) -> Any:
+    def _enqueue(self, requests: Sequence[Request], *arguments: Any) -> Any:
         if not self.has_priorities:
             requests = [request._replace(priority=0) for request in requests]
-        return super()._enqueue(requests, params, start)
+        return super()._enqueue(requests, *arguments)
 
 
 def play(engine: VLLMEngine, tokenizer: PreTrainedTokenizerBase, args: argparse.Namespace) -> int:

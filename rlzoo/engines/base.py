@@ -51,7 +51,7 @@ class Request(NamedTuple):
 class Response(NamedTuple):
     token_ids: Tensor  # [L] int64, with the end-of-sequence token if one was sampled
     logprobs: Tensor  # [L] float32 nats, of the sampled tokens after temperature
-    truncated: bool  # ended by the token limit
+    truncated: bool  # ended by the token limit, or by an interruption (see `FollowUps`)
     near_ties: int  # tokens that rounding may have decided
     per_token: Mapping[str, Tensor] = {}  # name of a further field of `Rollouts` -> [L]
 
@@ -126,10 +126,15 @@ class ServerError(UserError, RuntimeError):
 
 
 class FollowUps(Protocol):
-    """Requests that depend on earlier responses: the next turns of conversations.
+    """Requests that come while an engine generates, such as the next turns of conversations.
 
     Attributes:
         is_open: whether a conversation has not ended, so that further requests may come.
+        is_interrupted: optional, and read by the function of this name about once a decoding step.
+            Once true, it stays true for the call of `generate`. The engine then reports each
+            running response that has a token as truncated, drops the others, and returns with
+            nothing left running. An engine that ignores it finishes its responses instead.
+            Follow-ups with this attribute may be taken at any time, not only at repeatable ones.
     """
 
     @property
@@ -145,6 +150,15 @@ class FollowUps(Protocol):
             wait_for: "any" returns no empty list while a response is being answered. "all" returns
                 when none is being answered, in an order that does not depend on timing.
         """
+
+
+def is_interruptible(follow_ups: FollowUps | None) -> bool:
+    """Whether the caller may interrupt the call of `generate` that has these follow-ups."""
+    return hasattr(follow_ups, "is_interrupted")
+
+
+def is_interrupted(follow_ups: FollowUps | None) -> bool:
+    return bool(getattr(follow_ups, "is_interrupted", False))
 
 
 class Engine(Protocol):
@@ -171,7 +185,8 @@ class Engine(Protocol):
         Args:
             on_response: called once for each response as it finishes, in the calling thread. The
                 engine waits for it.
-            follow_ups: further requests, which the engine takes while it generates.
+            follow_ups: further requests, which the engine takes while it generates. If they
+                interrupt it, the lists lack the responses that have no token yet.
 
         Raises:
             RuntimeError: the engine's weights are not `expected_version`.
@@ -213,12 +228,18 @@ class Responses:
         self.on_response = on_response or (lambda request, index, response: None)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        self.finished[request][index] = response
+        if request < len(self.sizes):  # else it is of a follow-up, which `generate` does not return
+            self.finished[request][index] = response
         self.on_response(request, index, response)
 
     def groups(self) -> list[list[Response]]:
         """The result of `generate`, without follow-ups; a KeyError if a response is missing."""
         return [[self.finished[i][k] for k in range(size)] for i, size in enumerate(self.sizes)]
+
+    def incomplete_groups(self) -> list[list[Response]]:
+        """The result of an interrupted `generate`."""
+        groups = [self.finished[i] for i in range(len(self.sizes))]
+        return [[group[k] for k in sorted(group)] for group in groups]
 
 
 def longest_first(requests: Sequence[Request]) -> list[tuple[int, int]]:
@@ -261,7 +282,7 @@ class BaseEngine:
         # An engine that does not support follow-ups has no such parameter.
         further = () if follow_ups is None else (follow_ups,)
         self.sample_responses(requests, params, responses.add, *further)
-        return responses.groups()
+        return responses.incomplete_groups() if is_interrupted(follow_ups) else responses.groups()
 
     def sample_responses(
         self,

@@ -31,6 +31,8 @@ from rlzoo.engines.base import (
     Response,
     SamplingParams,
     checked_weights,
+    is_interrupted,
+    is_interruptible,
     longest_first,
     stop_strings_of,
     truncate_logits,
@@ -66,6 +68,9 @@ log = logging.getLogger(__name__)
 
 REFILL_SHARE = 1 / 8  # share of finished rows at which new responses take their place
 REPLY_SHARE = 1 / 4  # the same if only conversations go on, whose replies need a forward pass
+# Decoding steps between two looks for follow-ups that may be taken at any time. New rows cost a
+# forward pass and a copy of the cache, about as much as two steps.
+POLL_STEPS = 8
 MAX_LOGITS = 2**26  # float32 values computed at once (256 MiB)
 MAX_SAMPLED_LOGITS = {"cpu": 2**22}  # of these, sampled from at once: several passes fit a cache
 NEAR_TIE = 1e-5  # probability within which rounding may decide a token
@@ -143,6 +148,11 @@ class Rows:
         self.num_active -= len(finished)
         return self._responses(rows[finished], ~stopped[finished]) if len(finished) else []
 
+    def unfinished(self) -> list[tuple[PendingResponse, Response]]:
+        """The responses of the active rows so far, as truncated ones."""
+        rows = self.active_rows()
+        return self._responses(rows, self.active[rows]) if len(rows) else []
+
     def stops(self, rows: Tensor, token: Tensor) -> Tensor:
         """[A] bool: whether the last token of the rows ends the response."""
         is_end_token = torch.isin(token, self.stop_ids)
@@ -210,13 +220,13 @@ class Backlog:
         self.most_unfinished = len(self.unfinished)
         return deque(self.unfinished)
 
-    def take_follow_ups(self) -> list[PendingResponse]:
-        """Waits for the next turn of every conversation whose answer has finished."""
+    def take_follow_ups(self, wait_for: Literal["no", "all"]) -> list[PendingResponse]:
+        """The responses of the requests that have come; see `FollowUps.take`."""
         if self.follow_ups is None:
             return []
         first_new = len(self.requests)
         self.is_in_callback = True
-        self.requests += self.follow_ups.take("all")
+        self.requests += self.follow_ups.take(wait_for)
         self.is_in_callback = False
         new = pending_responses(self.requests, self.params, first_new)
         self.unfinished |= dict.fromkeys(new)
@@ -418,17 +428,25 @@ class TransformersEngine(BaseEngine):
         self, backlog: Backlog, params: SamplingParams
     ) -> Iterator[tuple[PendingResponse, Response]]:
         """Every response, as it finishes. Follow-ups join the rows at times that do not depend on
-        how long their tools took, so that a run can be repeated exactly."""
+        how long their tools took, so that a run can be repeated exactly. Those that may interrupt
+        the engine depend on timing anyway, and also join whenever rows are free."""
         queue = backlog.restart()
         rows = Rows(params.max_response_tokens, self.stop_ids)
         reduction = max(1, self.initial_max_rows // self.max_rows)
         prompts = PromptCache(backlog.requests, self._new_decoder, reduction)
         decoder = self._new_decoder()
-        while True:
+        polls = is_interruptible(backlog.follow_ups)
+        num_steps = 0
+        while not is_interrupted(backlog.follow_ups):
             refill_share = REFILL_SHARE if queue or backlog.follow_ups is None else REPLY_SHARE
-            if rows.num_active <= (1 - refill_share) * len(rows.active):
+            is_refill = rows.num_active <= (1 - refill_share) * len(rows.active)
+            is_poll = polls and num_steps % POLL_STEPS == 0 and rows.num_active < self.max_rows
+            turns = []
+            if is_refill or is_poll:
+                turns = backlog.take_follow_ups("all" if is_refill else "no")
+            if is_refill or turns:
                 resumed: dict[int, PendingResponse] = {}  # row of the last answer -> the next one
-                if turns := backlog.take_follow_ups():
+                if turns:
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
                     for response in turns:
                         row = row_of.get(backlog.requests[response.request].continues or (-1, -1))
@@ -455,6 +473,8 @@ class TransformersEngine(BaseEngine):
                 hidden = decoder.step(rows.last_tokens, rows.active)
                 active = rows.active_rows()
                 yield from self._sample(hidden[active], active, rows, params)
+                num_steps += 1
+        yield from rows.unfinished()
 
     def _sample(
         self, hidden: Tensor, indices: Tensor, rows: Rows, params: SamplingParams

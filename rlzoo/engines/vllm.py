@@ -24,6 +24,8 @@ from rlzoo.engines.base import (
     Request,
     Response,
     SamplingParams,
+    is_interrupted,
+    is_interruptible,
     longest_first,
     stop_strings_of,
 )
@@ -340,19 +342,24 @@ class VLLMEngine(VLLMBase):
         requests, own_slice = gather_requests(requests, self.tensor_parallel)
         count = len(requests)
         engine = self._llm.llm_engine
-        running = self._enqueue(requests, params)
+        streams_all = is_interruptible(follow_ups)  # an aborted request has no last output
+        running = self._enqueue(requests, params, streams_all)
         needs_room = follow_ups is not None and "watermark" not in self.options
         with self._serving(), room_for_prefixes(self._llm) if needs_room else nullcontext():
-            while True:
+            while not is_interrupted(follow_ups):
                 if follow_ups is not None:
                     new = follow_ups.take("no" if engine.has_unfinished_requests() else "any")
-                    running |= self._enqueue(new, params, count)
+                    running |= self._enqueue(new, params, streams_all, count)
                     count += len(new)
                 if not engine.has_unfinished_requests():
                     return
                 for i, k, response in self._step(running):
                     if i >= own_slice.start and (i < own_slice.stop or follow_ups is not None):
                         add(i - own_slice.start, k, response)
+            engine.abort_request(list(running))
+        for i, k, stream in running.values():
+            if stream.token_ids:
+                add(i, k, make_response("length", stream.token_ids, stream.logprobs))
 
     def _step(self, running: dict[str, RunningResponse]) -> list[tuple[int, int, Response]]:
         """Runs one step of vLLM, and aborts the requests that have reached a stop string.
@@ -381,10 +388,14 @@ class VLLMEngine(VLLMBase):
         return finished
 
     def _enqueue(
-        self, requests: Sequence[Request], params: SamplingParams, start: int = 0
+        self, requests: Sequence[Request], params: SamplingParams, streams_all: bool, start: int = 0
     ) -> dict[str, RunningResponse]:
         """Gives vLLM requests, whose indices begin at `start`. Their responses, by the ids that
-        its outputs have."""
+        its outputs have.
+
+        Args:
+            streams_all: whether requests without stop strings have an output in each step too.
+        """
         import vllm
         from vllm.sampling_params import RequestOutputKind
 
@@ -394,7 +405,8 @@ class VLLMEngine(VLLMBase):
         for i, k in longest_first(requests):
             request = requests[i]
             stop = stop_strings_of(request, params)  # searched in the new tokens of each step
-            kind = RequestOutputKind.FINAL_ONLY if stop is None else RequestOutputKind.DELTA
+            streams = streams_all or stop is not None
+            kind = RequestOutputKind.DELTA if streams else RequestOutputKind.FINAL_ONLY
             limit = {"max_tokens": request.max_tokens or params.max_response_tokens}
             sampling = vllm.SamplingParams(
                 **shared | limit, seed=request.seeds[k], output_kind=kind

@@ -115,10 +115,11 @@ class Replicas:
         path: str,
         bodies: Sequence[dict[str, Any]],
         concurrency: int,
-        on_result: Callable[[int, Any], None] = lambda index, result: None,
+        on_result: Callable[[int, Any], None] | None = None,
         take_more: Callable[[], Sequence[dict[str, Any]] | None] = lambda: None,
         read: Callable[[int, Any], Any] = lambda index, answer: answer,
         receiver: Callable[[int], Receive] = lambda index: receive_text,
+        is_interrupted: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
         """The results of requests, in order. A replica that becomes free takes the waiting request
         whose body has the lowest "priority", and of equal ones the earliest.
@@ -126,22 +127,27 @@ class Replicas:
         Args:
             concurrency: requests that a replica has from this rank at once.
             on_result: called once with each request's index and result, in the calling thread.
+                The results are then not kept, and the list is empty.
             take_more: called again and again for further requests, until it returns None.
             read: the result of a request by its index and answer. An error that it raises means
                 that the answer is unusable: the request is repeated.
             receiver: by the index of a request, the function that reads its answer with the status
                 200. If that returns before the answer has ended, the connection is closed.
+            is_interrupted: asked when `take_more` has returned None. If so, all connections are
+                closed, and the unfinished requests get no result.
 
         Raises:
             ServerError: no replica finishes a request.
         """
         results: dict[int, Any] = {}
+        report = on_result or results.__setitem__
 
         async def post(call_here: CallHere) -> None:
             loop = asyncio.get_running_loop()
             more = asyncio.Queue[Any]()
             free = asyncio.Queue[str]()
             waiting: list[tuple[int, int, dict[str, Any]]] = []  # heap of priority, index and body
+            unfinished = set[asyncio.Task[None]]()
             count = 0
             new = bodies
             for address in [a for _ in range(concurrency) for a in self.alive]:  # alternate
@@ -152,19 +158,24 @@ class Replicas:
                     pass  # it has failed since
                 _, index, body = heapq.heappop(waiting)
                 request = (index, path, body, partial(read, index), receiver(index))
-                results[index] = await self.ask(session, address, *request)
+                result = await self.ask(session, address, *request)
                 free.put_nowait(address)
-                call_here(lambda: on_result(index, results[index]))
+                call_here(partial(report, index, result))
 
             async with self.session() as session, asyncio.TaskGroup() as tasks:
                 while new is not None:
                     for body in new:
                         heapq.heappush(waiting, (body.get("priority", 0), count, body))
-                        tasks.create_task(finish_one())
+                        task = tasks.create_task(finish_one())
+                        unfinished.add(task)
+                        task.add_done_callback(unfinished.discard)
                         count += 1
                     await asyncio.sleep(POLL_SECONDS)
                     call_here(lambda: loop.call_soon_threadsafe(more.put_nowait, take_more()))
                     new = await more.get()
+                if is_interrupted():
+                    for task in unfinished:
+                        task.cancel()
 
         if not self.alive:
             raise self.failure()

@@ -2,7 +2,8 @@
 while the policy trains (`pipeline=one_step`).
 
 Both processes use the same weights in shared memory; the trainer's process writes them between two
-calls of `generate`. Requests and responses go through a pipe.
+calls of `generate`. Requests and responses go through a pipe, an interruption through shared
+memory.
 """
 
 import atexit
@@ -12,6 +13,7 @@ import operator
 import signal
 import traceback
 from collections.abc import Callable, Sequence
+from ctypes import c_bool
 from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, Literal
@@ -21,7 +23,15 @@ from torch import Tensor
 from transformers import PreTrainedModel
 from transformers.utils.logging import disable_progress_bar
 
-from rlzoo.engines.base import FollowUps, OnResponse, Request, Response, SamplingParams
+from rlzoo.engines.base import (
+    FollowUps,
+    OnResponse,
+    Request,
+    Response,
+    SamplingParams,
+    is_interrupted,
+    is_interruptible,
+)
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.introspection import checked
@@ -31,6 +41,7 @@ from rlzoo.values import AtLeast1, Precision, Threads
 
 CHECKSUM = "checksum"  # a message that asks for the checksum of the weights
 EXIT_SECONDS = 10.0  # until the process is killed
+POLL_SECONDS = 0.005  # between two looks for an interruption
 
 
 @checked
@@ -58,11 +69,13 @@ class EngineProcess(TransformersEngine):
             weight.share_memory_()
         context = multiprocessing.get_context("spawn")
         self._connection, self._other_end = context.Pipe()
+        self._interruption = context.RawValue(c_bool)
         make_engine = partial(TransformersEngine, *arguments)
         self._process = context.Process(
             target=run_engine,
             args=(
                 self._other_end,
+                self._interruption,
                 [w.data for w in self.weights.values()],
                 make_engine,
                 num_threads,
@@ -89,9 +102,12 @@ class EngineProcess(TransformersEngine):
         follow_ups: FollowUps | None = None,
     ) -> None:
         self._generating = True
-        self._connection.send((list(requests), params, self.version, follow_ups is not None))
+        self._interruption.value = is_interrupted(follow_ups)
+        remote_class = InterruptibleFollowUps if is_interruptible(follow_ups) else RemoteFollowUps
+        call = (list(requests), params, self.version, None if follow_ups is None else remote_class)
+        self._connection.send(call)
         token_bytes = SharedTokenBytes()
-        while (message := self._receive()) is not None:
+        while (message := self._receive_or_interrupt(follow_ups)) is not None:
             if isinstance(message, str):
                 assert follow_ups is not None
                 new = follow_ups.take(message)  # type: ignore[arg-type]
@@ -105,6 +121,14 @@ class EngineProcess(TransformersEngine):
         """Of the weights that the other process uses."""
         self._connection.send(CHECKSUM)
         return int(self._receive())
+
+    def _receive_or_interrupt(self, follow_ups: FollowUps | None) -> Any:
+        """`_receive`; meanwhile it passes on an interruption by the follow-ups."""
+        while is_interruptible(follow_ups):
+            self._interruption.value = is_interrupted(follow_ups)
+            if self._connection.poll(POLL_SECONDS):
+                break
+        return self._receive()
 
     def _receive(self) -> Any:
         """The next message of the process; raises the exception that it sends."""
@@ -156,8 +180,9 @@ class RemoteFollowUps:
 
     is_open = True
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, interruption: c_bool) -> None:
         self.connection = connection
+        self.interruption = interruption
         self.token_bytes = SharedTokenBytes()
 
     def take(self, wait_for: str) -> list[Request]:
@@ -165,8 +190,17 @@ class RemoteFollowUps:
         return [*map(self.token_bytes.restore, self.connection.recv())]
 
 
+class InterruptibleFollowUps(RemoteFollowUps):
+    """The same, if those of the trainer's process may interrupt the engine."""
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self.interruption.value
+
+
 def run_engine(
     connection: Connection,
+    interruption: c_bool,
     weights: Sequence[Tensor],
     make_engine: Callable[[], TransformersEngine],
     num_threads: int | None,
@@ -174,6 +208,7 @@ def run_engine(
     """The engine's process: answers requests until the pipe is closed.
 
     Args:
+        interruption: in shared memory; see `FollowUps.is_interrupted`.
         weights: in shared memory, in the order of `engine.weights`.
     """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
@@ -185,7 +220,7 @@ def run_engine(
     for weight, shared in zip(engine.weights.values(), weights, strict=True):
         weight.data = shared
     connection.send(None)
-    serve(connection, engine)
+    serve(connection, interruption, engine)
 
 
 def convert_tensors(response: Response, convert: Callable[[Any], Any]) -> Response:
@@ -197,7 +232,7 @@ def convert_tensors(response: Response, convert: Callable[[Any], Any]) -> Respon
     )
 
 
-def serve(connection: Connection, engine: TransformersEngine) -> None:
+def serve(connection: Connection, interruption: c_bool, engine: TransformersEngine) -> None:
     """Answers the messages of the trainer's process until the pipe is closed."""
 
     def send(request: int, index: int, response: Response) -> None:
@@ -211,8 +246,8 @@ def serve(connection: Connection, engine: TransformersEngine) -> None:
         if message == CHECKSUM:
             connection.send(engine.checksum())
             continue
-        requests, params, engine.version, has_follow_ups = message
-        follow_ups = RemoteFollowUps(connection) if has_follow_ups else None
+        requests, params, engine.version, remote_class = message
+        follow_ups = None if remote_class is None else remote_class(connection, interruption)
         try:
             engine.generate(requests, params, engine.version, send, follow_ups)
         except BrokenPipeError:

@@ -6,15 +6,21 @@ the weights of this run's last sync: it may have restarted, or serve another run
 
 Weights go through a private file in a folder that trainer and servers share, or from GPU to GPU by
 NCCL (weight_transfer.py).
+
+A call that may be interrupted streams its responses, and stops them by closing their connections.
+vLLM aborts them a moment later, which the next weight sync waits for.
 """
 
+import asyncio
+import itertools
 import json
 import logging
 import secrets
 import shlex
 import sys
+import time
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -39,6 +45,8 @@ from rlzoo.engines.base import (
     Response,
     SamplingParams,
     ServerError,
+    is_interrupted,
+    is_interruptible,
     longest_first,
     stop_strings_of,
 )
@@ -67,6 +75,10 @@ log = logging.getLogger(__name__)
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 FOR_TEXT = ("--tokens-only", "--skip-tokenizer-init", "--language-model-only")
 FOR_IMAGES = ("--enable-scale-out", "--limit-mm-per-prompt", json.dumps(IMAGES_ALONE))
+CHECK_SECONDS = 5.0  # between two checks of the replicas' weights in a call that may be interrupted
+ABORT_SECONDS = 60.0  # in which a replica must have aborted the requests of closed connections
+IDLE_SECONDS = 0.02  # between two looks at whether it has
+LOST_WEIGHTS = "it no longer has the weights of this run: it was restarted, or another run uses it"
 Addresses = Annotated[
     Sequence[Annotated[str, StringConstraints(min_length=1)]],
     MinLen(1),
@@ -114,6 +126,39 @@ def serve_command(
     ]
 
 
+@dataclass
+class PostedResponse:
+    """A response that the servers have been asked for."""
+
+    request: Request
+    index: int  # of the request
+    number: int  # among the responses of the request
+    stop: StopStrings | None
+    is_streamed: bool
+    stream: StreamedResponse | None = None  # of the last attempt
+    prompt_ids: list[int] | None = None  # which the server sends if the request asks for them
+
+    def receiver(self) -> Receive:
+        return partial(receive_stream, self) if self.is_streamed else receive_text
+
+    def read(self, answer: dict[str, Any]) -> Response:
+        self.prompt_ids = answer.get("prompt_token_ids")
+        return make_response(*read_tokens(answer))
+
+    def report(self, response: Response, add: OnResponse) -> None:
+        if self.request.images is not None:
+            vision("engines").check_server_tokens(self.request, self.prompt_ids or ())
+        add(self.index, self.number, response)
+
+    def so_far(self) -> Response | None:
+        """The tokens that have come before an interruption; None without any."""
+        stream = self.stream
+        if stream is None or not stream.token_ids:
+            return None
+        finish_reason = "stop" if stream.finish_reason == "stop" else "length"
+        return make_response(finish_reason, stream.token_ids, stream.logprobs)
+
+
 @checked
 class VLLMServerEngine(VLLMBase):
     """Generates responses with the replicas of a server.
@@ -147,6 +192,7 @@ class VLLMServerEngine(VLLMBase):
         self.transfer: str = transfer  # "auto" until the servers have answered
         self._has_checked = False
         self.weights_id = ""  # random, of the last weight sync; the replicas have it, too
+        self._has_aborted = False  # whether a call was interrupted since the last weight sync
 
     def _start_command(self) -> str:
         overrides = ("--hf-overrides", json.dumps(self.hf_overrides)) if self.hf_overrides else ()
@@ -262,10 +308,13 @@ class VLLMServerEngine(VLLMBase):
         }
         error: Exception | None = None
         self.weights_id = secrets.token_hex(16)
+        self._has_aborted = any(all_gather(self._has_aborted))  # and no rank generates any more
         if rank == 0:
             self.replicas.find_alive()
             send = self._send_by_nccl if self.transfer == "nccl" else self._send_by_folder
             try:
+                if self._has_aborted:
+                    self.replicas.call_all(self._wait_until_idle)
                 send(weights, version)
             except UserError as reason:
                 message = (
@@ -281,6 +330,7 @@ class VLLMServerEngine(VLLMBase):
         if error is not None:
             raise error
         self.version = version
+        self._has_aborted = False
 
     def _send_by_folder(self, weights: dict[str, Tensor], version: int) -> None:
         async def load(session: Any, address: str) -> None:
@@ -321,10 +371,26 @@ class VLLMServerEngine(VLLMBase):
         size = await self.replicas.request(session, f"{address}/get_world_size")
         return Replica(address, config["backend"] if config else None, size["world_size"])
 
+    async def _wait_until_idle(self, session: Any, address: str) -> None:
+        """Waits until a replica's cache is out of use twice in a row: a request whose connection
+        is closed may still be on its way to the scheduler."""
+        await self._reset_cache(session, address)
+        await asyncio.sleep(IDLE_SECONDS)
+        await self._reset_cache(session, address)
+
+    async def _reset_cache(self, session: Any, address: str) -> None:
+        """vLLM refuses this while any request runs, so it is repeated while some are aborted."""
+        url = f"{address}/reset_prefix_cache"
+        deadline = time.monotonic() + ABORT_SECONDS
+        while not (await self.replicas.request(session, url, {}))["success"]:
+            if not self._has_aborted or time.monotonic() > deadline:
+                raise RuntimeError(
+                    f"{address} kept prefixes of the old weights: its cache was in use."
+                )
+            await asyncio.sleep(IDLE_SECONDS)
+
     async def _clear_prefix_cache(self, session: Any, address: str) -> None:
-        answer = await self.replicas.request(session, f"{address}/reset_prefix_cache", {})
-        if not answer["success"]:
-            raise RuntimeError(f"{address} kept prefixes of the old weights: its cache was in use.")
+        await self._reset_cache(session, address)
         if self.reads_images:  # its workers have dropped their features; its scheduler must know
             url = f"{address}/reset_encoder_cache"
             await self.replicas.request(session, url, {}, receive=receive_nothing)
@@ -344,50 +410,47 @@ class VLLMServerEngine(VLLMBase):
         follow_ups: FollowUps | None = None,
     ) -> None:
         shared = self.sampling(params)
-        known: list[Request] = []
-        order: list[tuple[int, int]] = []  # (request, index in it) of each body
-        prompts: list[dict[str, Any]] = []  # what the bodies of each request have of its prompt
-
-        def make_body(i: int, k: int) -> dict[str, Any]:
-            request = known[i]
-            limit = request.max_tokens or params.max_response_tokens
-            sampling = shared | {"seed": request.seeds[k], "max_tokens": limit}
-            body = prompts[i] | {"sampling_params": sampling, "priority": request.priority}
-            return body if stop_strings_of(request, params) is None else body | {"stream": True}
+        may_be_interrupted = is_interruptible(follow_ups)
+        unfinished: dict[int, PostedResponse] = {}  # by the index of their bodies
+        body_indices = itertools.count()
+        request_indices = itertools.count()
+        checked_at = time.monotonic()
 
         def make_bodies(new: Sequence[Request]) -> list[dict[str, Any]]:
-            indices = [(len(known) + i, k) for i, k in longest_first(new)]
-            known.extend(new)
-            prompts.extend(map(self._prompt_fields, new))
-            order.extend(indices)
-            return [make_body(i, k) for i, k in indices]
+            indices = [next(request_indices) for _ in new]
+            prompts = [*map(self._prompt_fields, new)]
+            bodies = []
+            for i, k in longest_first(new):
+                stop = stop_strings_of(new[i], params)
+                is_streamed = may_be_interrupted or stop is not None
+                posted = PostedResponse(new[i], indices[i], k, stop, is_streamed)
+                unfinished[next(body_indices)] = posted
+                bodies.append(prompts[i] | sampling_fields(posted, shared))
+            return bodies
 
         def take_follow_ups() -> list[dict[str, Any]] | None:
-            if follow_ups is None or not follow_ups.is_open:
+            nonlocal checked_at
+            if follow_ups is None or is_interrupted(follow_ups):
                 return None
-            return make_bodies(follow_ups.take("no"))
-
-        def receiver(index: int) -> Receive:
-            stop = stop_strings_of(known[order[index][0]], params)
-            return receive_text if stop is None else partial(receive_stream, stop)
-
-        def on_result(index: int, result: tuple[Response, list[int] | None]) -> None:
-            response, prompt_ids = result
-            i, k = order[index]
-            if known[i].images is not None:
-                vision("engines").check_server_tokens(known[i], prompt_ids or ())
-            add(i, k, response)
-
-        def read(_: int, answer: dict[str, Any]) -> tuple[Response, list[int] | None]:
-            return make_response(*read_tokens(answer)), answer.get("prompt_token_ids")
+            if may_be_interrupted and time.monotonic() - checked_at > CHECK_SECONDS:
+                self._check_weights()
+                checked_at = time.monotonic()
+            if follow_ups.is_open:
+                return make_bodies(follow_ups.take("no"))
+            return [] if may_be_interrupted and unfinished else None
 
         self._generate(
             make_bodies(requests),
-            on_result=on_result,
+            on_result=lambda index, response: unfinished.pop(index).report(response, add),
             take_more=take_follow_ups,
-            read=read,
-            receiver=receiver,
+            read=lambda index, answer: unfinished[index].read(answer),
+            receiver=lambda index: unfinished[index].receiver(),
+            is_interrupted=partial(is_interrupted, follow_ups),
         )
+        self._has_aborted |= bool(unfinished)
+        for posted in unfinished.values():
+            if (response := posted.so_far()) is not None:
+                posted.report(response, add)
 
     def _prompt_fields(self, request: Request) -> dict[str, Any]:
         """The prompt of a request in its body."""
@@ -402,17 +465,29 @@ class VLLMServerEngine(VLLMBase):
     def _generate(self, bodies: list[dict[str, Any]], **callbacks: Any) -> list[Any]:
         """`Replicas.post_all`, and a ServerError if a replica loses this run's weights before the
         last answer."""
-        lost = "it no longer has the weights of this run: it was restarted, or another run uses it"
         for address, has_weights in self.replicas.call_all(self._has_weights).items():
             if not has_weights:
-                self.replicas.remove(address, ReplicaError(lost))
+                self.replicas.remove(address, ReplicaError(LOST_WEIGHTS))
         concurrency = max(1, self.concurrency // world()[1])
         path = "/inference/v1/generate"
         results = self.replicas.post_all(path, bodies, concurrency, **callbacks)
+        self._check_weights()
+        return results
+
+    def _check_weights(self) -> None:
+        """Raises a ServerError if a replica has lost this run's weights."""
         for address, has_weights in self.replicas.call_all(self._has_weights).items():
             if not has_weights:
-                raise ServerError(f"{address}: {lost}. {RESUME}")
-        return results
+                raise ServerError(f"{address}: {LOST_WEIGHTS}. {RESUME}")
+
+
+def sampling_fields(posted: PostedResponse, shared: dict[str, Any]) -> dict[str, Any]:
+    """The body of a response without its prompt; `shared` is that of `VLLMBase.sampling`."""
+    request = posted.request
+    limit = request.max_tokens or shared["max_tokens"]
+    sampling = shared | {"seed": request.seeds[posted.number], "max_tokens": limit}
+    fields = {"sampling_params": sampling, "priority": request.priority}
+    return fields | {"stream": True} if posted.is_streamed else fields
 
 
 def read_tokens(answer: dict[str, Any]) -> tuple[str | None, list[int], list[float]]:
@@ -427,15 +502,15 @@ async def receive_nothing(answer: aiohttp.ClientResponse) -> str:
     return "{}"
 
 
-async def receive_stream(stop: StopStrings, answer: aiohttp.ClientResponse) -> str:
-    """Reads the events of a response until it ends or has a stop string. vLLM aborts a request
-    whose connection is closed.
+async def receive_stream(posted: PostedResponse, answer: aiohttp.ClientResponse) -> str:
+    """Reads the events of a response into `posted`, until it ends or has a stop string. vLLM aborts
+    a request whose connection is closed.
 
     Returns:
         The JSON that the server sends for a response that is not streamed.
     """
-    stream = StreamedResponse(stop)
-    prompt_ids = None  # which the first event has if the request asks for them
+    stream = StreamedResponse(posted.stop)
+    posted.stream = stream
     unfinished = b""  # of a line; an event with many tokens is too long for aiohttp's `readline`
     async for data in answer.content.iter_any():
         *lines, unfinished = (unfinished + data).split(b"\n")
@@ -445,12 +520,12 @@ async def receive_stream(stop: StopStrings, answer: aiohttp.ClientResponse) -> s
             try:
                 event = json.loads(line.removeprefix(b"data:"))
                 stream.add(*read_tokens(event))
-                prompt_ids = prompt_ids or event.get("prompt_token_ids")
+                posted.prompt_ids = posted.prompt_ids or event.get("prompt_token_ids")
             except (LookupError, TypeError, ValueError) as error:
                 raise ReplicaError(f"unusable event {line[:500]!r}", retry=True) from error
             if stream.finish_reason is not None:
                 logprobs = {"content": [{"logprob": logprob} for logprob in stream.logprobs]}
                 choice = {"finish_reason": stream.finish_reason, "token_ids": stream.token_ids}
                 choices = [choice | {"logprobs": logprobs}]
-                return json.dumps({"choices": choices, "prompt_token_ids": prompt_ids})
+                return json.dumps({"choices": choices, "prompt_token_ids": posted.prompt_ids})
     raise ReplicaError("the stream ended before its response", retry=True)

@@ -73,7 +73,7 @@ MESSAGES = {  # functions whose keys of dictionaries are vLLM's, and where it de
     "engines/vllm.py:score": ("vllm.inputs.TokensPrompt",),
     "engines/vllm_base.py:sampling": ("vllm.SamplingParams",),
     "servers/vllm_server.py:_call_workers": ("vllm.entrypoints.serve.dev.rpc.api_router",),
-    "servers/vllm_server.py:_clear_prefix_cache": ("vllm.entrypoints.serve.dev.cache.api_router",),
+    "servers/vllm_server.py:_reset_cache": ("vllm.entrypoints.serve.dev.cache.api_router",),
     "servers/vllm_server.py:_describe_transfer": (
         "vllm.entrypoints",
         "vllm.config.VllmConfig",
@@ -84,7 +84,7 @@ MESSAGES = {  # functions whose keys of dictionaries are vLLM's, and where it de
         "GenerateTokensResponse",
         "vllm.SamplingParams",
     ),
-    "servers/vllm_server.py:make_body": ("GenerateRequest", "vllm.SamplingParams"),
+    "servers/vllm_server.py:sampling_fields": ("GenerateRequest", "vllm.SamplingParams"),
     "servers/vllm_server.py:_prompt_fields": ("GenerateRequest",),
     "servers/vllm_server.py:read_tokens": (
         "GenerateTokensResponse",
