@@ -165,14 +165,26 @@ def choice_page(group: str, name: str, about: str) -> str:
     parts += ["## Configuration", f"`{group}={name}` is `conf/{group}/{name}.yaml`:"]
     parts += [f"```yaml\n{text.strip()}\n```"]
     if group == "algo":
-        parts += ["[Settings](../reference/settings.md#algo) has the defaults of its class."]
+        parts += ["[The reference](../reference/settings.md#algo) has the defaults of its class."]
     return "\n\n".join(parts)
+
+
+def read_for_quoting(page: str) -> str:
+    """A page of docs/, with links that work from the page of a choice, one folder further down."""
+
+    def move_link(match: re.Match[str]) -> str:
+        image, text, target = match.groups()
+        if target.startswith("#"):
+            target = Path(page).name + target
+        return match[0] if "://" in target else f"{image}[{text}](../{target})"
+
+    return LINK.sub(move_link, (ROOT / page).read_text())
 
 
 def row_of(page: str, name: str, width: int) -> list[str]:
     """The table cells of a choice, or of the one that it is a variant of."""
     rows: dict[str, list[str]] = {}
-    for line in (ROOT / page).read_text().splitlines():
+    for line in read_for_quoting(page).splitlines():
         cells = [cell.strip() for cell in line.split("|")[1:-1]]
         if len(cells) == width:
             rows |= {named: cells for named in re.findall(r"`(\w+)`", cells[0])}
@@ -184,7 +196,7 @@ def row_of(page: str, name: str, width: int) -> list[str]:
 
 def quote_formulas(what: str, cell: str) -> str:
     """A table cell, and the first paragraph of each section of docs/formulas.md that it names."""
-    text = (ROOT / "docs/formulas.md").read_text()
+    text = read_for_quoting("docs/formulas.md")
     numbers = re.findall(r"(?<=\()\d\.\d(?=\))", cell)
     begins = [re.search(rf"^### {n} (.+)\n\n(.+)$", text, re.MULTILINE) for n in numbers]
     quoted = [f"> {found[1]}: {found[2]}" for found in begins if found]
