@@ -6,21 +6,18 @@ python -m experiments.agents.notes [--samplers uniform gvm] [--seeds 0 1 2] [--e
 import argparse
 import json
 from pathlib import Path
+from typing import Any
 
 import rlzoo
 from examples.agent import NAMES, SETTINGS, records, solve
 from experiments.agents.results import OUTPUTS, add_result, validations
 
 
-def train(sampler: str, engine: str, seed: int) -> None:
-    name = f"notes-{sampler}-{engine}-{seed}"
+def train_notes(name: str, seed: int, **settings: Any) -> rlzoo.TrainedRun:
     held_out = OUTPUTS / f"{name}.jsonl"
     write_rows(held_out, records(32, NAMES[8:], seed=99))
-    run = rlzoo.train(
-        agent=solve,
+    return rlzoo.train(
         data=records(256, NAMES[:8], seed),
-        sampler=sampler,
-        engine=engine,
         seed=seed,
         run_dir=str(OUTPUTS / name),
         val_path=str(held_out),
@@ -32,7 +29,13 @@ def train(sampler: str, engine: str, seed: int) -> None:
         report=False,
         **{"algo.updates": 1, "callbacks.export": None, "callbacks.checkpoint": None},
         **SETTINGS,
+        **settings,
     )
+
+
+def train(sampler: str, engine: str, seed: int) -> None:
+    name = f"notes-{sampler}-{engine}-{seed}"
+    run = train_notes(name, seed, agent=solve, sampler=sampler, engine=engine)
     scores = validations(run, "val/avg_at_4")
     row = {
         "sampler": sampler,

@@ -1,4 +1,4 @@
-"""The metrics of each source of a mixture (docs/mixtures.md)."""
+"""The metrics of each source of a mixture (docs/data.md)."""
 
 import math
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Tools and environments: what a policy can call while it answers (docs/tools.md)."""
+"""Tools and environments: what a policy can call while it answers (docs/agents.md)."""
 
 from typing import TYPE_CHECKING
 

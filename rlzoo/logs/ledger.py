@@ -93,10 +93,12 @@ class Ledger:
 
     def token_usage(self) -> dict[str, float]:
         """Shares of all generated tokens: training tokens by `TOKEN_USES`, those of partial
-        rollouts that have not trained yet, pilots, validation."""
+        rollouts and queued steps that have not trained yet, discarded ones, pilots, validation."""
         tokens = {name: self.counts[f"fate/{name}"] for name in TOKEN_USES}
         if unfinished := self.counts["fate/unfinished"]:
             tokens["unfinished"] = unfinished
+        untrained = {name: self.counts[f"tokens/{name}"] for name in ("ahead", "discarded")}
+        tokens |= {name: count for name, count in untrained.items() if count}
         tokens |= {name: self.counts[f"tokens/{name}"] for name in ("pilot", "val")}
         return {name: count / max(1, sum(tokens.values())) for name, count in tokens.items()}
 

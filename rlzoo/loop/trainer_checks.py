@@ -1,7 +1,7 @@
 """Refuses the settings, strategies and callbacks of a Trainer that the loop cannot honor.
 
 Whatever Lightning offers either does what Lightning documents, or raises a UserError before the
-first response. `rlzoo.loop.hook_checks` does the same for overridden hooks. docs/lightning.md lists
+first response. `rlzoo.loop.hook_checks` does the same for overridden hooks. docs/python.md lists
 what is refused.
 """
 

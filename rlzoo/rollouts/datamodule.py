@@ -110,7 +110,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     Args:
         data: a file, a name on the Hugging Face hub or of conf/data; a `datasets.Dataset`, a
             DataFrame, a list of dicts or of prompts; or a `PromptSource`. A list or dict of these,
-            or of `rlzoo.Source`, is a mixture (docs/mixtures.md).
+            or of `rlzoo.Source`, is a mixture (docs/data.md).
         tokenizer: a loaded one, a directory or a hub name; None: the model's.
         sampler: sets the number of responses of each prompt; an object or a name of conf/sampler.
             A sampler among the Trainer's callbacks replaces it. None: equal numbers.

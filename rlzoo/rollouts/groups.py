@@ -134,7 +134,8 @@ def score_members(
 ) -> RankScores:
     """Calls the parts that compare responses with some whole groups, and adds up all parts."""
     if not members:  # there are more ranks than groups
-        return RankScores(Scores(torch.zeros(0), torch.zeros(0).char()), [], [], set(), [])
+        empty = torch.zeros(0, dtype=torch.float32)
+        return RankScores(Scores(empty, empty.char()), [], [], set(), [])
     prompts = [x.rollouts.prompts[int(x.rollouts.group_ids[x.row])] for x in members]
     table = ScoreTable(prompts, step, is_training)
     table.texts = [x.record.text for x in members]
@@ -185,7 +186,8 @@ def write_scores(
         write_ungraded(piece, rows, [result.ungraded[j] for j in positions])
         columns = dict(piece.parts)
         for name in dict.fromkeys([*columns, *scores.parts]):
-            column = columns.setdefault(name, torch.full((len(piece),), torch.nan))
+            unscored = torch.full((len(piece),), torch.nan, dtype=torch.float32)
+            column = columns.setdefault(name, unscored)
             column[rows] = scores.parts[name][positions] if name in scores.parts else torch.nan
         piece.parts = columns
         if piece is pieces[-1]:

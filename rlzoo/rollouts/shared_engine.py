@@ -27,6 +27,7 @@ from rlzoo.engines.base import (
     runs_in_own_process,
     stop_strings_of,
 )
+from rlzoo.errors import UserError
 from rlzoo.logs.engine_clock import EngineClock
 from rlzoo.rewards.threads import in_background
 from rlzoo.rollouts.segments import PartialResponse, continued_request
@@ -182,6 +183,12 @@ class SharedEngine:
                 self.server_error = error
             finally:
                 self.enqueue([*calls.running.values()])  # of which the engine has no token
+            if self.server_error is None and not calls.was_asked and not until():
+                raise UserError(
+                    f"max_staleness: {type(self.engine).__name__}.generate has returned without"
+                    " calling `follow_ups.take`, which has all its requests"
+                    " (rlzoo.engines.base.FollowUps). Call it, or set max_staleness=0."
+                )
 
 
 class RunningCalls:
@@ -194,6 +201,7 @@ class RunningCalls:
         self.running: dict[Key, Call] = {}  # by the engine's keys
         self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}  # of ended responses
         self.num_requests = 0
+        self.was_asked = False
         self._was_interrupted = False
 
     @property
@@ -208,6 +216,7 @@ class RunningCalls:
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
         """See `FollowUps`. It never lets running responses wait for tools."""
         shared = self.shared
+        self.was_asked = True
         may_wait = wait_for != "no" and not self.running
         with shared.changed:
             while may_wait and not shared.waiting and self.is_open:

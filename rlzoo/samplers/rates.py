@@ -251,7 +251,7 @@ class TwoRounds(RateSampler):
     """A few responses for each prompt, then the rest in proportion to E[p (1 - p)].
 
     This is the gain of a further response in the squared signal-to-noise ratio of a policy gradient
-    with a baseline (docs/samplers.md). All responses train; there are no pilots. This sampler has
+    with a baseline (docs/formulas.md). All responses train; there are no pilots. This sampler has
     no paper.
 
     Args:

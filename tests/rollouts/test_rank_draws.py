@@ -6,8 +6,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
 from rlzoo.engines.base import ServerError
+from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
 from tests.helpers import forked
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 

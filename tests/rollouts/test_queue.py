@@ -1,0 +1,403 @@
+"""The queue with `max_staleness`, on an engine whose log-probs name its weights."""
+
+import asyncio
+import io
+import random
+import threading
+import time
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from rlzoo.agents import Agent
+from rlzoo.data.lazy import as_lazy
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.engines.base import BaseEngine, Response, SamplingParams, ServerError
+from rlzoo.errors import UserError
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.progress import ProgressBars
+from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
+from rlzoo.rollouts.shares import share_whole_groups
+from rlzoo.types import Prompt
+from tests.agents.scripted import TOKENIZER, ask, say
+from tests.environments.calling import Calling, Counter
+
+LETTER = TOKENIZER.convert_tokens_to_ids("a")
+SIZE = 3  # responses of a group
+
+
+class VersionEngine(BaseEngine):
+    """Adds a token to each running response in every decoding step. Its log-prob is -version."""
+
+    dtype = "float32"
+
+    def __init__(self, own_process=False, max_rows=64, longest=12):
+        self.runs_in_own_process = own_process
+        self.max_rows = max_rows
+        self.longest = longest
+        self.version = 0
+        self.num_tokens = 0
+        self.priorities = []
+        self.is_generating = False
+
+    def sample_responses(self, requests, params, add, follow_ups=None):
+        self.is_generating = True
+        running = {}  # (request, index) -> tokens so far, tokens left, limit
+        count = 0
+        while not follow_ups.is_interrupted:
+            for request in follow_ups.take("any"):
+                self.priorities.append(request.priority)
+                for k, seed in enumerate(request.seeds):
+                    seed, done = request.prefix or (seed, 0)
+                    limit = request.max_tokens or params.max_response_tokens
+                    running[count, k] = (0, 1 + seed % self.longest - done, limit)
+                count += 1
+            assert len(running) <= self.max_rows
+            time.sleep(0.001)
+            for key, (length, total, limit) in [*running.items()]:
+                running[key] = (length + 1, total, limit)
+                self.num_tokens += 1
+                if length + 1 in (total, limit):
+                    add(*key, self.response(running.pop(key)[0], length + 1 < total))
+        for key, (length, *_) in running.items():
+            add(*key, self.response(length, True))
+        self.is_generating = False
+
+    def response(self, length, truncated):
+        ids = [LETTER] * (length - 1) + [LETTER if truncated else TOKENIZER.eos_token_id]
+        logprobs = torch.full((length,), -float(self.version))
+        return Response(torch.tensor(ids), logprobs, truncated, 0)
+
+
+def by_length(prompts, texts, truncated):
+    return [float(len(text)) for text in texts]
+
+
+by_length.by_response = True
+
+
+def by_group_size(prompts, texts, truncated):
+    ids = [prompt.id for prompt in prompts]
+    return [float(ids.count(prompt_id)) for prompt_id in ids]
+
+
+def two_calls(client, question):
+    first = say(client, question)
+    time.sleep(0.002 * len(first))
+    return say(client, f"{first}?")
+
+
+@contextmanager
+def queue_of(engine, staleness, environment=None, reward=by_length):
+    template = PromptTemplate()
+    if environment is not None:
+        environment.max_context_tokens = 2000
+        environment.prepare(template, TOKENIZER, [TOKENIZER.eos_token_id])
+    prompts = [Prompt(f"p{i}", f"What is {i}?", "1") for i in range(40)]
+    params = SamplingParams(1.0, max(200, engine.longest))
+    bars = ProgressBars(enabled=False)
+    generator = RolloutGenerator(engine, reward, TOKENIZER, params, Ledger(), bars, 0, environment)
+    queue = RolloutQueue(generator, staleness)
+    queue.prompts = template.encode(prompts, TOKENIZER, 2000)
+    with closing(generator.reward), closing(environment or io.BytesIO()), closing(queue):
+        yield queue
+
+
+def add_step(queue, number, num_groups=2):
+    prompts = queue.prompts[number * num_groups :][:num_groups]
+    queue.steps.append(QueuedStep(number, prompts, [SIZE] * num_groups))
+    queue.start(queue.steps[-1], is_due=False)
+
+
+def update(queue):
+    queue.ledger.record_update(None)
+    queue.pause()
+    assert not queue.generator.engine.is_generating
+    queue.generator.engine.version = queue.ledger.updates
+
+
+def train(queue, num_steps):
+    """The rollouts of each step, drawn as the loop does."""
+    steps = []
+    for step in range(num_steps):
+        last = min(num_steps, step + 1 + queue.max_staleness)
+        for number in range(step + len(queue.steps), last):
+            add_step(queue, number)
+        with queue.oldest() as (_, rollouts):
+            queue.generator.score_groups([rollouts])
+            steps.append(rollouts)
+        update(queue)
+    return steps
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_steps_have_their_own_groups_and_tokens_their_ages(seed):
+    rng = random.Random(seed)
+    staleness = rng.randint(1, 3)
+    engine = VersionEngine(own_process=seed % 2 == 1, max_rows=rng.choice([4, 64]))
+    environments = [None, Agent(two_calls), Calling(Counter, max_turns=2, describe=False)]
+    reward = [by_length, by_group_size][seed // 6]
+    with queue_of(engine, staleness, environments[seed % 3], reward) as queue:
+        steps = train(queue, 5)
+    for step, rollouts in enumerate(steps):
+        assert [prompt.id for prompt in rollouts.prompts] == [f"p{2 * step}", f"p{2 * step + 1}"]
+        assert rollouts.group_ids.tolist() == [0] * SIZE + [1] * SIZE
+        assert (rollouts.policy_version, rollouts.rollout_step) == (step, step)
+        ages, mask = torch.cat(rollouts.token_ages), torch.cat(rollouts.masks)
+        versions = -torch.cat(rollouts.engine_logprobs)
+        assert ages[mask].tolist() == (step - versions[mask]).tolist()
+        assert not ages[~mask].any() and ages.max() <= staleness
+        if reward is by_group_size:
+            assert set(rollouts.rewards.tolist()) == {SIZE}
+    counts = queue.ledger.counts
+    assert any(rollouts.has_old_tokens for rollouts in steps)
+    assert (counts["responses/train"], counts["tokens/train"]) == (30, engine.num_tokens)
+    assert not counts["responses/ahead"] + counts["tokens/ahead"] + counts["rescored_responses"]
+
+
+@pytest.mark.parametrize("own_process", [False, True])
+def test_a_call_keeps_its_tokens_over_syncs_and_their_ages(own_process):
+    with queue_of(VersionEngine(own_process, longest=150), 2) as queue:
+        steps = train(queue, 8)
+    assert max(len(ages.unique()) for rollouts in steps for ages in rollouts.token_ages) > 1
+    for rollouts in steps:
+        ages = rollouts.policy_version + torch.cat(rollouts.engine_logprobs)
+        assert torch.cat(rollouts.token_ages).tolist() == ages.tolist()
+    assert queue.ledger.counts["reread_tokens"] > 0
+    with queue_of(VersionEngine(own_process, longest=150), 8) as queue:
+        for number in range(8):
+            add_step(queue, number)
+        queue.wait(queue.steps)
+    uncut = [step.finished[0].lengths.tolist() for step in queue.steps]
+    assert [rollouts.lengths.tolist() for rollouts in steps] == uncut
+
+
+def test_older_steps_are_served_first():
+    engine = VersionEngine(max_rows=2)
+    with queue_of(engine, 3) as queue:
+        for number in (3, 1, 2, 0):
+            add_step(queue, number)
+        while len(queue.shared.waiting) < 4 * 2 * SIZE:
+            time.sleep(0.001)
+        queue.wait(queue.steps)
+    steps = [priority >> 20 for priority in engine.priorities]
+    assert steps == sorted(steps) and set(steps) == {0, 1, 2, 3}
+
+
+class Gauge:
+    """The largest number of threads that were inside at once, and the order of their entries."""
+
+    def __init__(self):
+        self.inside = []
+        self.order = []
+        self.most = 0
+
+    @contextmanager
+    def __call__(self, name):
+        self.inside.append(name)
+        self.order.append(name)
+        self.most = max(self.most, len(self.inside))
+        try:
+            yield
+        finally:
+            self.inside.remove(name)
+
+
+def test_steps_share_max_episodes_and_the_oldest_gets_them_first():
+    gauge = Gauge()
+
+    def solve(client, question):
+        with gauge(int(question[8:-1]) // 2):
+            return say(client, question)
+
+    with queue_of(VersionEngine(), 3, Agent(solve, max_episodes=2)) as queue:
+        train(queue, 4)
+    assert gauge.most == 2
+    assert all(abs(position // 6 - step) <= 1 for position, step in enumerate(gauge.order))
+
+
+def test_steps_share_the_threads_of_tools():
+    gauge = Gauge()
+
+    class Slow(Counter):
+        def add(self, number: int) -> str:
+            """Adds.
+
+            Args:
+                number: The number.
+            """
+            with gauge("tool"):
+                time.sleep(0.01)
+            return "1"
+
+    environment = Calling(Slow, max_turns=2, describe=False, threads=2)
+    with queue_of(VersionEngine(), 3, environment) as queue:
+        train(queue, 4)
+    assert gauge.most == 2
+
+
+@pytest.mark.parametrize("by_response", [True, False])
+def test_the_rewards_of_several_steps_overlap(by_response):
+    all_are_called = threading.Barrier(3, timeout=20)
+
+    def judge(prompts, texts, truncated):
+        all_are_called.wait()
+        return [1.0] * len(texts)
+
+    judge.by_response = by_response
+    with queue_of(VersionEngine(), 2, reward=judge) as queue:
+        for number in range(3):
+            add_step(queue, number, num_groups=1)
+        queue.wait(queue.steps)
+    assert [step.finished[0].rewards.tolist() for step in queue.steps] == [[1.0] * SIZE] * 3
+
+
+def test_waiting_for_an_update_does_not_count_against_an_episode():
+    with queue_of(VersionEngine(), 1, Agent(two_calls, seconds=1.0)) as queue:
+        add_step(queue, 0)
+        time.sleep(1.3)  # the engine of this process generates only in `wait`
+        with queue.oldest() as (_, rollouts):
+            assert [episode.limit for episode in rollouts.episodes] == [None] * 6
+
+
+@pytest.mark.slow
+def test_an_episode_that_blocks_the_event_loop_costs_no_other_step():
+    async def solve(client, question):
+        await ask(client, question)
+        if question == "What is 1?":
+            time.sleep(8)
+        await asyncio.sleep(0.3)
+        return "done"
+
+    with queue_of(VersionEngine(), 2, Agent(solve, seconds=1.5)) as queue:
+        for number in range(3):
+            add_step(queue, number, num_groups=1)
+        queue.wait(queue.steps)
+    limits = [{episode.limit for episode in step.finished[0].episodes} for step in queue.steps]
+    assert limits == [{None}, {"seconds"}, {None}]
+
+
+@pytest.mark.parametrize("staleness_after", [0, 2])
+def test_a_resume_keeps_finished_groups_and_counts_the_tokens_of_the_others(staleness_after):
+    started = []
+    may_end = threading.Event()
+
+    def solve(client, question):
+        started.append(question)
+        answer = say(client, question)
+        if question == "What is 1?":
+            may_end.wait(20)
+        return answer
+
+    engine = VersionEngine()
+    with queue_of(engine, 2, Agent(solve)) as queue:
+        add_step(queue, 0)
+        (worker,) = queue.workers
+        queue.wait(queue.steps, lambda: bool(worker.parts) and len(queue.shared.waiting) == 0)
+        file = io.BytesIO()
+        torch.save([queue.state_dict(), queue.ledger.state_dict()], file)
+    may_end.set()
+    steps, ledger = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    assert (ledger["counts"]["responses/ahead"], started.count("What is 0?")) == (SIZE, SIZE)
+    later = VersionEngine() if staleness_after else WholeResponses()
+    with queue_of(later, staleness_after, Agent(solve)) as queue:
+        queue.ledger.load_state_dict(ledger)
+        queue.load_state_dict(steps, SimpleNamespace(train_prompts=as_lazy(queue.prompts)))
+        update(queue)
+        queue.start(queue.steps[0], is_due=True)
+        with queue.oldest() as (_, rollouts):
+            assert [int(ages.max()) for ages in rollouts.token_ages] == [1] * SIZE + [0] * SIZE
+    assert (started.count("What is 0?"), started.count("What is 1?")) == (SIZE, 2 * SIZE)
+    counts = queue.ledger.counts
+    assert counts["tokens/discarded"] > 0 == counts["tokens/ahead"] == counts["responses/ahead"]
+    generated = engine.num_tokens + later.num_tokens
+    assert counts["tokens/train"] + counts["tokens/discarded"] == generated
+
+
+class WholeResponses(VersionEngine):
+    """Knows of no interruptions."""
+
+    def sample_responses(self, requests, params, add, follow_ups=None):
+        count = 0
+        while requests := requests or follow_ups.take("all"):
+            for request in requests:
+                for k in range(len(request.seeds)):
+                    self.num_tokens += 3
+                    add(count, k, self.response(3, False))
+                count += 1
+            requests = []
+
+
+def test_an_engine_that_cannot_be_interrupted_finishes_its_responses():
+    with queue_of(WholeResponses(), 2) as queue:
+        assert [rollouts.lengths.tolist() for rollouts in train(queue, 4)] == [[3] * 6] * 4
+
+
+def test_an_engine_that_takes_no_follow_ups_is_named():
+    engine = VersionEngine()
+    engine.sample_responses = lambda *arguments: None
+    with queue_of(engine, 1) as queue, pytest.raises(UserError, match="max_staleness=0"):
+        train(queue, 1)
+
+
+@pytest.mark.parametrize("own_process", [False, True])
+@pytest.mark.parametrize("error", [ServerError("gone"), RuntimeError("broken")])
+def test_an_error_of_the_engine_reaches_the_main_thread(own_process, error):
+    def fail(*arguments):
+        raise error
+
+    engine = VersionEngine(own_process)
+    engine.sample_responses = fail
+    with queue_of(engine, 1, Agent(two_calls)) as queue, pytest.raises(type(error)):
+        train(queue, 2)
+    assert [step["finished"] for step in queue.state_dict()] == [None, None]
+    assert not queue.generator.environment.open_episodes
+
+
+def test_instances_of_abandoned_episodes_are_closed():
+    instances = []
+    has_called = threading.Event()
+    may_reply = threading.Event()
+
+    class Sandbox(Counter):
+        def reset(self, **row):
+            instances.append(self)
+            self.is_closed = False
+
+        def add(self, number: int) -> str:
+            """Adds.
+
+            Args:
+                number: The number.
+            """
+            has_called.set()
+            may_reply.wait(20)
+            return "1"
+
+        def close(self):
+            self.is_closed = True
+
+    with queue_of(VersionEngine(), 1, Calling(Sandbox, max_turns=2, describe=False)) as queue:
+        add_step(queue, 0)
+        queue.wait(queue.steps, has_called.is_set)
+    may_reply.set()
+    deadline = time.monotonic() + 10
+    while not all(x.is_closed for x in instances) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    assert all(instance.is_closed for instance in instances)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_each_group_has_one_rank_and_few_groups_reach_all_ranks(seed):
+    rng = random.Random(seed)
+    num_ranks = rng.randint(1, 8)
+    budgets = [rng.randint(1, 9) for _ in range(rng.randint(1, 10))]
+    busy = set()
+    for step in range(-(-num_ranks // len(budgets))):
+        shares = share_whole_groups([5] * len(budgets), budgets, 9.0, num_ranks, step)
+        assert sorted(sum(shares, [])) == [(i, 0, n) for i, n in enumerate(budgets)]
+        busy |= {rank for rank, share in enumerate(shares) if share}
+    assert len(busy) == num_ranks
