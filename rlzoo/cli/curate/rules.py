@@ -259,7 +259,7 @@ class PassRate:
             "top_p": top_p,
             "max_response_tokens": max_response_tokens,
             "template": template,
-            **dict(leaves(evaluate or {})),
+            **dict(leaves(evaluate) if evaluate else ()),
         }
 
     def __call__(self, rows: Dataset) -> Sifted:

@@ -203,3 +203,9 @@ def test_duplicates_are_not_taken_from_a_run_without_the_environment(data):
 def test_a_limit_of_prompts_is_named_as_having_no_effect(data, caplog):
     curate(configuration([*data, "curate=[exact_duplicates]", "data.max_prompts=5"]))
     assert "data.max_prompts=5 has no effect" in caplog.text
+
+
+@pytest.mark.parametrize("evaluate", [None, {}])
+def test_pass_rate_needs_no_further_settings(evaluate):
+    stage = rlzoo.cli.curate.rules.PassRate("tiny", k=1, folder="responses", evaluate=evaluate)
+    assert all(stage.settings), "an empty key is no override of rlzoo evaluate"
