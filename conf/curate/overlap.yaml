@@ -1,5 +1,5 @@
 # @package curate.overlap
-# Removes questions of evaluation sets, copied or reworded.
+# Removes questions of evaluation sets, copied or reworded. Add your own: +curate.overlap.suites.NAME.path=FILE
 defaults:
   - /data@suites.math500: math500
   - /data@suites.minerva: minerva

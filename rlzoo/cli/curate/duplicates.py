@@ -5,6 +5,7 @@ reworded question keeps its answer, its numbers and some of its rare words, whic
 (experiments/benchmarks.md has the figures).
 """
 
+import inspect
 import json
 import logging
 import math
@@ -38,6 +39,7 @@ from rlzoo.cli.curate.shared_text import (
 )
 from rlzoo.cli.curate.stage import cells, short
 from rlzoo.data.lazy import first_occurrences
+from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError, import_optional
 from rlzoo.introspection import checked
@@ -475,9 +477,18 @@ def incidence(sets: Sequence[set[str]], vocabulary: Mapping[str, int]) -> csr_ma
     return csr_matrix((np.ones(ends[-1], np.float32), indices, ends), (len(sets), len(vocabulary)))
 
 
-def load_suite(name: str, source: PromptSource) -> Sequence[Prompt]:
+def file_suite(settings: Mapping[str, Any]) -> FilePrompts:
+    """The evaluation set that has all questions of a file, from settings of `data=file`."""
+    others = {key: value for key, value in settings.items() if key != "path"}
+    if unknown := others.keys() - inspect.signature(FilePrompts).parameters.keys():
+        raise UserError(f"data.{min(unknown)} is no setting of a file. Check its spelling.")
+    return FilePrompts(None, **{"test_path": settings.get("path"), **others})
+
+
+def load_suite(name: str, suite: PromptSource | Mapping[str, Any]) -> Sequence[Prompt]:
     """The test questions of an evaluation set; errors name its settings in this command."""
     try:
+        source = file_suite(suite) if isinstance(suite, Mapping) else suite
         return source.load("test")
     except UserError as error:
         settings = re.compile(r"(?<![\w./-])data\.(?:test_(?=path))?(\w+)")
@@ -491,8 +502,12 @@ def load_suite(name: str, source: PromptSource) -> Sequence[Prompt]:
 class Overlap:
     """A stage that removes questions of evaluation sets.
 
+    The constants at the top of this module define copies and reworded questions. A match must also
+    hold without the text that the training questions share, so a common instruction removes none.
+
     Args:
-        suites: a `PromptSource` for each evaluation set, whose test questions are compared.
+        suites: for each evaluation set a `PromptSource`, whose test questions are compared, or the
+            settings of a file, such as `{"path": "benchmark.jsonl"}`.
         reworded: whether to remove reworded questions too, not only copies. About one question in a
             thousand is removed by mistake.
     """

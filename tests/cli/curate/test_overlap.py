@@ -151,3 +151,23 @@ def test_an_unreadable_evaluation_set_is_named_by_its_setting():
     with pytest.raises(UserError, match=r"curate\.overlap\.suites\.math500\.path=nowhere") as error:
         Overlap(suites)(Dataset.from_dict({"question": ["1 + 1?"], "answer": ["2"]}))
     assert " data." not in f" {error.value}"
+
+
+def test_suite_may_be_the_settings_of_a_file(tmp_path):
+    question = "How many primes are there between ten and one hundred?"
+    path = tmp_path / "benchmark.csv"
+    path.write_text(f"a,b\n{question},21\n")
+    suite = {"path": str(path), "question_column": "a", "answer_column": "b"}
+    rows = Dataset.from_dict({"question": ["1 + 1?", question], "answer": ["2", "21"]})
+    kept, removed = Overlap({"mine": suite})(rows)
+    assert kept is None and "mine" in removed
+
+
+@pytest.mark.parametrize(
+    ("suite", "setting"),
+    [({}, "path"), ({"path": "nowhere.csv"}, "path"), ({"path": "a", "column": "b"}, "column")],
+)
+def test_error_of_a_file_names_the_suites_setting(suite, setting):
+    rows = Dataset.from_dict({"question": ["1 + 1?"], "answer": ["2"]})
+    with pytest.raises(UserError, match=rf"curate\.overlap\.suites\.mine\.{setting}"):
+        Overlap({"mine": suite})(rows)
