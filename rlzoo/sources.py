@@ -1,4 +1,4 @@
-"""`Source`, a data set in a mixture, and the names and weights of sources (docs/mixtures.md)."""
+"""`Source`, a data set in a mixture, and the names and weights of sources (docs/data.md)."""
 
 import math
 import numbers

@@ -1,4 +1,4 @@
-"""Several prompt sources as one, each with its own template (docs/mixtures.md)."""
+"""Several prompt sources as one, each with its own template (docs/data.md)."""
 
 from __future__ import annotations
 

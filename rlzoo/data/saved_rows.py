@@ -28,6 +28,10 @@ MAX_REPEATED = 16  # distinct rows; more of them are enough for training and val
 def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
     """Writes rows as parquet, under a name that depends on their content.
 
+    Equal rows are one prompt, as in a file. The exception is a few rows that are each repeated, as
+    in `["Say hello."] * 24`: these would be too few prompts to train and validate on, so every copy
+    counts, and a validation prompt can have the question of a training prompt.
+
     Args:
         may_repeat: whether equal rows are different prompts. A column `episode` numbers them.
     """
