@@ -247,7 +247,8 @@ def check_pixels(file: ImageFile) -> None:
 def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
     """An image in RGB as a viewer shows it: upright, in sRGB, on white, and its first frame.
 
-    Trainer, engines, rewards and the report all get their pixels here.
+    Trainer, engines, rewards and the report all get their pixels here. Damaged EXIF data and
+    damaged color profiles are ignored, and so is a PNG's profile over Pillow's limit of 1 MiB.
 
     Raises:
         UserError: the file is gone, or is not the one that the data had at the start.
