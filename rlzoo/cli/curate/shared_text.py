@@ -1,4 +1,12 @@
-"""Finds the text that questions share, such as an instruction, which tells none apart."""
+"""Finds the text that questions share, such as an instruction, which tells none apart.
+
+A sentence is shared if it is in the system prompts or earlier messages of two different chats, or
+in `MANY` different questions, or in `FEW` that have different answers or are over half of all.
+
+A template within a sentence, such as "How many times does the letter r occur in the word", is found
+by the last two rules on each run of `PHRASE` words. Different answers then need `SEVERAL` questions
+instead of `FEW`.
+"""
 
 import re
 from array import array
