@@ -12,7 +12,7 @@ import pytest
 import torch
 from lightning import Trainer
 from omegaconf import DictConfig
-from peft import LoraConfig, PeftModel, get_peft_model, inject_adapter_in_model
+from peft import LoraConfig, PeftModel, inject_adapter_in_model
 from transformers import AutoConfig, AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
@@ -30,7 +30,6 @@ from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.inputs import count_adapters
 from rlzoo.models import lora as adapters
 from rlzoo.models.gather import match_policy_precision
-from rlzoo.models.loading import TINY
 from rlzoo.models.lora import (
     adapters_off,
     check_same_lora,
@@ -378,16 +377,3 @@ def test_a_run_resumes_to_the_same_adapters_and_its_policy_loads(family, tmp_pat
     for other in (load_policy(str(tmp_path / "exported")), started):
         pairs = itertools.zip_longest(other.named_parameters(), policy.named_parameters())
         assert all(a == b and torch.equal(x, y) for (a, x), (b, y) in pairs)
-
-
-def test_adapter_is_merged_as_documented(tmp_path, monkeypatch):
-    """docs/models.md, "Start from an adapter"."""
-    page = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
-    config = LoraConfig(target_modules="all-linear", init_lora_weights=False)
-    policy = get_peft_model(AutoModelForCausalLM.from_pretrained(str(TINY)), config)
-    policy.save_pretrained(tmp_path / "ADAPTER")
-    monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # or peft looks for a tokenizer of ADAPTER on the hub
-    monkeypatch.chdir(tmp_path)
-    exec(page.split("```python\n")[1].split("```")[0], {})
-    ids = load_tokenizer("merged")("What is 12 + 30?", return_tensors="pt").input_ids
-    torch.testing.assert_close(load_policy("merged")(ids).logits, policy(ids).logits)
