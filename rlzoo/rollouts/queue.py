@@ -258,7 +258,7 @@ class RolloutQueue:
         step.is_complete = False
         if step.stream == AHEAD:
             self.ledger.move_responses(AHEAD, "train", rollouts.lengths.tolist())
-        if rollouts.token_ages is None:
+        if rollouts.token_ages is None and not self.max_staleness:
             rollouts = replace(rollouts, lag=self.ledger.updates - rollouts.policy_version)
         else:
             rollouts = at_version(rollouts, self.ledger.updates)

@@ -222,6 +222,7 @@ class GroupWorker:
         table = scorer.table
         step = request.rollout_step
         rollouts = generator.scored_rollouts(indices, responses, table, scores, step, seconds=0.0)
+        rollouts.token_ages = rollouts.token_ages or []  # also without responses
         if self.episodes is not None:
             self.episodes.record(rollouts, keys)
         unparsed_references = [*table.unparsed_references]

@@ -13,6 +13,7 @@ from rlzoo.logs.pace import Pace
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import RolloutLoop
 from rlzoo.loop.lightning import LoopCallback
+from rlzoo.rollouts.queue import RolloutQueue
 from rlzoo.samplers import Uniform
 
 
@@ -49,6 +50,7 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
         return {}
 
     run = Run(Limits(), Ledger(), ProgressBars(enabled=False))
+    run._queue = RolloutQueue(SimpleNamespace(ledger=run.ledger))  # which stays empty
     run.ended_by, run.received_signal = ended_by, "SIGTERM"
     trainer = SimpleNamespace(
         callbacks=[Own(told)],
