@@ -106,7 +106,8 @@ def merge_calls(
 
 def only_read(token_ids: Tensor) -> Response:
     """Tokens that the policy did not sample, as a part of a response."""
-    return Response(token_ids.long(), torch.zeros(len(token_ids)), truncated=False, near_ties=0)
+    logprobs = torch.zeros(len(token_ids), dtype=torch.float32)
+    return Response(token_ids.long(), logprobs, truncated=False, near_ties=0)
 
 
 @dataclass(eq=False)

@@ -34,7 +34,7 @@ def write_outcomes(
         table.column(AGENT)[i] = outcome.reward
         if outcome.scores_text:
             continue
-        reward = torch.tensor(outcome.reward)
+        reward = torch.tensor(outcome.reward, dtype=torch.float32)
         table.deciders[i] = BY_AGENT
         table.verdicts[i] = int(not outcome.is_aborted and bool(is_correct(reward, correct_above)))
         if correct_above is None and not (outcome.is_aborted or is_graded(reward)):
@@ -60,6 +60,12 @@ def aborted_mask(rollouts: Rollouts) -> Tensor:
     """[N] bool; see `Episode.is_aborted`."""
     flags = [episode is not None and episode.is_aborted for episode in rollouts.episodes]
     return torch.tensor(flags, dtype=torch.bool)
+
+
+def reward_without_agent(rollouts: Rollouts) -> Tensor:
+    """[N] what the parts have added to the agent's own rewards; NaN for an aborted episode."""
+    rewards = rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)
+    return rewards.masked_fill(aborted_mask(rollouts), torch.nan)
 
 
 def comparable_scores(

@@ -1,4 +1,4 @@
-"""The reward of a mixture whose sources have their own rewards (docs/mixtures.md)."""
+"""The reward of a mixture whose sources have their own rewards (docs/data.md)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -136,7 +136,7 @@ class RewardBySource(WeightedReward):
             self.rewards[source].resume(subtable, [records[i] for i in rows])
 
     def total(self, table: ScoreTable) -> Scores:
-        rewards = torch.zeros(len(table.prompts))
+        rewards = torch.zeros(len(table.prompts), dtype=torch.float32)
         for source, (subtable, rows) in self.subtables(table).items():
             scores = self.rewards[source].total(subtable)
             rewards[rows] = scores.rewards
@@ -159,6 +159,11 @@ class RewardBySource(WeightedReward):
             table.unparsed_references += subtable.unparsed_references
             table.has_verdicts &= subtable.has_verdicts
             table.sources_without_verdicts |= subtable.sources_without_verdicts
+
+    def close(self) -> None:
+        for reward in self.rewards.values():  # all first, because they may share a part
+            reward.calls.abandon()
+        super().close()
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
         """The reason of any reward: a small source must not fail unnoticed among the others."""

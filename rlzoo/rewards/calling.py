@@ -16,7 +16,7 @@ from torch import Tensor
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, describe_raised, one_line
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
-from rlzoo.rewards.declaration import read_declaration
+from rlzoo.rewards.declaration import declared, read_declaration
 from rlzoo.rewards.frameworks import adapt
 from rlzoo.rewards.inspection import accepted, is_model
 from rlzoo.rewards.threads import in_background, wait_for
@@ -98,13 +98,20 @@ class Part:
             return Stage.DEFERRED if self.declaration.after_generation else Stage.STREAMED
         return Stage.DEFERRED if self.declaration.takes_environments else Stage.GROUPED
 
-    def call(self, arguments: Sequence[object], keywords: Mapping[str, object]) -> object:
-        """What the reward returns; it runs in a thread that is abandoned after `seconds`.
+    def call(
+        self, arguments: Sequence[object], keywords: Mapping[str, object]
+    ) -> tuple[object, list[str]]:
+        """What the reward returns, and its `unparsed_references`. It runs in a thread that is
+        abandoned after `seconds`.
 
         Raises:
             CallTimeout: no result in time, or `MAX_TIMEOUTS` earlier calls had none.
         """
-        call = partial(self.adapted, *arguments, **accepted(self.adapted, keywords))
+
+        def call() -> tuple[object, list[str]]:
+            returned = self.adapted(*arguments, **accepted(self.adapted, keywords))
+            return returned, [*declared(self.reward, "unparsed_references", ())]  # of this thread
+
         limits_itself = self.declaration.limits_itself
         if limits_itself and self.reward is self.function:
             return call()
@@ -135,7 +142,7 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
     if isinstance(values, list | tuple):
         values = [math.nan if value is None else value for value in values]
     try:
-        rewards = torch.as_tensor(values).detach().to("cpu", torch.float32)
+        rewards = torch.as_tensor(values, dtype=torch.float32).detach().cpu()
         if verdicts is not None:
             codes = torch.as_tensor(verdicts).tolist()
             codes = [code if code == NO_VERDICT else Verdict(code) for code in codes]
@@ -177,14 +184,15 @@ class ScoreTable:
         count = len(self.prompts)
         self.texts = [""] * count
         self.truncated = [False] * count
-        self.token_ids = [torch.zeros(0)] * count  # empty if unknown
+        self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count  # empty if unknown
         # Of a policy with tools: what follows the prompt, twice, and the environment
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # all tokens as text
         self.environments: list[Any] = [None] * count
         self.failed_episodes = [False] * count  # known only when whole groups are scored
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
-        self.deciders = torch.full((count,), torch.inf)  # index of the part that gave the verdict
+        # The index of the part that gave the verdict
+        self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
         # By a failure of something else than the policy: an outage, or a part that `excludes`
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count

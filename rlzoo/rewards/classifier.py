@@ -1,6 +1,7 @@
 """A text classifier or a reward model of transformers as reward (docs/rewards.md)."""
 
 import logging
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -15,11 +16,15 @@ from rlzoo.introspection import checked
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
 from rlzoo.models.tokenizer import without_special_tokens
+from rlzoo.rewards.concurrency import raise_if_abandoned
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, PathText, Text
 from rlzoo.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
+
+# A call changes the settings of its tokenizer and model, and the device has room for one pass.
+_one_call = threading.Lock()
 
 
 def load_part(source: str, load: Callable[[], Any]) -> Any:
@@ -137,11 +142,19 @@ class Classifier:
     def __call__(
         self, prompts: Sequence[Prompt], texts: Sequence[str], truncated: Sequence[bool]
     ) -> Tensor:
-        rows = [self.encode(prompt, text) for prompt, text in zip(prompts, texts, strict=True)]
-        scores = torch.zeros(len(rows))
-        for batch in prefill_batches([len(row) for row in rows], self.batch_size):
-            scores[batch] = self.score([rows[i] for i in batch])
+        scores = torch.zeros(len(texts), dtype=torch.float32)
+        with _one_call:
+            raise_if_abandoned()
+            rows = [self.encode(prompt, text) for prompt, text in zip(prompts, texts, strict=True)]
+            for batch in prefill_batches([len(row) for row in rows], self.batch_size):
+                scores[batch] = self.score([rows[i] for i in batch])
+                raise_if_abandoned()
         return scores
+
+    def close(self) -> None:
+        """Waits for the pass of an abandoned call: torch aborts a process that exits during one."""
+        with _one_call:
+            pass
 
     def encode(self, prompt: Prompt, text: str) -> list[int]:
         """The tokens of a prompt and its response, at most `max_tokens`."""

@@ -70,10 +70,11 @@ class TextForm:
 
     def call(self, function: Callable[[bool | None], Any]) -> Any:
         """Calls a function with `as_chats`, and again with True if it turns out to need it."""
+        is_guessed = self.is_guessed  # a call in another thread may change it meanwhile
         try:
             result = function(self.as_chats)
         except Exception as error:
-            if not self.is_guessed or not asks_for_messages(error):
+            if not is_guessed or not asks_for_messages(error):
                 raise
             result = function(True)
             self.as_chats = True
@@ -111,7 +112,7 @@ def call_trl(
             warn_once(f"log_extra({column!r}, ...): only numbers are stored with the responses.")
 
     def log_metric(name: str, value: float) -> None:
-        logged[name] = torch.full((len(texts),), float(value))
+        logged[name] = torch.full((len(texts),), float(value), dtype=torch.float32)
 
     rows = [
         {"question": p.question, "answer": reference(p), "ground_truth": ground_truth(p), **p.row}
@@ -263,7 +264,8 @@ def call_openrlhf(
     (returned,) = call_all(function, [columns | named_group_ids(function, group_ids)])
     result = returned if isinstance(returned, Mapping) else {"rewards": returned}
     verdicts: Any = None
-    logged = {name: torch.as_tensor(x).float() for name, x in result.get("extra_logs", {}).items()}
+    extra_logs = result.get("extra_logs", {})
+    logged = {name: torch.as_tensor(x, dtype=torch.float32) for name, x in extra_logs.items()}
     logged = {name: x if x.ndim else x.repeat(len(texts)) for name, x in logged.items()}
     return Scores(result["rewards"], verdicts, parts=logged)
 

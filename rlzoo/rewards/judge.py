@@ -7,11 +7,11 @@ import math
 import os
 import re
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import ip_address
 from pathlib import Path
 from socket import getaddrinfo
@@ -30,7 +30,9 @@ from rlzoo.ranks import world
 from rlzoo.retries import HttpRetry, QuotaError
 from rlzoo.rewards import placeholders
 from rlzoo.rewards.base import Scores
+from rlzoo.rewards.concurrency import POLL_SECONDS, is_abandoned, raise_if_abandoned
 from rlzoo.rewards.math.extraction import without_thoughts
+from rlzoo.rewards.threads import in_background
 from rlzoo.types import Prompt
 from rlzoo.values import AtLeast1, PathText, Positive, Text
 from rlzoo.warn_once import WarnOnce
@@ -126,7 +128,8 @@ class Judge:
         self.used: Counter[str] = Counter()  # by others of this rank
         self.warn_once = WarnOnce(log)
         self.unsupported: set[str] = set()  # options that the model refuses
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()  # notified when a request has ended
+        self._running: dict[str, Future[None]] = {}  # the requests of all calls, by their hashes
 
     @cached_property
     def replies(self) -> dict[str, Reply]:
@@ -162,7 +165,7 @@ class Judge:
         pairs = zip(prompts, replies, strict=True)
         scores = [self.score(prompt, reply.text) if reply else math.nan for prompt, reply in pairs]
         tokens = [float(reply.tokens) if reply else math.nan for reply in replies]
-        return as_scores(torch.tensor(scores), torch.tensor(tokens))
+        return as_scores(*(torch.tensor(x, dtype=torch.float32) for x in (scores, tokens)))
 
     def request(self, prompt: Prompt, text: str) -> str:
         """What the judge is asked about a response."""
@@ -198,17 +201,51 @@ class Judge:
         """The reply to each request, stored or new; None if the server does not answer."""
         bodies = [self.body(request) for request in requests]
         keys = [hash_request(body) for body in bodies]
-        missing = {k: b for k, b in zip(keys, bodies, strict=True) if k not in self.replies}
-        num_stored = len(requests) - len(missing)
-        with ThreadPoolExecutor(self.concurrency, "rlzoo-judge") as threads:
-            futures = [threads.submit(self.ask, key, body) for key, body in missing.items()]
-            try:
-                for done, future in enumerate(as_completed(futures), num_stored + 1):
+        with self._lock:
+            missing = {k: b for k, b in zip(keys, bodies, strict=True) if k not in self.replies}
+        waiting = deque(missing.items())
+        running = set[Future[None]]()
+        try:
+            while waiting or running:
+                raise_if_abandoned()
+                running |= self._start_requests(waiting, 0 if running else POLL_SECONDS)
+                done, running = wait(running, POLL_SECONDS, FIRST_COMPLETED)
+                for future in done:
                     future.result()
-                    on_progress(done)
-            finally:
-                threads.shutdown(cancel_futures=True)
+                on_progress(len(requests) - len(waiting) - len(running))
+        except Exception:
+            wait(running)  # their replies are paid for, and a resumed run finds them stored
+            raise
         return [self.replies.get(key) for key in keys]
+
+    def _start_requests(
+        self, waiting: deque[tuple[str, dict[str, Any]]], seconds: float
+    ) -> set[Future[None]]:
+        """Starts as many of the waiting requests as `concurrency` allows beside those of other
+        calls, after up to `seconds`. A request that another call has made is not made again."""
+
+        def ask(key: str, body: Mapping[str, Any]) -> None:
+            try:
+                self.ask(key, body)
+            finally:
+                with self._lock:
+                    del self._running[key]
+                    self._lock.notify_all()
+
+        def has_room() -> bool:
+            return len(self._running) < self.concurrency
+
+        started = set[Future[None]]()
+        with self._lock:
+            self._lock.wait_for(has_room, seconds)
+            while waiting and has_room():
+                key, body = waiting.popleft()
+                if key in self.replies:
+                    continue
+                if key not in self._running:
+                    self._running[key] = in_background(partial(ask, key, body), "rlzoo-judge")
+                started.add(self._running[key])
+        return started
 
     def body(self, request: str) -> dict[str, Any]:
         messages = [{"role": "user", "content": request}]
@@ -289,6 +326,8 @@ class Judge:
 
     def warn(self, reason: str) -> None:
         """Logs why a response gets no score, once for each kind of reason."""
+        if is_abandoned():
+            return
         self.warn_once(
             f"The judge at {self.route} gave no score ({reason:.300}). Such responses are excluded"
             " from training.",

@@ -22,6 +22,7 @@ from typing import Any
 
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import available_cores
+from rlzoo.rewards.concurrency import POLL_SECONDS, raise_if_abandoned
 from rlzoo.rewards.worker import MAX_SLOWDOWN
 
 Task = tuple[Any, ...]  # arguments of the grader's function `grade`
@@ -62,6 +63,20 @@ class Worker:
         except (EOFError, ConnectionResetError, ProcessLookupError):
             pass  # it has ended, and another process may have its pid by now
         self.connection.close()
+
+
+class Call:
+    """The tasks of one call of `WorkerPool.run`."""
+
+    def __init__(self, tasks: Sequence[Task]) -> None:
+        self.tasks = tasks
+        self.reports: list[bytes | None] = [None] * len(tasks)
+        self.waiting = deque(range(len(tasks)))  # indices of the tasks that no worker has
+        self.workers: list[Worker] = []  # that have its tasks; only its thread uses them
+
+    @property
+    def num_open(self) -> int:
+        return len(self.waiting) + sum(len(worker.batch) for worker in self.workers)
 
 
 class WorkerServer:
@@ -140,7 +155,7 @@ class WorkerPool:
 
     The processes start at the first task. `close`, or leaving the context manager, ends them; a
     later task starts them again. They also end when the main program is killed. Calls from several
-    threads run one after the other.
+    threads share the workers: a free one takes tasks of the oldest call that has some left.
     """
 
     # A module with `start()`, called once before workers are forked, and `grade(*task)`, which
@@ -156,10 +171,11 @@ class WorkerPool:
     variables: tuple[str, ...] | None = None  # of the environment, that workers have; None: all
 
     def __post_init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()  # notified when a worker is free or a call has ended
         self._owner = os.getpid()
         self._server: WorkerServer | None = None
         self._workers: list[Worker] = []
+        self._calls: list[Call] = []  # that run, the oldest first
 
     def run(
         self, tasks: Sequence[Task], on_progress: Callable[[int], None] = lambda done: None
@@ -172,12 +188,24 @@ class WorkerPool:
         Raises:
             UserError, OSError: the workers cannot be started.
         """
+        call = Call(tasks)
         with self._lock:
-            try:
-                return self._run(tasks, on_progress)
-            except BaseException:
-                self._stop()  # reports of this call must not reach the next one
-                raise
+            self._forget_parent()
+            self._calls.append(call)
+        try:
+            while call.num_open:
+                raise_if_abandoned()
+                self._send(call)
+                self._receive(call)
+                on_progress(len(tasks) - call.num_open)
+        except BaseException:
+            self._cancel(call)
+            raise
+        finally:
+            with self._lock:
+                self._calls.remove(call)
+                self._lock.notify_all()
+        return call.reports
 
     def start(self) -> None:
         """Starts the workers now.
@@ -186,11 +214,14 @@ class WorkerPool:
             UserError, OSError: they cannot be started.
         """
         with self._lock:
+            self._forget_parent()
             self._start_workers()
 
     def close(self) -> None:
-        """Ends the worker processes; a later call starts them again."""
+        """Ends the worker processes, once no call runs; a later call starts them again."""
         with self._lock:
+            self._forget_parent()
+            self._lock.wait_for(lambda: not self._calls)
             self._stop()
 
     def __enter__(self) -> Any:
@@ -199,44 +230,61 @@ class WorkerPool:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _run(self, tasks: Sequence[Task], on_progress: Callable[[int], None]) -> list[bytes | None]:
-        reports: list[bytes | None] = [None] * len(tasks)
-        waiting = deque(range(len(tasks)))
-        while waiting or any(worker.batch for worker in self._workers):
-            if waiting:
-                self._start_workers()
-            for worker in self._workers:
-                if waiting and not worker.batch:
-                    equal_share = -(-len(waiting) // (2 * self.num_workers))
+    def _send(self, call: Call) -> None:
+        """Gives waiting tasks of a call to free workers, unless an older call has some too."""
+        with self._lock:
+            if call is not next((other for other in self._calls if other.waiting), None):
+                return
+            self._start_workers()
+            for worker in self._free_workers():
+                if call.waiting:
+                    equal_share = -(-len(call.waiting) // (2 * self.num_workers))
                     size = min(self.batch, equal_share)
-                    batch = [waiting.popleft() for _ in range(size)]
-                    worker.send(batch, [tasks[i] for i in batch], self.seconds)
+                    batch = [call.waiting.popleft() for _ in range(size)]
+                    call.workers.append(worker)
+                    worker.send(batch, [call.tasks[i] for i in batch], self.seconds)
                     worker.deadline = self._deadline()
-            self._receive(reports, waiting)
-            num_open = len(waiting) + sum(len(worker.batch) for worker in self._workers)
-            on_progress(len(tasks) - num_open)
-        return reports
 
-    def _receive(self, reports: list[bytes | None], waiting: deque[int]) -> None:
+    def _receive(self, call: Call) -> None:
         """Waits for reports, then removes workers that died, exceeded a limit or are due for
         replacement.
 
         Reports are read before deadlines are checked, so that a delay in this process stops no
         task.
         """
-        busy = [worker for worker in self._workers if worker.batch]
-        timeout = max(0.0, min(worker.deadline for worker in busy) - time.monotonic())
-        ready = wait([worker.connection for worker in busy], timeout)
-        for worker in busy:
-            if worker.connection in ready:
-                is_alive = self._read_reports(worker, reports)
+        if not call.workers:
+            with self._lock:
+                self._lock.wait(POLL_SECONDS)
+            return
+        ready = wait([worker.connection for worker in call.workers], POLL_SECONDS)
+        now = time.monotonic()
+        for worker in [*call.workers]:
+            if worker.connection in ready or (now >= worker.deadline and worker.connection.poll()):
+                is_alive = self._read_reports(worker, call.reports)
             else:
-                is_alive = time.monotonic() < worker.deadline
-            if not is_alive:
-                worker.batch.popleft()  # the task it was working on has no report
-                waiting.extendleft(reversed(worker.batch))
-            if not is_alive or (not worker.batch and worker.num_reported >= self.recycle_after):
+                is_alive = now < worker.deadline
+            if is_alive and worker.batch:
+                continue
+            with self._lock:
+                if not is_alive:
+                    worker.batch.popleft()  # the task it was working on has no report
+                    call.waiting.extendleft(reversed(worker.batch))
+                if not is_alive or worker.num_reported >= self.recycle_after:
+                    self._remove(worker)
+                call.workers.remove(worker)
+                self._lock.notify_all()
+
+    def _cancel(self, call: Call) -> None:
+        """Ends the workers of a call, whose reports must not reach another one."""
+        with self._lock:
+            if self._calls == [call]:
+                self._stop()
+            for worker in {*call.workers} & {*self._workers}:
                 self._remove(worker)
+
+    def _free_workers(self) -> list[Worker]:
+        busy = {worker for call in self._calls for worker in call.workers}
+        return [worker for worker in self._workers if worker not in busy]
 
     def _read_reports(self, worker: Worker, reports: list[bytes | None]) -> bool:
         """Reads the reports of a worker; False if it died before the end of its batch."""
@@ -254,12 +302,16 @@ class WorkerPool:
         """When a task that begins now must be finished, however busy the machine is."""
         return time.monotonic() + MAX_SLOWDOWN * self.seconds
 
-    def _start_workers(self) -> None:
-        if self._owner != os.getpid():  # after a fork, the workers belong to the parent process
+    def _forget_parent(self) -> None:
+        """After a fork, the workers and calls belong to the parent process."""
+        if self._owner != os.getpid():
             self._server = None
             self._workers = []
+            self._calls = []
             self._owner = os.getpid()
-        for worker in [w for w in self._workers if not w.batch and w.connection.poll()]:
+
+    def _start_workers(self) -> None:
+        for worker in [w for w in self._free_workers() if w.connection.poll()]:
             self._remove(worker)  # an idle worker sends nothing, so its pipe was closed
         while len(self._workers) < self.num_workers:
             if self._server is None:
@@ -278,11 +330,10 @@ class WorkerPool:
         self._workers.remove(worker)
 
     def _stop(self) -> None:
-        if self._owner == os.getpid():
-            for worker in self._workers:
-                worker.kill()
-            if self._server is not None:
-                self._server.close()
-                atexit.unregister(self.close)
+        for worker in self._workers:
+            worker.kill()
+        if self._server is not None:
+            self._server.close()
+            atexit.unregister(self.close)
         self._server = None
         self._workers = []

@@ -99,8 +99,8 @@ class RankingJudge(Judge):
                 contested.append((rows, order))
         requests = [self.ranking_request(prompts[rows[0]], order) for rows, order in contested]
         replies = self.ask_all(requests, lambda n: on_progress(n * len(texts) // len(requests)))
-        scores = torch.full((len(texts),), 0.5)
-        tokens = torch.zeros(len(texts))
+        scores = torch.full((len(texts),), 0.5, dtype=torch.float32)
+        tokens = torch.zeros(len(texts), dtype=torch.float32)
         for (rows, order), reply in zip(contested, replies, strict=True):
             places = reply and self.read_places(reply.text, len(order))
             scores[rows] = math.nan
@@ -151,4 +151,4 @@ def win_rates(places: Sequence[int]) -> torch.Tensor:
     """[N] the share of the N - 1 others that have a worse place; an equal one counts half."""
     own = torch.tensor(places)
     margins = (own[None] - own[:, None]).sign().sum(1)  # wins minus losses
-    return 0.5 + margins / (2 * (len(places) - 1))
+    return 0.5 + margins.float() / (2 * (len(places) - 1))

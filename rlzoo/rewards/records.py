@@ -41,12 +41,14 @@ def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequen
         parts: the names of the reward's parts.
     """
     for name in dict.fromkeys(name for record in records for name in record.scores):
-        table.values[name] = torch.tensor([x.scores.get(name, math.nan) for x in records])
+        table.values[name] = torch.tensor(
+            [x.scores.get(name, math.nan) for x in records], dtype=torch.float32
+        )
     for name in parts:
         if failure_column(name) in table.values:
             table.failed[name] = int(table.values[failure_column(name)].nansum())
     table.verdicts = torch.tensor([x.verdict for x in records], dtype=torch.int8)
-    table.deciders = torch.tensor([x.decider for x in records])
+    table.deciders = torch.tensor([x.decider for x in records], dtype=torch.float32)
     table.excluded = torch.tensor([x.is_excluded for x in records], dtype=torch.bool)
     table.answers = [x.answer for x in records]
     pairs = zip(table.prompts, records, strict=True)

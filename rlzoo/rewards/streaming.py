@@ -12,6 +12,7 @@ from torch import Tensor
 
 from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.base import Scores
+from rlzoo.rewards.concurrency import as_same_work
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
@@ -53,7 +54,8 @@ class StreamingScorer:
         self._finished: SimpleQueue[Finished | None] = SimpleQueue()
         self._is_cancelled = False
         self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name="rlzoo-reward", daemon=True)
+        run = as_same_work(self._run)
+        self._thread = threading.Thread(target=run, name="rlzoo-reward", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -117,7 +119,8 @@ class StreamingScorer:
             )
         self.reward.score(self.table, range(count), self.reward.deferred, report)
         if self.reward.grouped:
-            return Scores(torch.zeros(count), torch.zeros(count, dtype=torch.int8))
+            zeros = torch.zeros(count, dtype=torch.float32)
+            return Scores(zeros, torch.zeros(count, dtype=torch.int8))
         return self.reward.total(self.table)
 
     def _run(self) -> None:

@@ -5,7 +5,9 @@ in the main thread alone. Here a timer raises what the handler raises. And the n
 can come from a generator of the call, since threads share that of the module.
 
 For this, functions of `signal` and `random` are replaced while such a thread runs. In all other
-threads the replacements call the originals.
+threads the replacements call the originals. A module that has imported one of them by name, as in
+`from signal import alarm`, keeps the original. An alarm does not ring in a coroutine, and a
+blocking call such as `time.sleep` finishes before its exception is raised.
 """
 
 import asyncio
@@ -22,6 +24,7 @@ from functools import partialmethod
 from typing import Any, TypeVar
 
 from rlzoo.event_loops import LoopThread
+from rlzoo.rewards.concurrency import as_same_work
 
 RANDOM = ("random", "getrandbits", "gauss", "seed", "getstate", "setstate")  # others call these
 T = TypeVar("T")
@@ -106,7 +109,7 @@ def in_background(
             except BaseException as error:  # raised again by `future.result`
                 future.set_exception(error)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    threading.Thread(target=as_same_work(run), name=name, daemon=True).start()
     return future
 
 

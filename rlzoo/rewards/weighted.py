@@ -19,6 +19,7 @@ from rlzoo.rewards.agent_outcomes import BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict, is_correct, is_graded
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
+from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.deciding import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.failures import counted_scores, failure_column
@@ -102,6 +103,7 @@ class WeightedReward:
         self.tokenizer: Any = None  # see `connect`
         self.run_length: RunLength | None = None  # set by the training loop
         self.has_totals = False  # whether `total` was called
+        self.calls = Calls()
 
     def split_stages(self) -> list[list[str]]:
         """The names of the parts of each `Stage`. A part that takes verdicts waits for them."""
@@ -170,31 +172,40 @@ class WeightedReward:
         on_progress: Progress = lambda done: None,
     ) -> None:
         """Calls parts with some of a table's responses and writes their scores into the table.
+        Several threads may call it at once, each with a table of its own.
 
         Args:
             names: of the parts.
             on_progress: called with the number of responses that a part has scored so far.
+
+        Raises:
+            Abandoned: another thread has closed the reward.
         """
         count = len(indices)
         indices = write_outcomes(table, indices, self.correct_above)
-        for name in names if indices else ():
-            if self.parts[name].stage == Stage.GROUPED:
-                self.score_whole_groups(table, indices, name, on_progress)
-                continue
-            remaining = indices
-            if name in self.deciding and self.truncated == "wrong":
-                cut_off = [i for i in indices if table.truncated[i]]
-                remaining = [i for i in indices if not table.truncated[i]]
-                self.write_wrong(table, cut_off, name)
-            if remaining:
-                self.score_part(table, remaining, name, on_progress)
+        with self.calls.running():
+            for name in names if indices else ():
+                if self.parts[name].stage == Stage.GROUPED:
+                    self.score_whole_groups(table, indices, name, on_progress)
+                    continue
+                remaining = indices
+                if name in self.deciding and self.truncated == "wrong":
+                    cut_off = [i for i in indices if table.truncated[i]]
+                    remaining = [i for i in indices if not table.truncated[i]]
+                    self.write_wrong(table, cut_off, name)
+                if remaining:
+                    self.score_part(table, remaining, name, on_progress)
         on_progress(count)
 
     def score_whole_groups(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls a part with groups side by side, or with one at a time. What is left of a failed
-        episode neither votes nor is ranked."""
+        """Calls a part with groups side by side, or with one at a time.
+
+        What is left of a failed episode neither votes nor is ranked. A function of another
+        framework that does not ask for groups still gets it, because it may cut its lists into
+        groups of equal size. That episode does not train either.
+        """
         if self.parts[name].declaration.takes_any_group_size:
             table.excluded[[i for i in indices if table.failed_episodes[i]]] = True
             indices = [i for i in indices if not table.failed_episodes[i]]
@@ -217,7 +228,7 @@ class WeightedReward:
 
     def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
         """Gives responses the score that a part has for a wrong one."""
-        zeros = torch.zeros(len(indices))
+        zeros = torch.zeros(len(indices), dtype=torch.float32)
         wrong = zeros + self.parts[name].declaration.wrong
         self.write(table, indices, name, Scores(wrong, zeros.char()))
 
@@ -226,6 +237,7 @@ class WeightedReward:
     ) -> None:
         """Calls one part. If it scores each response independently, only those that it fails on
         stay without its score."""
+        raise_if_abandoned()
         part = self.parts[name]
         started = time.monotonic()
         arguments = (
@@ -248,9 +260,9 @@ class WeightedReward:
             keywords["token_ids"] = [table.token_ids[i].clone() for i in indices]
             keywords["lengths"] = [len(table.token_ids[i]) for i in indices]
         try:
-            returned = part.call(arguments, keywords)
+            returned, unparsed_references = part.call(arguments, keywords)
             scores = check_scores(returned, [table.prompts[i] for i in indices], part.name)
-            table.unparsed_references += declared(part.reward, "unparsed_references", ())
+            table.unparsed_references += unparsed_references
         except Exception as error:
             if part.declaration.limits_itself:
                 raise
@@ -266,7 +278,7 @@ class WeightedReward:
             table.column(failure_column(name))[list(indices)] = 1.0
             table.excluded[list(indices)] |= is_outage(error, lambda x: isinstance(x, Alarm))
             table.errors.setdefault((name, type(error).__name__), self.message(name, error))
-            unknown = torch.full((len(indices),), torch.nan)
+            unknown = torch.full((len(indices),), torch.nan, dtype=torch.float32)
             scores = Scores(unknown, torch.full_like(unknown, Verdict.UNVERIFIABLE).char())
         self.write(table, indices, name, scores)
 
@@ -372,7 +384,8 @@ class WeightedReward:
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
         """[N] the rewards of `count` responses, from the scores of the parts that have any."""
-        rewards = columns.get(AGENT, torch.zeros(count)).nan_to_num(0.0)
+        zeros = torch.zeros(count, dtype=torch.float32)
+        rewards = columns.get(AGENT, zeros).nan_to_num(0.0)
         for name, part in self.parts.items():
             if name in columns:
                 rewards += part.weight * counted_scores(columns, name, part.weight).nan_to_num(0.0)
@@ -473,6 +486,8 @@ class WeightedReward:
         return f"The reward {part.name} raised {describe_raised(error)}."
 
     def close(self) -> None:
+        """Closes the parts, without waiting for the scores of calls in other threads."""
+        self.calls.abandon()
         for part in self.parts.values():
             if callable(close := declared(part.reward, "close")):
                 close()

@@ -401,9 +401,9 @@ def test_prompt_without_a_rubric_is_refused(rubric):
         (RankingJudge, {"val_instructions": "{question} {response} {rubric}"}),
     ],
 )
-def test_one_row_without_a_column_is_refused_at_the_start(kind, settings):
+def test_one_row_without_a_column_is_refused_at_the_start(server, kind, settings):
     prompts = [with_row(rubric="Be brief.")] * (2 * MAX_CHECKED)
-    reward = as_reward(kind("http://127.0.0.1", "model", **settings))
+    reward = as_reward(judge(server, kind, **settings))
     try_reward(reward, prompts)
     with pytest.raises(UserError, match="the prompt late has"):
         try_reward(reward, [*prompts, Prompt("late", "Q", "7")])

@@ -4,6 +4,7 @@ import json
 import logging
 import re
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from rlzoo.rewards.base import Scores, is_correct
 from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.programs import called_names, last_program, read_tests, setup_code
 from rlzoo.rewards.code.sandbox import MAX_RUNS, Test
+from rlzoo.rewards.concurrency import OfLastCall
 from rlzoo.rewards.pool import WorkerPool, workers_for
 from rlzoo.types import Prompt, get_cell
 from rlzoo.values import AtLeast1, Text
@@ -40,6 +42,10 @@ COLUMNS = (  # of common data sets
 VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")  # that programs can read
 SPARE_SECONDS = 5.0  # that a worker has beyond the limits which it enforces
 
+# Reading tests lifts the process's limit on digits, and `ast.parse` of Python 3.11 may fail if two
+# threads are in it.
+_parsing = threading.Lock()
+
 
 @checked
 @dataclass(eq=False, kw_only=True)
@@ -60,6 +66,7 @@ class CodeReward:
 
     by_response = True
     limits_itself = True
+    unparsed_references = OfLastCall[str]()
 
     column: Text = "auto"  # of the data, with the tests; "auto" takes the first of `COLUMNS`
     partial: bool = False  # whether a program gets the share of tests that it passes, not 1 or 0
@@ -80,7 +87,6 @@ class CodeReward:
 
     def __post_init__(self) -> None:
         self.columns = COLUMNS if self.column == "auto" else (self.column,)
-        self.unparsed_references: list[str] = []
         self.warn_once = WarnOnce(log)
         seconds = self.seconds_per_program
         workers = self.num_workers
@@ -102,18 +108,19 @@ class CodeReward:
 
         tests = dict[str, tuple[Test, ...]]()
         self.unparsed_references = []
-        for prompt in prompts:
-            if prompt.id not in tests:
-                with suppress(UserError):
-                    tests[prompt.id] = self.tests(prompt)
-            if prompt.id not in tests:
-                self.unparsed_references.append(prompt.id)
-        names = {prompt_id: called_names(each) for prompt_id, each in tests.items()}
-        programs = [
-            last_program(text, names[prompt.id]) if tests.get(prompt.id) else None
-            for prompt, text in zip(prompts, texts, strict=True)
-        ]
-        rewards = torch.zeros(len(prompts))
+        with _parsing:
+            for prompt in prompts:
+                if prompt.id not in tests:
+                    with suppress(UserError):
+                        tests[prompt.id] = self.tests(prompt)
+                if prompt.id not in tests:
+                    self.unparsed_references.append(prompt.id)
+            names = {prompt_id: called_names(each) for prompt_id, each in tests.items()}
+            programs = [
+                last_program(text, names[prompt.id]) if tests.get(prompt.id) else None
+                for prompt, text in zip(prompts, texts, strict=True)
+            ]
+        rewards = torch.zeros(len(prompts), dtype=torch.float32)
         rewards[[not tests.get(prompt.id) for prompt in prompts]] = torch.nan  # does not apply
         indices = [i for i, program in enumerate(programs) if program is not None]
         tasks = [

@@ -57,7 +57,8 @@ class MajorityVote(MathReward):
         pairs = zip(self.answers_read, prompts, strict=True)
         answers = [answer if may_win(answer, p.full_question) else None for answer, p in pairs]
         agrees = torch.tensor(self.vote(prompts, answers))
-        scores = Scores(torch.where(agrees, 1.0, self.wrong), agrees.char(), answers)
+        rewards = agrees.float().where(agrees, self.wrong)
+        scores = Scores(rewards, agrees.char(), answers)
         graded = super().__call__([prompts[i] for i in answered], [texts[i] for i in answered], ())
         if not is_training:
             self.warn_of_missing_answers()
@@ -65,7 +66,7 @@ class MajorityVote(MathReward):
             scores.verdicts[answered] = graded.verdicts
             return scores
         self.unparsed_references = []  # they exclude no response
-        reference = torch.full((len(texts),), torch.nan)
+        reference = torch.full((len(texts),), torch.nan, dtype=torch.float32)
         correct = (graded.verdicts == Verdict.RIGHT).float()
         reference[answered] = correct.where(graded.verdicts != Verdict.UNVERIFIABLE, torch.nan)
         return scores._replace(parts={"reference": reference} if answered else {})

@@ -1,4 +1,4 @@
-"""The math reward, and the pool of worker processes that grades its answers (docs/verifier.md)."""
+"""The math reward, and the pool of worker processes that grades its answers (docs/rewards.md)."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -10,6 +10,7 @@ from annotated_types import Ge
 from rlzoo.declarations import Effect
 from rlzoo.introspection import checked
 from rlzoo.rewards.base import Scores, Verdict, is_correct
+from rlzoo.rewards.concurrency import OfLastCall
 from rlzoo.rewards.math.extraction import boxed_answer, encode_answer, final_answers, shorten
 from rlzoo.rewards.pool import WorkerPool, workers_for
 from rlzoo.types import Prompt
@@ -35,9 +36,12 @@ class VerifierPool(WorkerPool):
         processes: processes of the run on each machine, which share its cores.
 
     Attributes:
-        answers_read: the answer read from each response of the last call; None: none.
-        unparsed_indices: responses of the last call whose reference answer cannot be parsed.
+        answers_read: the answer read from each response of this thread's last call; None: none.
+        unparsed_indices: responses of that call whose reference answer cannot be parsed.
     """
+
+    answers_read = OfLastCall[str | None]()
+    unparsed_indices = OfLastCall[int]()
 
     def __init__(
         self,
@@ -57,8 +61,6 @@ class VerifierPool(WorkerPool):
             recycle_after=recycle_after,
         )
         self.max_answer_chars = max_answer_chars
-        self.answers_read: list[str | None] = []
-        self.unparsed_indices: list[int] = []
 
     def verify(
         self,
@@ -137,11 +139,11 @@ class MathReward(VerifierPool):
     by_response = True
     limits_itself = True
     accepts_made_up = True
+    unparsed_references = OfLastCall[str]()
 
     def __init__(self, *, wrong: Annotated[float, Effect.REWARDS] = 0.0, **pool: Any) -> None:
         super().__init__(**pool)
         self.wrong = wrong
-        self.unparsed_references: list[str] = []
         self.graders: dict[type[Any], Any] = {}  # instances of `Prompt.grader`
 
     def __call__(
@@ -171,7 +173,7 @@ class MathReward(VerifierPool):
                 scores[i] = value
                 answers[i] = answer
             num_done += len(indices)
-        values = torch.tensor(scores)  # [N], NaN for unverifiable responses
+        values = torch.tensor(scores, dtype=torch.float32)  # [N], NaN for unverifiable responses
         verdicts = is_correct(values).char()
         verdicts[values.isnan()] = int(Verdict.UNVERIFIABLE)
         rewards = self.wrong + (1 - self.wrong) * values
@@ -179,8 +181,9 @@ class MathReward(VerifierPool):
 
     def _start(self, grader: type[Any]) -> Any:
         """An instance of the grader, with the limits of this reward."""
-        if grader not in self.graders:
-            self.graders[grader] = grader(self.num_workers, self.seconds, self.memory_mb)
+        with self._lock:
+            if grader not in self.graders:
+                self.graders[grader] = grader(self.num_workers, self.seconds, self.memory_mb)
         return self.graders[grader]
 
     def _score(
@@ -207,7 +210,7 @@ class MathReward(VerifierPool):
     def close(self) -> None:
         """Ends the worker processes; a later call starts them again."""
         super().close()
-        for grader in self.graders.values():
+        for grader in [*self.graders.values()]:
             grader.close()
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
