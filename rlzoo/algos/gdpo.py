@@ -6,8 +6,8 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.algos.needs import SHAPING_SETTINGS, warn_if_set
 from rlzoo.learning.advantages import group_advantages
-from rlzoo.logs.scores import is_agent_column
-from rlzoo.rewards.agent_outcomes import comparable_scores
+from rlzoo.logs.scores import AGENT, is_agent_column
+from rlzoo.rewards.agent_outcomes import comparable_scores, reward_without_agent
 from rlzoo.rewards.failures import counted_scores
 from rlzoo.rewards.weighted import UNNAMED
 from rlzoo.types import Rollouts
@@ -60,20 +60,20 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
 
     Other columns of `rollouts.parts` are values that a part only logs, such as a judge's tokens.
     A part of a mixture counts even if its source has no responses in these rollouts. The
-    rewards that an agent gives are a further part, unless the reward is a single function, whose
-    scores have no column.
+    rewards that an agent gives are a further part.
 
     Args:
         part_weights: empty without a data module; then all columns count equally.
     """
-    if UNNAMED in part_weights:
-        return {}
+    columns = dict(rollouts.parts)
+    if UNNAMED in part_weights and AGENT in columns:  # a single function has no column
+        columns[UNNAMED] = reward_without_agent(rollouts)
     scores = {}
-    for name in rollouts.parts:
+    for name in columns:
         is_part = name in part_weights or is_agent_column(name) or not part_weights
         weight = part_weights.get(name, 1.0)
         if is_part and weight != 0:
-            scores[name] = counted_scores(rollouts.parts, name, weight)
+            scores[name] = counted_scores(columns, name, weight)
     if scores and any(rollouts.episodes):
         scores = comparable_scores(rollouts, scores, part_weights)
     weighted = {name for name, weight in part_weights.items() if weight != 0}

@@ -1,8 +1,10 @@
 """GDPO reads the parts of the reward, which must rank an agent's episodes as their sum does."""
 
+import random
+
 import pytest
 
-from rlzoo import GDPO
+from rlzoo import GDPO, as_reward
 from rlzoo.agents import set_reward
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward, to_weighted
@@ -21,7 +23,8 @@ REWARDS = {
     "one part": lambda: WeightedReward({"accuracy": Part(is_right, 2.0)}),
     "two parts": lambda: WeightedReward({"accuracy": Part(is_right), "cost": Part(cost, -0.1)}),
 }
-each_reward = pytest.mark.parametrize("name", REWARDS)
+each_reward = pytest.mark.parametrize("name", [*REWARDS])
+REWARDS["listed function"] = lambda: as_reward([is_right])
 
 
 def scored_episodes(name, endings):
@@ -84,6 +87,17 @@ def test_rank_with_only_returned_numbers_keeps_them():
     second = [(-1.0, None), (3.0, None)]
     expected = advantages("two parts", first + second)
     assert advantages("two parts", first, second) == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_function_has_the_same_advantages_in_a_list(seed):
+    rng = random.Random(seed)
+    results = [RIGHT, "other", *rng.choices([RIGHT, "other", CRASH, -1.0, None], k=4)]
+    endings = [(result, rng.choice([None, 0.1, 0.3, -0.5])) for result in results]
+    ranks = endings[:3], endings[3:]
+    expected = advantages("listed function", *ranks)
+    assert advantages("function", *ranks) == pytest.approx(expected, abs=1e-5)
 
 
 def test_crash_leaves_settings_of_one_part_in_effect():

@@ -493,6 +493,7 @@
 - [float32 on a GPU gets no warning, warn_of_float32, has_bfloat16(), "False", tests/simulated_gpu/test_defaults.py]
 - [an install from git has no commit, installed_commit, '"rlzoo-llm"', '"rlzoo"', tests/launch/test_run_description.py]
 - [GDPO ignores that an episode was aborted, comparable_scores, "values.masked_fill(aborted, worst_score(values, weights.get(name, 1.0)))", "values", tests/agents/test_gdpo_with_agents.py -k wrong_answer]
+- [GDPO counts the rewards of an agent twice beside a single function, reward_without_agent, "rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)", "rollouts.rewards", tests/agents/test_gdpo_with_agents.py -k in_a_list]
 - [a failure counts as 0, worst_score, "numbers.min() if weight > 0 else numbers.max()", "0.0", tests/rewards/test_reward_isolation.py]
 - [a closing tag is cut off, without_stop, "end if closes else start", start, tests/rewards/test_reward_isolation.py]
 - [questions between answers are trained, TargetEncoder.to_row, "len(sequence.targets) == 1", "True", tests/supervised/test_chat_targets.py]
