@@ -45,6 +45,7 @@ class Reward(Protocol):
 
     By default a call gets whole groups: all responses to a prompt are adjacent in the lists. If a
     group gets more responses later, rlzoo scores the group again and trains on the last scores.
+    Only an evaluation that adds responses to stored ones passes the new responses alone.
 
     To get more information, add a parameter with one of these names::
 

@@ -35,6 +35,7 @@ def try_lazy_policies(
     """Shows each lazy policy that is called correct, and what it earns.
 
     It is a warning unless most prompts resist it: a question may end with its answer by chance.
+    A judge gets a request for each policy and prompt.
 
     Args:
         instances: of the environment, one for each prompt; () without an environment.

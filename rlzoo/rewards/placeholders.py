@@ -19,9 +19,9 @@ ABSENT = object()
 
 
 def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str) -> str:
-    """A template with the value of a field or of a column for each `{NAME}` or `{{ NAME }}`.
+    r"""A template with the value of a field or of a column for each `{NAME}` or `{{ NAME }}`.
     Braces in the values, in JSON and in LaTeX stay. An argument in LaTeX is filled only if it names
-    a field.
+    a field: `\boxed{answer}` becomes `\boxed{42}`, and a column in a box is `\boxed{{hint}}`.
 
     Args:
         setting: that has the template, for the error.

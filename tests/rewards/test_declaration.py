@@ -157,10 +157,3 @@ def test_comparing_scores_keep_no_best_checkpoint(tmp_path):
     assert "best.ckpt" in output
     names = {path.name for path in (tmp_path / "checkpoints").iterdir()}
     assert "last.ckpt" in names and "best.ckpt" not in names
-
-
-def test_documented_wrapper_runs_functions_of_verifiers():
-    page = (Path(__file__).parents[2] / "docs" / "rewards.md").read_text()
-    names = {}
-    exec(re.search(r"(def for_each.*?)```", page, re.DOTALL)[1], names)
-    assert outcome(names["exact"]) == (True, [1, 0, 0], [1, 0, 0])

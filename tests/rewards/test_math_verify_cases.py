@@ -1,4 +1,7 @@
-"""Pairs of answers from the tests of math-verify 0.9.0. docs/verifier.md lists the differences."""
+"""Pairs of answers from the tests of math-verify 0.9.0.
+
+The docstring of rlzoo/rewards/math/verdicts.py lists the differences.
+"""
 
 import pytest
 

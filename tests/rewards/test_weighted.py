@@ -1,8 +1,6 @@
 """Weighted sums of rewards: verdicts, failures of parts, and runs with custom parts."""
 
 import csv
-import re
-import sys
 import time
 from functools import partial
 
@@ -14,7 +12,6 @@ from omegaconf import OmegaConf
 
 from rlzoo.assembly.checks import check_reward
 from rlzoo.assembly.rewards import as_reward
-from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import MAX_TIMEOUTS, Part
@@ -191,14 +188,6 @@ def test_a_penalty_of_both_algorithm_and_reward_is_an_error():
     check_reward(build("grpo", configure=False), WeightedReward(twice[1], verdict="a"))
 
 
-def test_the_docs_list_every_reward():
-    page = (conf_dir().parent / "docs" / "rewards.md").read_text()
-    rows = " ".join(line.split("|")[1] for line in page.splitlines() if line.startswith("| `"))
-    assert {path.stem for path in (conf_dir() / "reward").glob("*.yaml")} == set(
-        re.findall(r"`(\w+)`", rows)
-    )
-
-
 CUSTOM = "+reward.parts.custom={_target_: tests.rewards.graded.custom, weight: 0.5}"
 
 
@@ -217,22 +206,6 @@ def test_a_run_logs_each_part_and_the_answers_read(tmp_path):
     assert all(
         rf"\boxed{{{r['answer_read']}}}" in r["response"] for r in table if r["reward/format"]
     )
-
-
-@pytest.mark.slow
-def test_the_reward_in_the_docs_works_in_a_run(tmp_path, monkeypatch):
-    page = (conf_dir().parent / "docs" / "rewards.md").read_text()
-    for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):
-        (tmp_path / name).write_text(code)
-        monkeypatch.delitem(sys.modules, name.removesuffix(".py"), raising=False)
-    monkeypatch.syspath_prepend(str(tmp_path))
-    overrides = re.findall(r"'(\+reward.parts.*)'", page)
-    warm.passed(tmp_path / "run", *overrides, "limits.max_responses=16")
-    with open(tmp_path / "run" / "metrics.csv") as file:
-        row = list(csv.DictReader(file))[-1]
-    assert float(row["reward/brief"]) == 1.0  # one line each
-    expected = 1.2 * float(row["accept_rate"]) + 0.2 * float(row["reward/boxed"])
-    assert float(row["reward"]) == pytest.approx(expected, abs=1e-6)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Whether an answer only repeats an expression of the question (docs/verifier.md).
+"""Whether an answer only repeats an expression of the question (docs/rewards.md).
 
 Question, answer and reference answer are all split into expressions by the same rules. Two
 expressions are the same if they differ only in notation, in brackets, and in the order of terms and

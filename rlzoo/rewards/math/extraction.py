@@ -3,7 +3,8 @@ r"""Finds the final answer in a response.
 Only the text after the thoughts counts, and in it the last `<answer>` element. The answer is the
 last `\boxed{...}`, or several that belong together, unless the last line states another. Without a
 box it is the text after the last "the answer is", "answer:" or `####`; else the last line, or the
-last number or formula in it.
+last number or formula in it. An opening tag of thoughts that is part of the prompt is not seen
+here, so thoughts that are cut off after it are read as ordinary text (see `reward.truncated`).
 
 Responses come from models and may be hostile, so no pattern here takes quadratic time.
 """

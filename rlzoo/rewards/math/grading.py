@@ -1,7 +1,11 @@
-"""Grades a response by the text of its answer and of the reference answer (docs/verifier.md).
+"""Grades a response by the text of its answer and of the reference answer (docs/rewards.md).
 
 Only if the text does not decide are the answers compared as expressions, by `verdicts.py` in a
 worker process. This module imports neither math-verify nor torch, so that `rlzoo grade` is fast.
+
+The tolerance of a row (`data.tolerance_column`) applies to integers, decimals and fractions, also
+after `x =`, but not to expressions. `5 m` has a unit, but `5m` is a product, except in a response
+whose reference answer is a number.
 """
 
 import re

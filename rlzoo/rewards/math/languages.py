@@ -2,6 +2,9 @@
 
 The rest of the verifier knows these words in English only, and takes any other word after a number
 for a unit. Each list has words separated by `|`; a final `*` stands for any ending.
+
+Greek words and some short words are taken for variables, so `5 pommes` equals 5, and `5 ans` does
+not.
 """
 
 import re

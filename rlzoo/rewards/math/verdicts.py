@@ -1,9 +1,17 @@
-"""The verdict on a response: text first (`grading.py`), then expressions by math-verify.
+r"""The verdict on a response: text first (`grading.py`), then expressions by math-verify.
 
 These functions have no limit of time or memory. math-verify's own time-outs are off, because they
 need the main thread and whole seconds. Responses of a model go through
 `rlzoo.rewards.math.verifier.VerifierPool`, which calls `verdict` in processes that it can end.
-docs/verifier.md lists the differences from math-verify.
+
+Unlike math-verify alone, rlzoo calls these pairs different:
+
+- `2t` and `2`, where math-verify reads t as a unit;
+- `5` and `1 +* 5`, which does not parse, so that math-verify reads its last number;
+- `5` and `> 5`, `5` and `5 \text{ or more}`, `101_2` and `101_3`, `3:30 PM` and `3:30 AM`.
+
+It calls these equal: `6-5i` and `6-5 i`, `\frac1{1+i}` and `\frac{1-i}2`, `[0, 1)` and
+`0 \le x < 1`. As in math-verify, `f(x)=1` equals 1, and `x` equals `X`.
 """
 
 import logging

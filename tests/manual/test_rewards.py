@@ -1,0 +1,171 @@
+"""docs/rewards.md: its examples run, and do what the page says."""
+
+import re
+import runpy
+import threading
+
+import pytest
+
+import rlzoo
+from rlzoo.rewards.math import grade
+from rlzoo.types import Prompt
+from tests.helpers.doc_pages import ROOT, rows_of
+from tests.helpers.manual import follow_page
+from tests.rewards.classifiers import save_classifier
+from tests.rewards.test_judge import Server
+
+pytestmark = pytest.mark.slow
+PAGE = "docs/rewards.md"
+ONE_STEP = (
+    *("responses_per_step=32", "prompts_per_epoch=4", "sampler=uniform", "report=false"),
+    *("logger=csv", "val_responses=1", "num_threads=1", "max_response_tokens=32"),
+    *("callbacks.checkpoint=null", "callbacks.export=null"),
+)
+
+
+def judge_reply(request: str) -> str:
+    if "Shows a calculation." in request:
+        return "Criterion 1: yes\nCriterion 2: yes"
+    if numbers := re.findall(r"<response (\d+)>", request):
+        return f"Ranking: {' > '.join(numbers)}"
+    return "Score: 1" if "=" in request.partition("Response:")[2] else "Score: 0"
+
+
+@pytest.fixture(scope="module")
+def reader(tmp_path_factory):
+    classifier = save_classifier(tmp_path_factory.mktemp("classifier"))
+    with Server() as server, pytest.MonkeyPatch.context() as patch:
+        server.reply = judge_reply
+        threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+        patch.delenv("OPENAI_API_KEY", raising=False)
+        stand_ins = {
+            "max_responses=512": "max_responses=32",
+            "max_responses: 512": "max_responses: 32",
+            "localhost:8000": f"127.0.0.1:{server.server_port}",
+            "distilbert/distilbert-base-uncased-finetuned-sst-2-english": classifier,
+        }
+        folder = tmp_path_factory.mktemp("rewards")
+        try:
+            return follow_page(PAGE, folder, replace=stand_ins, run_settings=ONE_STEP)
+        finally:
+            server.shutdown()
+
+
+def load(reader, name):
+    return rlzoo.load(reader.folder / "outputs" / name)
+
+
+def responses(reader, name):
+    table = load(reader, name).rollouts
+    text = table["response"].str.removesuffix("<|end|>")
+    return table.assign(text=text, correct=table["verdict"] == "right")
+
+
+def test_function_scores_and_decides(reader):
+    assert "[1.0, 0.0]" in reader.output_of("as_reward")
+    table = responses(reader, "exact")
+    assert {*table["reward"]} == {0, 1}
+    assert (table["correct"] == (table["reward"] == 1)).all()
+
+
+@pytest.mark.parametrize(
+    ("name", "part", "weight"),
+    [
+        ("combined", "short", 0.1),
+        ("brief", "brief", 0.2),
+        ("format", "format", 0.2),
+        ("bonus", "bonus", 0.2),
+        ("remote", "work", 0.1),
+    ],
+)
+def test_reward_is_the_weighted_sum_of_logged_parts(reader, name, part, weight):
+    row = load(reader, name).metrics.iloc[-1]
+    assert row[f"reward/{part}"] > 0
+    assert row["reward/accuracy"] == row["accept_rate"]
+    expected = row["reward/accuracy"] + weight * row[f"reward/{part}"]
+    assert row["reward"] == pytest.approx(expected, abs=1e-5)
+
+
+def test_further_keys_of_a_part_are_arguments(reader):
+    table = responses(reader, "brief")
+    expected = (1 - table["text"].str.len() / 50).clip(lower=0)
+    assert table["reward/brief"].tolist() == pytest.approx(expected.tolist(), abs=1e-6)
+
+
+def test_no_example_calls_a_lazy_response_correct(reader):
+    logs = {x.parent.name: x.read_text() for x in reader.folder.glob("outputs/*/log.txt")}
+    lazy = {name for name, text in logs.items() if "WARNING rlzoo.rewards.lazy_policies" in text}
+    assert logs and not lazy
+
+
+def test_threshold_makes_lower_scores_correct(reader):
+    table = responses(reader, "near")
+    assert table["correct"].any()
+    assert (table["correct"] == (table["reward"] > 0.5)).all()
+
+
+@pytest.mark.parametrize("name", ["short", "classifier", "ranked"])
+def test_score_without_verdicts_logs_no_accuracy(reader, name):
+    metrics = load(reader, name).metrics.dropna(axis=1, how="all")
+    assert "val/reward" in metrics and "val/avg_at_1" not in metrics
+
+
+def test_vote_logs_the_true_accuracy(reader):
+    assert 0 < load(reader, "vote").metrics.iloc[-1]["reward/vote/reference"] < 1
+
+
+def test_judges_give_their_scores(reader):
+    judged = responses(reader, "judged")
+    assert (judged["reward"] == judged["text"].str.contains("=")).all()
+    means = responses(reader, "ranked").groupby("prompt_id")["reward"].mean()
+    assert means.tolist() == pytest.approx([0.5] * len(means))
+    assert {*responses(reader, "rubric")["reward"]} == {0.5}
+
+
+def test_relative_reward_compares_within_groups(reader):
+    table = responses(reader, "relative")
+    sizes = table["text"].str.len()
+    least = sizes.groupby(table["prompt_id"]).transform("min")
+    assert least.nunique() > 1
+    assert (table["reward/shortest"] == (sizes == least)).all()
+
+
+def test_length_penalty_leaves_the_logged_reward(reader):
+    table = responses(reader, "overlong")
+    assert {*table["reward"]} == {0, 1}
+    assert table["truncated"].any() and not table["correct"][table["truncated"]].any()
+
+
+def test_function_of_verl_gives_score_and_verdict(reader):
+    table = responses(reader, "verl")
+    assert {*zip(table["reward"], table["correct"], strict=True)} == {(1, True), (-0.5, False)}
+
+
+def test_bonus_is_only_for_correct_responses(reader):
+    table = responses(reader, "bonus")
+    assert (table["reward/bonus"][~table["correct"]] == 0).all()
+
+
+def test_decorator_adapts_functions_of_verifiers(reader):
+    reward = rlzoo.as_reward(runpy.run_path(reader.folder / "from_verifiers.py")["exact"])
+    scores = reward([Prompt("a", "1 + 1?", "2")] * 2, [" 2", "3"], [False] * 2)
+    assert scores.rewards.tolist() == scores.verdicts.tolist() == [1, 0]
+
+
+def test_grade_prints_the_verdict(reader):
+    assert "correct" in reader.output_of(r"\boxed{0.75}")
+    assert "wrong" in reader.output_of(r"\boxed{3 + 9}")
+
+
+def test_table_of_equal_answers_has_the_verifiers_verdicts():
+    rows = rows_of(PAGE, "Grade math answers")
+    assert rows
+    for row in rows:
+        (reference,), correct, wrong = (re.findall("`(.+?)`", x) for x in row.split("|")[2:5])
+        results = {x: grade(reference, rf"\boxed{{{x}}}").result for x in correct + wrong}
+        assert results == dict.fromkeys(correct, "correct") | dict.fromkeys(wrong, "wrong")
+
+
+def test_table_lists_every_built_in_reward():
+    cells = " ".join(row.split("|")[1] for row in rows_of(PAGE, "Choose a built-in reward"))
+    assert {*re.findall(r"`(\w+)`", cells)} == {x.stem for x in ROOT.glob("conf/reward/*.yaml")}
