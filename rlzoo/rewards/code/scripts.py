@@ -1,7 +1,17 @@
 """Runs a test script after a program, in its process (docs/code_rewards.md).
 
 unittest runs test cases and plain functions. pytest, which is optional and takes longer, runs
-scripts that use any more of it.
+scripts that use any more of it, without its plugins and conftest.py.
+
+- `async def` tests are awaited with asyncio. Calls of `unittest.main` and `pytest.main` do nothing.
+- Skipped tests and expected failures are left out. The program fails if it raises a skip itself,
+  or passes a test that has unittest's `expectedFailure`.
+- A test function that returns False fails, except in an `IsolatedAsyncioTestCase`.
+- A comparison at the top level is an assertion. So is each expression of a script that has nothing
+  else, such as `is_even(2)`, unless it calls a function named `assert...`.
+- A script says nothing about the program if it has a test with `yield`, needs an unknown or async
+  fixture, imports a missing package, or runs no test. A program that fails before this shows is
+  still wrong, and so is one that ends its process before the tests are over.
 """
 
 import ast
