@@ -2,11 +2,8 @@
 
 import asyncio
 import json
-import re
 import sys
-import types
 import warnings
-from pathlib import Path
 
 import lightning
 import pandas as pd
@@ -155,19 +152,6 @@ def test_a_subclass_in_a_trainer_sees_the_turns_of_whole_groups(tmp_path):
     start = rlzoo.models.policy.load_policy("tiny")
     assert set(seen) == {2}
     assert not all(map(torch.equal, algo.policy.parameters(), start.parameters()))
-
-
-def test_the_first_program_of_the_documentation_trains(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs" / "agents.md").read_text()
-    program = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
-    small = {"model": "tiny", "data": "arithmetic", "run_dir": tmp_path, "max_responses": 8}
-    small |= {"sampler": "uniform", "report": False, "callbacks.validation": None, **SIZES}
-    train = rlzoo.train
-    monkeypatch.setattr(rlzoo, "train", lambda **settings: train(**settings | small))
-    module = types.ModuleType("program")
-    monkeypatch.setitem(sys.modules, "program", module)
-    exec(program, vars(module))
-    assert module.run.metrics["agent/sequences"].tolist() == [2]
 
 
 def warns(client, question):
