@@ -44,6 +44,8 @@ def segment_tokens_of(cfg: DictConfig) -> int | None:
     """
     if "partial_rollout_tokens" not in cfg.datamodule:  # algo=sft
         return None
+    if cfg.datamodule.max_staleness and not is_set(cfg):
+        return None
     limit = cfg.datamodule.max_response_tokens
     tokens: int = cfg.datamodule.partial_rollout_tokens or usual_segment_tokens(limit)
     try:

@@ -25,7 +25,15 @@ from rlzoo.cli.partial_gain import (
     trial_advice,
     trial_note,
 )
-from rlzoo.cli.plan import count_work, table
+from rlzoo.cli.plan import Work, count_work, table
+from rlzoo.cli.staleness_trial import (
+    Outlook,
+    StalenessCheck,
+    read_outlook,
+    speedup_of_setting,
+    staleness_advice,
+    staleness_note,
+)
 from rlzoo.cluster.processes import is_first
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import is_supervised
@@ -116,7 +124,9 @@ class Trial(Callback):
         truncates_early: whether responses end at `MAX_TOKENS`, before the run's length limit.
 
     Attributes:
+        episode_seconds: of each step, what each episode spent in its tools or its agent.
         gain: of partial rollouts.
+        outlook: for `max_staleness`; None if the run cannot have it.
         incentive_watch: has the responses of all steps, more than the run's own watch keeps.
         signals: by prompt template; the first is that of the run.
         seconds: by phase, see `Ledger`.
@@ -131,7 +141,9 @@ class Trial(Callback):
         self.segment_tokens = segment_tokens
         self.is_whole = is_whole
         self.truncates_early = truncates_early
+        self.episode_seconds: list[list[float]] = []
         self.gain: Gain | None = None
+        self.outlook: Outlook | None = None
         self.incentive_watch: IncentiveWatch | None = None
         self.signals: dict[str, Signal] = {}
         self.seconds: dict[str, float] = {}
@@ -152,6 +164,7 @@ class Trial(Callback):
             parts = run.generator.reward.parts
             self.incentive_watch = IncentiveWatch(parts, data.tokenizer.decode, step_share=1.0)
         self.incentive_watch.add(rollouts)
+        self.episode_seconds.append([x.seconds for x in rollouts.episodes if x is not None])
         if run.ended_by and self.segment_tokens:
             self.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
         if self.signals:  # a later step, without what only the first one has to start
@@ -235,10 +248,15 @@ def try_run(cfg: DictConfig) -> None:
     limit = whole.datamodule.max_response_tokens
     truncates_early = is_reduced(cfg, parameters) and limit > MAX_TOKENS
     trial = Trial(segment_tokens_of(whole), is_whole and not truncates_early, truncates_early)
-    train(step, [trial], check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
+    staleness = StalenessCheck(whole)
+    callbacks = [trial, staleness]
+    train(step, callbacks, check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # so that the next trial may replace this one
+        if staleness.obstacle is None:
+            work = run_work(whole, trial)
+            trial.outlook = read_outlook(whole, folder, trial.episode_seconds, work)
         print("\n".join(["", *report(whole, trial)]))
 
 
@@ -266,6 +284,7 @@ def one_step(cfg: DictConfig, whole: DictConfig, parameters: int) -> DictConfig:
     data.prompts_per_epoch = prompts
     data.refresh_every = None
     data.partial_rollout_tokens = None
+    data.max_staleness = 0
     step.sampler = {"_target_": "rlzoo.samplers.Uniform"}
     step.limits = {"max_seconds": MIN_SECONDS}
     for name in ("validation", "checkpoint", "preemption", "export"):
@@ -316,6 +335,8 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
         )
     if trial.gain and (note := trial_note(cfg, trial.gain)):
         yield note
+    if trial.outlook and (note := staleness_note(cfg, trial.outlook)):
+        yield note
     found = list(advice(cfg, trial, hours))
     yield from (f"- {reason}" for _, reason in found)
     if settings := " ".join(filter(None, (setting for setting, _ in found))):
@@ -334,11 +355,16 @@ def rows(signals: Mapping[str, Signal]) -> Iterator[list[str]]:
         yield [name, teaching, correct, f"{signal.ended:.0%}", f"{signal.tokens:.0f}"]
 
 
+def run_work(cfg: DictConfig, trial: Trial) -> Work:
+    mean = trial.signals[YOURS].tokens
+    return count_work(cfg, mean, count_prompts(cfg).validated, trial.updates_per_step)
+
+
 def run_hours(cfg: DictConfig, trial: Trial) -> float:
     """Hours of the whole run on this machine, from the seconds of one rollout step."""
     signal = trial.signals[YOURS]
     seconds = dict(trial.seconds)
-    work = count_work(cfg, signal.tokens, count_prompts(cfg).validated, trial.updates_per_step)
+    work = run_work(cfg, trial)
     if not on_gpu(cfg) and not cfg.algo.get("kl_coef"):
         seconds.pop("scoring", 0.0)  # the first step alone compares all log-probs
     per_step = seconds.pop("weight_sync", 0.0) + seconds.pop("offload", 0.0)
@@ -347,7 +373,8 @@ def run_hours(cfg: DictConfig, trial: Trial) -> float:
     start = sum(seconds.pop(name, 0.0) for name in START_PHASES)
     generation = sum(s for name, s in seconds.items() if name.endswith("/train"))
     per_response = sum(seconds.values()) / signal.responses
-    total = start + work.steps * per_step + work.responses * per_response
+    steps = work.steps * per_step + work.responses * per_response
+    total = start + steps / speedup_of_setting(cfg, trial.outlook)
     total += (work.pilots - work.reused + work.validated) * generation / signal.responses
     return total / 3600
 
@@ -384,13 +411,20 @@ def advice(cfg: DictConfig, trial: Trial, hours: float) -> Iterator[tuple[str, s
     if yours.image_tokens >= MANY_IMAGE_TOKENS and not on_gpu(cfg):
         reason = f"The images of a prompt take {yours.image_tokens:,.0f} tokens, which is slow."
         yield f"max_image_pixels={SMALL_IMAGE}", reason
-    if trial.gain and (partial_advice := trial_advice(cfg, trial.gain)):
-        yield partial_advice
+    if against_waiting := waiting_advice(cfg, trial):
+        yield against_waiting
     if hours > 1 and not on_gpu(cfg):
         size = "responses_per_step=64 max_seconds=1800"
         if 0 < 2 * best.longest_correct < limit:
             size += f" max_response_tokens={2 * best.longest_correct}"
         yield size, "Half an hour with small steps and short responses shows whether it learns."
+
+
+def waiting_advice(cfg: DictConfig, trial: Trial) -> tuple[str, str] | None:
+    """`max_staleness` or partial rollouts, of which a run can have only one."""
+    if trial.outlook and (overlap := staleness_advice(cfg, trial.outlook)):
+        return overlap
+    return trial_advice(cfg, trial.gain) if trial.gain else None
 
 
 def best_template(signals: Mapping[str, Signal], counts_tokens: bool) -> str:

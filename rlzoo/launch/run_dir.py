@@ -216,6 +216,7 @@ def describe(
     cfg: DictConfig,
     resumed: dict[str, Any] | None = None,
     fork: dict[str, Any] | None = None,
+    staleness_obstacle: str | None = None,
 ) -> None:
     """Writes `config.yaml` (resolved) and `environment.json` (versions, commit, hardware).
 
@@ -225,6 +226,8 @@ def describe(
     Args:
         resumed: the configuration in the checkpoint that the run resumes.
         fork: `checkpoint` and `rollout_step` of another run, from which this one branches.
+        staleness_obstacle: why the run cannot have `max_staleness`, so that its report, which
+            builds none of its parts, does not advise it.
     """
     import torch
 
@@ -246,6 +249,7 @@ def describe(
         "gpus": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())],
         "command": sys.argv,
         **({"fork": fork} if fork else {}),
+        **({"staleness_obstacle": staleness_obstacle} if staleness_obstacle else {}),
     }
     write_json(run_dir / f"environment{suffix}.json", environment)
 

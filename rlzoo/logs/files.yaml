@@ -26,7 +26,8 @@ Run directory:
     config.yaml: all settings; `rlzoo run --config` repeats the run from it
     environment.json: >-
       package versions, rlzoo's commit, devices and command. For a branch of another run, `fork`
-      names the checkpoint that it started from
+      names the checkpoint that it started from. `staleness_obstacle` says why a run cannot have
+      `max_staleness`
     config.resume-N.yaml environment.resume-N.json: settings and environment of the Nth resume
     policy/: the [trained model](models.md#use-the-trained-model), in the format of transformers
     adapter/: "with LoRA: the [adapter](models.md#use-the-adapter), in the format of peft"

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
+from rlzoo.logs.panels import phase_columns
 from rlzoo.report.runs import Run
 
 CHOICES = (1, 3, 7)  # of max_staleness
@@ -44,7 +45,9 @@ class StepSeconds(NamedTuple):
         """
         rollout = sum(row.get(f"time/{phase}") or 0.0 for phase in ROLLOUT_PHASES)
         trainer = sum(row.get(f"time/{phase}") or 0.0 for phase in TRAINER_PHASES)
-        idle = min(rollout, row[IDLE_SHARE] * (rollout + trainer))
+        phases = phase_columns(row).items()
+        whole = sum(row[column] or 0.0 for column, phase in phases if is_part_of_step(phase))
+        idle = min(rollout, row[IDLE_SHARE] * whole)
         in_tools = (row.get("tools/seconds") or 0.0) * (row.get("num_rollouts") or 0)
         return cls(
             engine=rollout - idle,
@@ -58,6 +61,11 @@ class StepSeconds(NamedTuple):
 class Prediction(NamedTuple):
     max_staleness: int
     speedup: float  # of the rollout steps, without validations and pilots
+
+
+def is_part_of_step(phase: str) -> bool:
+    """Whether `time/idle_share` is a share of this phase too. "other" is mostly the run's start."""
+    return phase not in ("checkpointing", "other") and not phase.endswith("/val")
 
 
 def episode_capacity(settings: Mapping[str, Any]) -> int | None:
@@ -133,18 +141,20 @@ def describe_prediction(prediction: Prediction) -> str:
 
 
 def measured_steps(run: Run) -> list[StepSeconds]:
-    """The rollout steps of an on-policy run. Validations and pilots would drain the queue."""
+    """The rollout steps of an on-policy run. The queue would be drained before pilots, and before
+    the validation of a run with episodes."""
+    if IDLE_SHARE not in run.metrics:  # of supervised training, or by an older version
+        return []
     capacity = episode_capacity(run.config)
+    has_episodes = "tools/seconds" in run.metrics
     steps = []
-    follows_validation = False
+    was_validated = False
     for cells in zip(*run.metrics.values(), strict=True):
         row = dict(zip(run.metrics, cells, strict=True))
         if row.get(IDLE_SHARE) is not None:
-            drains = follows_validation or bool(row.get("time/sampling/pilot"))
+            drains = (was_validated and has_episodes) or bool(row.get("time/sampling/pilot"))
             steps.append(StepSeconds.from_row(row, capacity)._replace(drains=drains))
-        follows_validation = any(
-            x is not None for name, x in row.items() if name.startswith("val/")
-        )
+        was_validated = any(x is not None for name, x in row.items() if name.startswith("val/"))
     return steps
 
 

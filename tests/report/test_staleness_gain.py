@@ -108,6 +108,14 @@ def test_no_finding_where_the_setting_cannot_help(tmp_path):
 def test_step_after_a_validation_starts_with_an_empty_queue(tmp_path):
     run = make_run(tmp_path, **{"val/reward": [None, 0.0] + [None] * 30})
     assert [i for i, step in enumerate(measured_steps(run)) if step.drains] == [2]
+    del run.metrics["tools/seconds"]  # a validation does not wait for rewards
+    assert not any(step.drains for step in measured_steps(run))
+
+
+def test_idle_seconds_are_a_share_of_the_step_with_its_start(tmp_path):
+    phases = {"time/engine_start": [6.0] * 32, "time/sampling/val": [50.0] * 32}
+    run = make_run(tmp_path, **phases, **{"time/idle_share": [0.5] * 32})
+    assert measured_steps(run)[0] == WAITS
 
 
 def test_capacity_is_of_all_ranks():

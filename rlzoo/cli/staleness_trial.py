@@ -1,0 +1,125 @@
+"""What `trial=true` says about `max_staleness`."""
+
+import copy
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+from hydra.utils import instantiate
+from lightning import Callback
+from omegaconf import DictConfig
+
+from rlzoo.assembly.checks import staleness_obstacle
+from rlzoo.cli.plan import Work
+from rlzoo.errors import UserError
+from rlzoo.report.runs import read_run
+from rlzoo.report.staleness_gain import (
+    StepSeconds,
+    advised_staleness,
+    describe_idle_share,
+    describe_prediction,
+    measured_steps,
+    predict,
+    run_has_server,
+)
+
+MAX_STEPS = 256  # of a run that are simulated
+
+
+class Outlook(NamedTuple):
+    """The rollout steps that a run would have without staleness."""
+
+    steps: list[StepSeconds]
+    has_server: bool
+
+
+class StalenessCheck(Callback):
+    """Finds out in a trial whether its run can have `max_staleness`, and refuses it as the run
+    would. The trial itself has another sampler, no pipeline and no partial rollouts.
+
+    Args:
+        cfg: of the run.
+    """
+
+    def __init__(self, cfg: DictConfig) -> None:
+        self.cfg = cfg
+        self.obstacle: str | None = None
+
+    def on_train_start(self, trainer: Any, algo: Any) -> None:
+        settings = self.cfg.datamodule
+        data = copy.copy(trainer.datamodule)
+        data.sampler = instantiate(self.cfg.sampler)
+        data.prefetch = self.cfg.pipeline != "none"
+        data.partial_rollout_tokens = settings.partial_rollout_tokens
+        self.obstacle = staleness_obstacle(algo, data)
+        if self.obstacle and (value := settings.max_staleness):
+            raise UserError(f"max_staleness={value}: {self.obstacle}; or set max_staleness=0.")
+
+
+def read_outlook(
+    cfg: DictConfig, trial_dir: Path, episode_seconds: Sequence[Sequence[float]], work: Work
+) -> Outlook | None:
+    """The outlook of a run from the metrics of its trial; None if its loggers write none.
+
+    Args:
+        episode_seconds: of each step of the trial, what each episode spent in tools or its agent.
+    """
+    if not (trial_dir / "metrics.csv").exists():
+        return None
+    run = read_run(trial_dir)
+    steps = simulated_steps(measured_steps(run), episode_seconds, work)
+    return Outlook(steps, run_has_server(run))
+
+
+def simulated_steps(
+    measured: Sequence[StepSeconds], episode_seconds: Sequence[Sequence[float]], work: Work
+) -> list[StepSeconds]:
+    """The steps of a run, from the few of its trial.
+
+    Steps that take equally long would overlap perfectly. So each simulated step samples its
+    episodes from those of the trial, and waits for the slowest one.
+    """
+    durations = [seconds for step in episode_seconds for seconds in step]
+    pairs = [*zip(measured, episode_seconds, strict=True)]
+    pairs = pairs[1:] or pairs  # the first step also starts tools and rewards
+    num_drains = max(1, work.validations - 1 if durations else 0, work.plans if work.pilots else 0)
+    interval = math.ceil(work.steps / num_drains)
+    generator = Random(0)
+    steps = []
+    for index in range(min(work.steps, MAX_STEPS)):
+        step, episodes = pairs[index % len(pairs)]
+        if episodes:
+            slowest = max(generator.choices(durations, k=len(episodes)))
+            idle = max(step.rewards, step.idle + slowest - max(episodes))
+            step = step._replace(idle=idle, tools=min(step.tools, step.engine + idle))
+        steps.append(step._replace(drains=index % interval == 0))
+    return steps
+
+
+def speedup_of_setting(cfg: DictConfig, outlook: Outlook | None) -> float:
+    """Of the run's rollout steps, by its own `max_staleness`."""
+    if outlook is None:
+        return 1.0
+    return predict(outlook.steps, cfg.datamodule.max_staleness, outlook.has_server).speedup
+
+
+def staleness_note(cfg: DictConfig, outlook: Outlook) -> str | None:
+    """A line for a run that has `max_staleness`."""
+    if not cfg.datamodule.max_staleness:
+        return None
+    prediction = predict(outlook.steps, cfg.datamodule.max_staleness, outlook.has_server)
+    return (
+        f"The trial's steps are on-policy. {describe_idle_share(outlook.steps)}"
+        f" {describe_prediction(prediction)} The time of the run includes that."
+    )
+
+
+def staleness_advice(cfg: DictConfig, outlook: Outlook) -> tuple[str, str] | None:
+    """A setting to add and its reason, if the run should have `max_staleness`."""
+    prediction = advised_staleness(outlook.steps, outlook.has_server)
+    if prediction is None or cfg.datamodule.max_staleness:
+        return None
+    reason = f"{describe_idle_share(outlook.steps)} {describe_prediction(prediction)}"
+    return f"max_staleness={prediction.max_staleness}", reason
