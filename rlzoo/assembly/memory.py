@@ -188,4 +188,5 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         prefetch=cfg.pipeline != "none",
         partial_rollout_tokens=data.get("partial_rollout_tokens"),
         offload_trainer=data.get("offload_trainer", "auto"),
+        max_staleness=data.get("max_staleness", 0),
     )

@@ -46,8 +46,9 @@ from rlzoo.memory.forecast import (
     offload_note,
     offload_times_note,
     quantization_note,
+    queue_note,
 )
-from rlzoo.memory.speed import PROMPT_LENGTH, GenerationWork, responses_at_once
+from rlzoo.memory.speed import PROMPT_LENGTH, GenerationWork, responses_at_once, segment_length
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import flops
 from rlzoo.models.loading import model_directory
@@ -259,18 +260,19 @@ def phase_hours(
     data = cfg.datamodule
     prompt = PROMPT_LENGTH * data.max_prompt_tokens
     engine = forecast.inputs.engine
+    segment = segment_length(limit, segment_tokens, data.max_staleness)
     seconds = {}
     if forecast.inputs.step is not None:
         for name, times, responses, longest in (
-            ("generation", work.steps, work.responses - work.reused, segment_tokens or limit),
+            ("generation", work.steps, work.responses - work.reused, segment),
             ("pilots", work.plans, work.pilots, limit),
             ("validation", work.validations, work.validated, limit),
         ):
             per_engine = responses / max(1, times) / (ranks / engine.parallel)
             at_once = GenerationWork(per_engine, prompt, work.mean, longest)
             seconds[name] = responses and times * generation_seconds(forecast, at_once, gpu)
-        if segment_tokens:
-            tokens = work.responses * reread_tokens(prompt, work.mean, segment_tokens)
+        if segment < limit:
+            tokens = work.responses * reread_tokens(prompt, work.mean, segment)
             operations = 2 * forecast.inputs.shape.parameters * tokens
             seconds["generation"] += passing_seconds(operations, gpu, ranks)
     for name, operations in trainer_flops(cfg, algo, forecast, model, work, prompt).items():
@@ -352,6 +354,8 @@ def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
         yield hours_note(plan)
         if plan.segment_tokens:
             yield plan_note(cfg, plan.segment_tokens, plan.speedups)
+        if max_staleness := cfg.datamodule.max_staleness:
+            yield f"trial=true measures the waiting that max_staleness={max_staleness} saves."
 
 
 def memory_notes(forecast: Forecast) -> Iterator[str]:
@@ -361,8 +365,7 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield f"The trainer stays on the GPU (offload_trainer). {offload_times_note(times)}"
     if forecast.inputs.step is not None and exceeding_phase(forecast) is None:
         yield batch_note(forecast, forecast.inputs.step)
-    if note := quantization_note(forecast.inputs):
-        yield note
+    yield from filter(None, (queue_note(forecast.inputs), quantization_note(forecast.inputs)))
     for assumption in assumptions(forecast.inputs):
         subject = "Memory and hours are" if assumption == UNKNOWN_TEACHER else "Memory is"
         yield f"{subject} with {assumption}."

@@ -98,7 +98,7 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
         offloaded=generation_seconds(offloaded, inputs.step, inputs.gpu),
         moving=moving_seconds(offloaded.offloaded, inputs.engine.parallel * inputs.engine.weights),
     )
-    offloads = times.is_clear_gain and offloaded.offloaded <= inputs.spare_host
+    offloads = times.is_clear_gain and offloaded.offloaded + inputs.queued <= inputs.spare_host
     return (offloaded if offloads else resident)._replace(offload_times=times)
 
 
@@ -301,6 +301,16 @@ def offload_times_note(times: OffloadTimes) -> str:
     )
 
 
+def queue_note(inputs: MemoryInputs) -> str:
+    """A sentence if the responses to later rollout steps take memory worth naming; else empty."""
+    if inputs.queued < MIN_PART:
+        return ""
+    return (
+        f"Responses to later rollout steps take up to {gb(inputs.queued)} GB of host memory in each"
+        " process (max_staleness), without what running episodes hold."
+    )
+
+
 def quantization_note(inputs: MemoryInputs) -> str:
     """A sentence if the engine gains nothing from a trainer in 4 bits; else empty."""
     engine = inputs.engine
@@ -345,7 +355,8 @@ def forecast_line(forecast: Forecast) -> str:
         texts.append(f"a weight sync {gb(phases['syncing'])}")
     if "planning" in phases:
         texts.append(f"setting budgets {gb(phases['planning'])}")
-    notes = [offload_note(forecast) if forecast.offloaded else "", quantization_note(inputs)]
+    offloading = offload_note(forecast) if forecast.offloaded else ""
+    notes = [offloading, queue_note(inputs), quantization_note(inputs)]
     return " ".join(filter(None, [", ".join(texts) + ".", *notes]))
 
 

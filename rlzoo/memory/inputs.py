@@ -22,7 +22,7 @@ from rlzoo.memory.offload import (
     cannot_offload,
     offload_obstacle,
 )
-from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork
+from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
@@ -44,6 +44,7 @@ MAX_NUM_SEQS = 512  # vLLM's default on a GPU; rlzoo/engines/vllm.py
 ENGINE_WORK = 3.0e9  # bytes of vLLM besides weights and cache: a prefill of 16,384 tokens
 CACHE_OVERHEAD = 1.25  # allocated by used columns of the cache of engine=transformers
 SAMPLING_TILES = 3  # logits, their distribution, and its sums in float64
+QUEUED_TOKEN = 16  # bytes of a token that waits for its step: its id, log-prob and age
 MOMENTS = {  # bytes per parameter of an optimizer's state, by class name
     "AdamW": 8,
     "Adam": 8,
@@ -121,6 +122,7 @@ class MemoryInputs(NamedTuple):
     step: GenerationWork | None = None  # of an engine in a typical rollout step, if it is vLLM
     gpu: Gpu | None = None  # whose speed `offload_trainer=auto` assumes; None: it ignores time
     spare_host: float = math.inf  # bytes of host memory that a rank may take only to save time
+    queued: float = 0  # most bytes of host memory for a rank's responses to later rollout steps
 
     @property
     def activations(self) -> Activations:
@@ -193,7 +195,8 @@ def with_generation(
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     responses = math.inf
     if size is not None and size.validated is not None:
-        responses = max(trained, size.validated * generation.val_responses) / ranks
+        under_way = trained * (generation.max_staleness + 1)
+        responses = max(under_way, size.validated * generation.val_responses) / ranks
     engine = EngineMemory()
     if generation.engine is not None:
         engine = engine_memory(
@@ -203,7 +206,7 @@ def with_generation(
             inputs.setting,
             inputs.longest,
             vllm=vllm,
-            prefetch=generation.prefetch,
+            is_ahead=generation.prefetch or generation.max_staleness > 0,
         )
     obstacle = offload_obstacle(hardware, generation.prefetch)
     obstacle = obstacle or engine_obstacle(generation.engine, engine)
@@ -221,16 +224,18 @@ def with_generation(
         update_tokens=math.inf if workload.has_agent else update_tokens,
         has_agent=workload.has_agent,
         responses=responses,
+        queued=generation.max_staleness * trained / ranks * inputs.longest * QUEUED_TOKEN,
         step=typical_step(generation, workload, ranks / engine.parallel) if is_vllm else None,
     )
 
 
 def typical_step(generation: Generation, workload: Workload, num_engines: float) -> GenerationWork:
+    limit = workload.max_response_tokens
     return GenerationWork(
         responses=generation.responses_per_step / num_engines,
         prompt=PROMPT_LENGTH * workload.max_prompt_tokens,
-        mean=RESPONSE_LENGTH * workload.max_response_tokens,
-        longest=generation.partial_rollout_tokens or workload.max_response_tokens,
+        mean=RESPONSE_LENGTH * limit,
+        longest=segment_length(limit, generation.partial_rollout_tokens, generation.max_staleness),
     )
 
 
@@ -339,16 +344,22 @@ def engine_memory(
     longest: int,
     *,
     vllm: bool,
-    prefetch: bool = False,
+    is_ahead: bool = False,
 ) -> EngineMemory:
-    """The memory of the engine with these settings; nothing if it is a server on other devices."""
+    """The memory of the engine with these settings; nothing if it is a server on other devices.
+
+    Args:
+        is_ahead: whether later rollout steps are under way during updates. An engine in its own
+            process then keeps generating; one in the trainer's stops and frees its cache.
+    """
     key = "engine"
     if "vllm" in node and "transformers" in node:  # engine=auto
         key = "engine.vllm" if vllm else "engine.transformers"
         node = node["vllm"] if vllm else node["transformers"]
     if "max_rows" in node:
         engine = transformers_memory(node, hardware, shape, setting, longest)
-        return engine._replace(key=key, sleeps=not prefetch)
+        keeps_generating = is_ahead and runs_in_own_process(target_of(node))
+        return engine._replace(key=key, sleeps=not keeps_generating)
     if "VLLMEngine" not in ancestors(node["_target_"]):
         return EngineMemory()
     size = (

@@ -1,6 +1,7 @@
 """Estimates from data sheets how long vLLM decodes with a cache of some size, and how long the
 trainer takes to make room for a larger one."""
 
+import math
 from typing import NamedTuple
 
 from rlzoo.memory.formulas import Shape, paged_token, state_bytes
@@ -37,6 +38,16 @@ class OffloadTimes(NamedTuple):
         saved = self.resident - self.offloaded
         is_worth_moving = saved >= MIN_SAVING_PER_MOVING * self.moving
         return is_worth_moving and saved - self.moving >= MIN_SAVED_SHARE * self.resident
+
+
+def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
+    """Tokens of the longest response that one rollout step has to wait for. With `max_staleness`,
+    a response is decoded during all the steps for which it is under way.
+
+    Args:
+        limit: tokens of a response.
+    """
+    return partial_rollout_tokens or math.ceil(limit / (max_staleness + 1))
 
 
 def responses_at_once(work: GenerationWork, shape: Shape, cache: float, rows: int) -> float:

@@ -44,6 +44,7 @@ class Generation(NamedTuple):
     prefetch: bool
     partial_rollout_tokens: int | None = None
     offload_trainer: bool | Literal["auto"] = "auto"
+    max_staleness: int = 0
 
 
 class Trainable(Described, Protocol):
