@@ -17,7 +17,7 @@ from lightning import Callback, Trainer
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import AutoModelForCausalLM, Qwen2Config
 
-from rlzoo import GRPO, GVM, RolloutDataModule
+from rlzoo import GRPO, GVM, RolloutDataModule, Uniform
 from rlzoo.callbacks import LogprobCheck, WeightSync
 from rlzoo.cluster.processes import DRIVER, driver_version, why_no_cuda
 from rlzoo.data.rollout_files import write_rollouts
@@ -43,7 +43,7 @@ from rlzoo_bench._gpu_speed import (
     update_speed,
     write_random_rollouts,
 )
-from rlzoo_bench._gpu_watch import Ballast, Coin
+from rlzoo_bench._gpu_watch import Ballast, Coin, TokenGaps, UnevenAgent
 from rlzoo_bench._gpu_workspace import (
     GAP,
     GB,
@@ -499,6 +499,41 @@ def small_hybrid_cache(workspace: Workspace, report: ItemReport, num_blocks: int
     report.expect(engine.max_num_seqs == num_blocks, f"it should follow the {num_blocks} blocks")
 
 
+# --- 27: asynchronous training ------------------------------------------------------------------
+
+
+def stale_steps(
+    workspace: Workspace, report: ItemReport, num_tokens: int | None = None, **settings: Any
+) -> None:
+    """vLLM sleeps and wakes while calls of later steps are cut, beside the trainer and without it.
+    Every sync is checked, and the rate is so low that old tokens have the trainer's log-probs too.
+
+    Args:
+        settings: of the data module.
+    """
+    num_tokens = num_tokens or workspace.sized(384, 48)
+    settings = {"kv_cache_gb": 1 if workspace.cuda else 0.25} | settings
+    for offloads in (False, True) if workspace.cuda else (False,):
+        name = "offloaded" if offloads else "resident"
+        gc.collect()  # the models of the run before
+        agent = UnevenAgent(num_tokens, episodes_per_step=16)
+        data = coin_data(
+            "vllm", num_tokens, agent=agent, max_staleness=2, offload_trainer=offloads, **settings
+        )
+        algo = GRPO(str(workspace.policy), lora={"r": 16}, lr=1e-6, updates=2)
+        watch = TokenGaps()
+        callbacks = [WeightSync("always"), Uniform(), watch]
+        trainer = quiet_trainer(workspace, max_epochs=3, limit_val_batches=0, callbacks=callbacks)
+        trainer.fit(algo, datamodule=data)
+        rereads = algo.ledger.counts["reread_tokens"]
+        report.figures |= {f"{name}_gap": max(watch.gaps), f"{name}_reread_tokens": rereads}
+        report.expect(max(watch.gaps) < GAP, f"the gap is over {GAP} nats ({name}): {watch.gaps}")
+        report.expect(rereads > 0, f"no call went on after an update ({name})")
+        report.expect(algo.ledger.updates == 12, f"{algo.ledger.updates} of 12 updates ({name})")
+    if not workspace.cuda:
+        report.left_out.append("sleep and offload_trainer, which need a GPU")
+
+
 ITEMS = {
     1: Item(
         "driver, torch, vLLM, flash attention",
@@ -669,5 +704,11 @@ ITEMS = {
         "Set engine.max_num_seqs to the blocks that vLLM names, or engine.enforce_eager=true.",
         small_hybrid_cache,
         gpus=1,
+    ),
+    27: Item(
+        "max_staleness on 1.5B: vLLM sleeps between the parts of a call, also with offload_trainer",
+        600,
+        "Take engine=vllm_server or max_staleness=0 meanwhile, and report the figures.",
+        stale_steps,
     ),
 }

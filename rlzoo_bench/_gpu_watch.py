@@ -3,6 +3,7 @@ reward for policies that know nothing."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import zlib
 from collections.abc import Sequence
@@ -68,6 +69,42 @@ class Coin:
         self, prompts: Sequence[Prompt], texts: Sequence[str], truncated: Sequence[bool]
     ) -> list[float]:
         return [float(zlib.crc32(text.encode()) % 2) for text in texts]
+
+
+class UnevenAgent:
+    """Makes two calls, whose length rises over three rollout steps, so that a step ends while the
+    calls of later ones run."""
+
+    def __init__(self, num_tokens: int, episodes_per_step: int) -> None:
+        self.num_tokens = num_tokens
+        self.episodes_per_step = episodes_per_step
+        self.started = itertools.count()
+
+    def __call__(self, client: Any, question: str) -> float:
+        index = next(self.started)
+        step = index // self.episodes_per_step
+        messages = [{"role": "user", "content": question}]
+        for _ in range(2):
+            client.chat.completions.create(
+                model="policy", messages=messages, max_tokens=(1 + step % 3) * self.num_tokens // 3
+            )
+        return index % 5 / 7  # a reward that differs within every group
+
+
+class TokenGaps(Callback):
+    """The mean difference of trainer and engine in each rollout step, in nats, over sampled tokens
+    of any age. It needs several updates a step: the trainer does not score for the first one."""
+
+    def __init__(self) -> None:
+        self.gaps: list[float] = []
+
+    def on_boundary(self, run: Run, algo: PolicyAlgorithm) -> None:
+        rollouts = run.rollouts
+        assert rollouts is not None
+        trainer_logprobs = rollouts.scores["old_logprobs"]
+        rows = zip(trainer_logprobs, rollouts.engine_logprobs, rollouts.masks, strict=True)
+        gaps = [(trainer - engine)[mask] for trainer, engine, mask in rows if len(trainer)]
+        self.gaps.append(float(torch.cat(gaps).abs().mean()))
 
 
 class Ballast(Callback):

@@ -9,6 +9,8 @@ import torch
 from lightning import Callback
 
 from rlzoo.logs.loggers import read_metrics
+from rlzoo_bench._gpu_items import stale_steps
+from rlzoo_bench._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests.helpers import warm
 from tests.loop.out_of_memory import column, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu, sleeping_vllm
@@ -68,3 +70,16 @@ def check_full_gpu(run_dir: Path) -> None:
     message = warm.refused(run_dir, *STEP, *QUICK, *VLLM, *options)
     assert "The engine cannot wake" in message and "optimizer states: 1.6; free: 0.4" in message
     assert "Set engine.kv_cache_gb below 0.1, or offload_trainer=true." in message
+
+
+def test_stale_steps_of_gpu_check_pass(tmp_path):
+    save_policy(SMALL, tmp_path / "policy", "cpu")
+    run_on_simulated_gpu(run_stale_steps, tmp_path / "item")
+
+
+def run_stale_steps(folder: Path) -> None:
+    """A sleep destroys the weights, and the engine refuses to generate until it is awake."""
+    report = ItemReport()
+    engine = {"engine._target_": f"{sleeping_vllm.__name__}.SleepingVLLM", "kv_cache_gb": 0.1}
+    stale_steps(Workspace(folder, gpus=1), report, num_tokens=24, **engine)
+    assert not report.wrong and report.figures["offloaded_reread_tokens"] > 0, report
