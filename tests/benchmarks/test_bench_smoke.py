@@ -296,6 +296,14 @@ def test_episode_cache(capsys):
     assert 1 <= result["priority"]["times_computed"] <= 2 < result["arrival"]["times_computed"]
 
 
+def test_staleness(capsys):
+    sizes = ("--steps", "3", "--episodes", "8", "--median", "0.1", "--max-episodes", "12")
+    result = figures("staleness", capsys, "--staleness", "0", "2", *sizes)
+    assert result["2"]["same_prompts"] and result["2"]["predicted_speedup"] > 1
+    assert result["0"]["peak_episodes"] <= 8 < result["2"]["peak_episodes"] <= 12
+    assert result["0"]["largest_age"] == 0 < result["2"]["largest_age"] <= 2
+
+
 def test_turns(capsys):
     sizes = ("--shape", "1m", "--responses", "8", "--turns", "2", "--longest", "12")
     found = figures("turns", capsys, *sizes, "--repeats", "1")
