@@ -1,4 +1,4 @@
-"""`self.log` in the methods that docs/extending.md and docs/samplers.md say to override."""
+"""`self.log` in the methods that docs/extending.md says to override."""
 
 from pathlib import Path
 

@@ -1,0 +1,90 @@
+"""The algorithms and the sampler of docs/extending.md do what the page says."""
+
+import pandas as pd
+import pytest
+import torch
+
+import rlzoo
+from tests.helpers import warm
+from tests.helpers.manual import follow_page
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.recorded_episodes import Call, with_calls
+from tests.helpers.zoo import build
+from tests.manual.short_steps import SETTINGS, STEP, shorter_limits
+
+PAGE = "docs/extending.md"
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def reader(tmp_path_factory):
+    repeated = {"data.num_train=32": "data.num_train=8 responses_per_prompt=4"}
+    return follow_page(
+        PAGE,
+        tmp_path_factory.mktemp("mine"),
+        replace=shorter_limits(PAGE) | repeated,
+        run_settings=SETTINGS,
+    )
+
+
+def load(reader, name):
+    return rlzoo.load(reader.folder / "outputs" / name)
+
+
+def test_advantage_is_the_reward_minus_a_quantile(reader):
+    rollouts = load(reader, "quantile").rollouts
+    baseline = rollouts.groupby("prompt_id")["reward"].transform("quantile", 0.25)
+    assert rollouts["advantage"].any()
+    assert rollouts["advantage"].tolist() == pytest.approx((rollouts["reward"] - baseline).tolist())
+
+
+def test_metrics_of_losses_and_hooks_become_columns(reader):
+    assert load(reader, "unclipped").metrics["mine/ratio"].iloc[-1] > 0
+    assert load(reader, "anchor").metrics["mine/kl_of_wrong"].iloc[-1] > 0
+    logged = load(reader, "logged")
+    assert logged.metrics["mine/longest"].iloc[-1] == logged.rollouts["length"].max()
+
+
+def test_turn_bonus_adds_the_reward_of_a_call_to_its_tokens(reader):
+    calls = [Call(0, [7], [3], 0.5), Call(1, [8], [4, 5])]
+    rollouts = judged(with_calls(recorded_rollouts((2,)), [calls, calls]), 1.0)
+    with reader.in_folder():
+        algo = build("grpo", configure=False, _target_="mine.TurnBonus")
+    assert algo.compute_advantages(rollouts)[0].tolist() == [0, 0.5, 0, 0, 0]
+
+
+def test_state_of_an_algorithm_is_resumed(reader):
+    baselines = []
+    for name, stops in (("whole", [48]), ("resumed", [16, 48])):
+        run_dir = reader.folder / name
+        for limit in stops:
+            settings = ("algo=mine.RunningBaseline", f"limits.max_responses={limit}")
+            with reader.in_folder():
+                warm.passed(run_dir, *settings, "ckpt_path=auto")
+        state = torch.load(run_dir / "checkpoints" / "last.ckpt", weights_only=True)
+        baselines.append(state["baseline"])
+    assert baselines[0] == baselines[1] > 0
+
+
+def test_stored_responses_train_but_are_not_counted(reader):
+    ledger = pd.read_csv(reader.folder / "outputs/replay/ledger.csv").iloc[-1]
+    assert ledger["responses/stored"] > 0
+    assert load(reader, "replay").metrics["responses"].iloc[-1] == 2 * STEP
+
+
+def test_replay_trains_on_the_same_responses(reader):
+    first, second = (load(reader, x).metrics.iloc[-1] for x in ("unclipped", "same_responses"))
+    assert (first["reward"], first["length/mean"]) == (second["reward"], second["length/mean"])
+
+
+def test_missed_prompts_get_larger_budgets(reader):
+    budgets = pd.read_parquet(reader.folder / "outputs/hard_first/budgets")
+    assert budgets["budget"].max() >= 2 * budgets["budget"].min()
+
+
+def test_sampler_is_selected_by_a_file_of_its_group(reader):
+    with reader.in_folder():
+        reader.save(reader.folder / "groups/sampler/hard_first.yaml", "_target_: mine.HardFirst")
+        settings = ("sampler=hard_first", "hydra.searchpath=[file://groups]")
+        warm.passed(reader.folder / "outputs/by_name", *settings)
+    assert load(reader, "by_name").config.sampler._target_ == "mine.HardFirst"
