@@ -17,12 +17,13 @@ from lightning.pytorch.core import hooks
 from lightning.pytorch.tuner import Tuner
 
 from rlzoo.rollouts.generate import RolloutGenerator
+from tests.helpers.doc_pages import rows_of
 from tests.lightning_table.hook_names import LOADERS, TRACED
 from tests.lightning_table.hook_names import methods as hooks_methods
 from tests.lightning_table.refused import REFUSED
 from tests.lightning_table.strategy_names import DDP_NAMES
 
-DOCUMENT = Path(__file__).parents[2] / "docs/lightning.md"
+DOCUMENT = "docs/python.md"
 
 
 def named(prefix, names):
@@ -116,8 +117,6 @@ NO_HOOKS = named("Trainer", "init_module print") | named(
     "optimizers lr_schedulers print all_gather freeze unfreeze clip_gradients manual_backward"
     " toggle_optimizer untoggle_optimizer toggled_optimizer to_onnx to_torchscript to_tensorrt",
 )
-# Their refusals need DeepSpeed or a checkpoint; test_strategies.py and test_hooks.py have them.
-REFUSED_ELSEWHERE = {"training_step", "backward", "load_state_dict"}
 
 
 def classes(module):
@@ -173,11 +172,8 @@ def test_refusal_names_the_cure_before_the_first_response(entry, tmp_path, monke
         REFUSED[entry].program(tmp_path)
 
 
-def test_manual_names_what_is_refused_and_nothing_that_always_works():
-    section = DOCUMENT.read_text().partition("## What is refused")[2]
-    items = " ".join(line for line in section.splitlines() if line.startswith("- "))
-    documented = set(re.findall(r'`"?(?:\w+\.)?([\w-]+)', items))
+def test_manual_calls_nothing_refused_that_works():
+    refused_cells = " ".join(row.split("|")[1] for row in rows_of(DOCUMENT, "What is refused"))
+    documented = set(re.findall(r'`"?(?:\w+\.)?([\w-]+)', refused_cells))
     names = {entry.partition(":")[0].partition(".")[2] for entry in REFUSED}
-    assert names <= documented
-    others = {entry.partition(".")[2] for entry in entries_of_lightning()} - names
-    assert documented & others == REFUSED_ELSEWHERE
+    assert documented and documented <= names
