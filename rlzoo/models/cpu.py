@@ -113,7 +113,12 @@ def use_onednn(model: nn.Module, enabled: bool) -> None:
 def limit_kernel_caches() -> None:
     """Bounds the kernels that PyTorch and oneDNN keep, each with its scratch memory. Every
     microbatch has new shapes, so with their default of 1,024 a run grows by gigabytes. Both read
-    the limit at their first product, and a limit that the user has set stays."""
+    the limit at their first product, and a limit that the user has set stays.
+
+    `rlzoo run` and `rlzoo.train` call this first. In a program's Trainer it is called when fitting
+    starts, for a wide model. That is too late if the process has already multiplied in bfloat16,
+    as for a model with such weights; the user then has to export the two variables.
+    """
     for name in ("LRU_CACHE_CAPACITY", "ONEDNN_PRIMITIVE_CACHE_CAPACITY"):
         os.environ.setdefault(name, str(MAX_CACHED_KERNELS))
 

@@ -1,0 +1,33 @@
+"""The commands of docs/scale.md run on CPUs, or fit the GPUs that they are for.
+
+tests/multinode/test_real_slurm.py submits the job scripts, and tests/memory/test_forecast.py
+estimates the runs on several machines.
+"""
+
+import pytest
+
+import rlzoo
+from tests.helpers.manual import Reader, follow_page, read_blocks, split_commands
+from tests.manual.short_steps import SETTINGS, STEP
+
+pytestmark = pytest.mark.slow
+ON_GPUS = [
+    command
+    for block in read_blocks("docs/scale.md", "docs/engines.md")
+    for command in split_commands(block.code)
+    if block.needs_gpu and command.startswith("rlzoo run")
+]
+
+
+def test_plan_and_run_on_two_processes(tmp_path):
+    in_own_process = f"OMP_NUM_THREADS=1 rlzoo run {' '.join(SETTINGS)} trainer.devices=2"
+    replace = {"rlzoo run trainer.devices=2": in_own_process, "=256": f"={STEP}"}
+    reader = follow_page("docs/scale.md", tmp_path, replace=replace)
+    assert "It fits." in reader.output_of("plan=a6000")
+    assert rlzoo.load(tmp_path / "outputs/two_ranks").metrics["responses"].iloc[-1] == STEP
+
+
+@pytest.mark.parametrize("command", ON_GPUS, ids=range(len(ON_GPUS)))
+def test_command_fits_its_gpu(command, tmp_path):
+    gpu = "t4" if "model.dtype=float16" in command else "h100"
+    assert "It fits." in Reader(tmp_path).run(f"{command} plan={gpu}")
