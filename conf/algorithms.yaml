@@ -6,8 +6,8 @@ PolicyAlgorithm:
     _target_: torch.optim.AdamW
     _partial_: true      # built when the parameters exist
     lr: ${lr}            # peak learning rate; set by model=, since it depends on the size of the model
-    betas: [0.9, 0.95]   # of Adam's averages; with 0.95, a burst of large gradients loses its influence after 20 updates
-    weight_decay: 0.01   # per update, times lr; released code of the papers
+    betas: [0.9, 0.95]   # decay rates of Adam's averages; with 0.95, a burst of large gradients loses its influence after 20 updates
+    weight_decay: 0.01   # AdamW's decay per update, times lr; released code of the papers
     fused: true          # true: one pass over the weights, without temporary copies
   scheduler:
     _target_: transformers.get_constant_schedule_with_warmup
@@ -27,8 +27,8 @@ SFT:
     _target_: torch.optim.AdamW
     _partial_: true      # built when the parameters exist
     lr: ${lr}            # peak learning rate; set by model=
-    betas: [0.9, 0.95]   # of Adam's averages; with 0.95, a burst of large gradients loses its influence after 20 updates
-    weight_decay: 0.05   # per update, times lr
+    betas: [0.9, 0.95]   # decay rates of Adam's averages; with 0.95, a burst of large gradients loses its influence after 20 updates
+    weight_decay: 0.05   # AdamW's decay per update, times lr
     fused: true          # true: one pass over the weights, without temporary copies
   scheduler:
     _target_: transformers.get_cosine_with_min_lr_schedule_with_warmup

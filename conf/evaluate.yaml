@@ -8,7 +8,7 @@ defaults:
 
 run_dir: auto            # output, and responses of an earlier start; auto: outputs/evaluation/ and the model's name
 copies: null             # folder with local copies of the suites, found by name
-seed: 0                  # of sampling; the same seed gives the same responses
+seed: 0                  # seeds the sampling; the same seed gives the same responses
 num_threads: null        # CPU threads of torch; null: torch's default
 debug: false             # show stack traces
 untrusted: false         # for a stranger's run or evaluation: run no code that it names outside rlzoo
@@ -17,7 +17,7 @@ eval: {}                 # settings of the chosen suites, by name
 
 # For all suites. eval.NAME.* on the command line has precedence. null: the suite's own value, else the default
 k: null                  # responses to each question; default: 32 below 100 questions, else 4
-temperature: null        # default: 0.8; SOBER (arXiv:2504.07086)
+temperature: null        # sampling temperature; default: 0.8; SOBER (arXiv:2504.07086)
 top_p: null              # nucleus sampling; default: 0.9; SOBER
 top_k: null              # top-k sampling; default: 0, all tokens
 max_response_tokens: null  # longest response; default: 32768, at most what the model's context allows; SOBER
@@ -28,17 +28,17 @@ template: null           # prompt template, a name of conf/data/template; null: 
 rescore: null            # folder of an evaluation: grade its responses again with the current reward
 compare: null            # [A,B,...], folders of evaluations: a table and paired tests; {NAME: A, ...} names the methods, {NAME: [A0,A1], ...} has seeds
 reference: null          # the method of compare that the others are compared with; null: the first
-format: markdown         # of the printed table of compare: markdown, latex, csv
+format: markdown         # format of the printed table of compare: markdown, latex, csv
 
 model:                   # model=DIR is short for model.path=DIR
   _target_: rlzoo.models.policy.load_frozen
   _partial_: true        # loaded when the engine starts
   path: null             # model directory, checkpoint, run directory or hub name; required
-  dtype: auto            # of the weights: float32, bfloat16, float16; auto: float32 on a CPU, bfloat16 on a GPU
-  attention: auto        # see conf/model
+  dtype: auto            # type of the weights: float32, bfloat16, float16; auto: float32 on a CPU, bfloat16 on a GPU
+  attention: auto        # as model.attention of a run
   trust_remote_code: false  # run code that comes with a hub model
   init_from: null        # set automatically if model= is a checkpoint
-  images: auto           # see conf/model
+  images: auto           # whether prompts may have images; auto: if a suite has any
 
 datamodule:              # set automatically from the suites; conf/engine reads it
   max_prompt_tokens: 1   # of the longest question
@@ -47,5 +47,5 @@ datamodule:              # set automatically from the suites; conf/engine reads 
 trainer:                 # processes, named as in training
   accelerator: auto      # cpu, gpu; auto: GPUs if there are any
   devices: 1             # processes on each machine
-  num_nodes: 1           # machines
+  num_nodes: 1           # number of machines
   precision: null        # that of the weights

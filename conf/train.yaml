@@ -19,10 +19,10 @@ defaults:
   - override hydra/job_logging: stdout  # the default also makes an empty run.log
 
 run_dir: outputs/${run_name:}  # all files of the run; by default a date and time, or a SLURM job
-seed: 0              # of the order of prompts and of sampling; the same seed gives the same run
+seed: 0              # seeds the order of prompts and the sampling; the same seed gives the same run
 num_threads: null    # CPU threads of torch, which affect rounding; null: torch's default
 ckpt_path: null      # last: resume the run in run_dir; auto: resume it if it exists; or the path of a checkpoint or run
-resume: exact        # exact; weights: with a new optimizer state, for another number of processes or another strategy
+resume: exact        # exact: continue as if the run had not stopped; weights: with a new optimizer state, which allows another learning rate, reward or strategy
 init_from: null      # a checkpoint or model directory whose weights a new run starts from
 tokenizer: null      # directory or hub name of another tokenizer for the model; null: its own
 replay: null         # a run's rollouts/, or a file in it: train on these responses instead of generating

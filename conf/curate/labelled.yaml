@@ -3,4 +3,4 @@
 _target_: rlzoo.cli.curate.rules.labelled
 _partial_: true
 column: set              # name of the new column
-value: ???               # required: the text
+value: ???               # required: the text of the new column

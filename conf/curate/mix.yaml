@@ -4,4 +4,4 @@ _target_: rlzoo.cli.curate.rules.mix
 _partial_: true
 by: [level]              # columns whose values, joined by a slash, name a row's group
 counts: ???              # required: rows of each group, such as {hard: 3000, easy: 1000}; other groups are removed
-seed: 0                  # of sampling
+seed: 0                  # seeds the sample

@@ -6,7 +6,7 @@ _target_: rlzoo.data.mixture.Mixture
 sources: {}              # by name: data, weight, reward, template, and settings of that data and reward
 weights: null            # shares of the training prompts, in order or by name; null: the sources' own, else by size
 shared:                  # for each source that has the setting and does not set it; own: as its data says
-  question_column: own   # see file.yaml, here and below
+  question_column: own   # question or chat; this and the following keys are as in data=file
   answer_column: own     # reference answer
   solution_column: own   # worked solution
   id_column: own         # unique ids
@@ -14,10 +14,10 @@ shared:                  # for each source that has the setting and does not set
   system_column: own     # system prompt of each row
   tools_column: own      # schemas of tools for the chat template
   template_arguments_column: own  # arguments of the chat template for each row
-  answer_format: own     # of the reference answers
-  on_bad_row: own        # error | skip
-  val_path: own          # a list, with a path or null for each source
-  test_path: own         # the same
+  answer_format: own     # how reference answers are read from their cells
+  on_bad_row: own        # what a row that cannot be used causes: error | skip
+  val_path: own          # validation prompts: a list, with a path or null for each source
+  test_path: own         # test prompts: a list, with a path or null for each source
   val_fraction: own      # share held out for validation
   test_fraction: own     # share held out for testing
   min_val_prompts: own   # held out for validation at least

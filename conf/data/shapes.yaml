@@ -7,6 +7,6 @@ _target_: rlzoo.tasks.shapes.ShapePrompts
 num_train: 256       # training prompts
 num_val: 64          # validation prompts
 num_test: 64         # test prompts
-seed: 0              # of the pictures
+seed: 0              # seeds the pictures
 template:
   max_image_pixels: 65536  # their own size, so that no processor enlarges them into many tiles

@@ -4,9 +4,9 @@ path: ${model.path}
 trust_remote_code: ${model.trust_remote_code}
 max_prompt_tokens: ${datamodule.max_prompt_tokens}
 max_response_tokens: ${oc.select:datamodule.max_response_tokens,128}  # algo=sft has none
-dtype: auto              # of the weights: float32, bfloat16, float16; auto: float32 on a CPU, bfloat16 on a GPU, float16 on one without it (T4, V100)
+dtype: auto              # type of the weights: float32, bfloat16, float16; auto: float32 on a CPU, bfloat16 on a GPU, float16 on one without it (T4, V100)
 kv_cache_gb: null        # GiB of KV cache; null: 1 on a CPU, what gpu_memory_share leaves on a GPU
-gpu_memory_share: auto   # of a GPU, for weights and KV cache, in (0, 1]; auto: by the memory forecast, which plan=true prints
+gpu_memory_share: auto   # share of a GPU for weights and KV cache, in (0, 1]; auto: by the memory forecast, which plan=true prints
 max_num_seqs: null       # responses generated at once; null: 512 on a GPU, 256 on a CPU, or as many as the cache has recurrent states for
 tensor_parallel: 1       # GPUs of one engine: consecutive ranks of a node
 sleep_level: 2           # GPU memory freed during training: 0 none, 1 KV cache and weights (which move to host memory), 2 both, discarded

@@ -2,11 +2,11 @@
 _target_: rlzoo.evaluation.suites.Suite
 path: null               # a local copy: file or folder; null: the hub
 files: []                # possible names of a local copy, without suffix
-split: test              # of the data
+split: test              # the split of the data
 by: []                   # columns to group results by, such as subject and level
 # null: the defaults of conf/evaluate.yaml, or those of training for validation during training
 k: null                  # responses to each question
-temperature: null        # of sampling
+temperature: null        # sampling temperature
 top_p: null              # nucleus sampling
 top_k: null              # top-k sampling
 max_response_tokens: null  # longest response

@@ -1,7 +1,7 @@
 # @package _global_
 # A model whose config.json has rlzoo_defaults; model=DIRECTORY chooses this file for it
 defaults: [hf, _self_]
-critic_lr: ${declared:critic_lr}  # of PPO's critic; what the model does not declare is as in hf.yaml
+critic_lr: ${declared:critic_lr}  # learning rate of PPO's critic; what the model does not declare is as in hf.yaml
 sizes:                   # defaults that depend on the model's size, read by the settings named here
   prompts_per_epoch: ${at_most:${declared:prompts_per_epoch}}      # datamodule.prompts_per_epoch
   responses_per_step: ${at_most:${declared:responses_per_step}}    # datamodule.responses_per_step

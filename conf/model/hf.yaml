@@ -1,7 +1,7 @@
 # @package _global_
 # Any causal language model in Hugging Face format: model=hf model.path=PATH
 lr: ${default_lr:null}   # peak learning rate, or auto; default: by the model's size, LoRA and the rate that the model declares
-critic_lr: 1.0e-5        # of PPO's critic; released code
+critic_lr: 1.0e-5        # learning rate of PPO's critic; released code
 sizes:                   # defaults that depend on the model's size, read by the settings named here;
                          # at_most: less if the data has fewer prompts, or the model a shorter context
   prompts_per_epoch: ${at_most:1024}   # datamodule.prompts_per_epoch; GVM's paper
@@ -17,12 +17,12 @@ model:
   _target_: rlzoo.models.policy.load_policy
   _partial_: true        # built later, when a strategy can shard it
   path: ???              # model directory or hub name
-  dtype: float32         # of the weights: float32, bfloat16, float16
+  dtype: float32         # type of the weights: float32, bfloat16, float16
   attention: auto        # auto: packed (no padding) if the family supports it, else sdpa or eager; or an attn_implementation
   gradient_checkpointing: auto   # recompute activations in the backward pass; auto: on a GPU, unless microbatches of 8,192 tokens fit without
   trust_remote_code: false       # run code of a hub model
   init_from: ${init_from}
-  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear, experts: false}
+  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear, experts: false}; a resume can change only dropout
   lora: null
   quantization: null     # nf4 or fp4: the frozen linear layers under lora have 4 bits (QLoRA)
   images: auto           # whether prompts may have images; auto: if the data has any; true: also if only eval= has

@@ -1,8 +1,9 @@
 # @package _global_
 # The tiny policy, which comes with rlzoo: 0.9M parameters, trained by experiments/tiny_policy
+
 # default_lr: auto with LoRA
 lr: ${default_lr:1.0e-4} # peak learning rate, or auto
-critic_lr: 1.0e-3        # of PPO's critic
+critic_lr: 1.0e-3        # learning rate of PPO's critic
 sizes:                   # defaults that depend on the model's size, read by the settings named here;
                          # at_most: less if the data has fewer prompts
   prompts_per_epoch: ${at_most:64}    # datamodule.prompts_per_epoch
@@ -18,12 +19,12 @@ model:
   _target_: rlzoo.models.policy.load_policy
   _partial_: true        # built later, when a strategy can shard it
   path: tiny             # the policy in rlzoo/models/tiny
-  dtype: float32         # of the weights: float32, bfloat16, float16
+  dtype: float32         # type of the weights: float32, bfloat16, float16
   attention: auto        # auto: packed (no padding) if the family supports it, else sdpa or eager; or an attn_implementation
   gradient_checkpointing: false  # recompute activations in the backward pass; auto: on a GPU, unless microbatches of 8,192 tokens fit without
   trust_remote_code: false       # run code of a hub model
   init_from: ${init_from}
-  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear, experts: false}
+  # null trains all weights. LoRA: {r: 16, alpha: 32, dropout: 0.0, target_modules: all-linear, experts: false}; a resume can change only dropout
   lora: null
   quantization: null     # nf4 or fp4: the frozen linear layers under lora have 4 bits (QLoRA)
   images: auto           # see hf.yaml; this model takes none

@@ -7,8 +7,8 @@ parts:
   accuracy: null           # without the math verifier
   code:
     _target_: rlzoo.rewards.code.CodeReward
-    weight: 1.0            # in the sum
-    column: auto           # of the data, with the tests; auto: tests, test_list, input_output or others
+    weight: 1.0            # weight of this part in the sum
+    column: auto           # the column of the data with the tests; auto: tests, test_list, input_output or others
     partial: false         # true: the share of passed tests; false: 1 for all, else 0
     max_tests: null        # tests of a program, the first ones; null: all
     isolation: full        # full, or limits: programs may then read your files and use the network

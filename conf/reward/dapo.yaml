@@ -9,5 +9,5 @@ parts:
   overlong:
     _target_: rlzoo.rewards.parts.soft_overlong
     weight: 1.0            # paper: -1 at the limit
-    max_length: ${datamodule.max_response_tokens}  # tokens
+    max_length: ${datamodule.max_response_tokens}  # length limit, in tokens
     buffer: 0.2            # share of the limit over which the penalty grows; paper: 4096 of 20480 tokens

@@ -7,14 +7,14 @@ parts:
   accuracy: null           # without the math verifier
   judge:
     _target_: rlzoo.rewards.judge.Judge
-    weight: 1.0            # in the sum
-    address: ???           # such as https://api.openai.com/v1 or http://localhost:8000/v1
-    model: ???             # its name there
+    weight: 1.0            # weight of this part in the sum
+    address: ???           # the API, such as https://api.openai.com/v1 or http://localhost:8000/v1
+    model: ???             # the judge's name at that address
     instructions: null     # the request, with {question}, {response}, {answer} and any {COLUMN}; null: asks for a score from 0 to 1
     options: {temperature: 0.0}  # further fields of each request; models with a fixed temperature get none
     api_key_variable: OPENAI_API_KEY  # environment variable with the key; without one, none is sent
     cache: ${run_dir}/judge  # folder of the replies; a resumed run gets the same ones
-    max_requests: null     # of the run, which stops at the limit; null: no limit
-    max_tokens: null       # the same for tokens of requests and replies
+    max_requests: null     # requests of the whole run, which stops at the limit; null: no limit
+    max_tokens: null       # tokens of all requests and replies, after which the run stops; null: no limit
     concurrency: 32        # requests of a rank at the same time
     timeout: 120.0         # seconds that a request may take

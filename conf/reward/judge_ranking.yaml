@@ -7,5 +7,5 @@ parts:
     _target_: rlzoo.rewards.ranking_judge.RankingJudge
     instructions: null     # the request, with {question}, {responses}, {answer} and any {COLUMN}; a line that
                            # asks for the ranking is added
-    val_instructions: null # of a validation, which scores each response alone; null: by `instructions`
-    seed: ${seed}          # of the order in which the judge reads the responses
+    val_instructions: null # the request in a validation, which scores each response alone; null: by `instructions`
+    seed: ${seed}          # seeds the order in which the judge reads the responses

@@ -8,7 +8,7 @@ parts:
   accuracy: null           # the vote has its own math verifier
   vote:
     _target_: rlzoo.rewards.math.majority_vote.MajorityVote
-    weight: 1.0            # in the sum
+    weight: 1.0            # weight of this part in the sum
     wrong: 0.0             # reward of any other answer
     num_workers: auto      # worker processes of the verifier on each rank, as in math.yaml
     seconds_per_answer: 2.0  # processor time limit of a comparison

@@ -14,7 +14,7 @@ max_unverifiable: 0.5      # largest share of unverifiable responses or referenc
 parts:
   accuracy:
     _target_: rlzoo.rewards.math.verifier.MathReward
-    weight: 1.0            # in the sum
+    weight: 1.0            # weight of this part in the sum
     wrong: 0.0             # reward of a wrong answer; -1.0 gives rewards of 1 and -1
     num_workers: auto      # worker processes of each rank; auto: available cores / processes, 1 to 16.
                            # An answer takes about 2 ms

@@ -8,6 +8,6 @@ parts:
   cosine:
     _target_: rlzoo.rewards.parts.cosine
     weight: 2.0            # recipes/grpo.yaml
-    max_length: ${datamodule.max_response_tokens}  # tokens
+    max_length: ${datamodule.max_response_tokens}  # length limit, in tokens
     right: [1.0, 0.5]      # correct: reward of an empty response, and at max_length; paper
     wrong: [-1.0, -0.5]    # wrong: the same; short wrong answers get least; paper

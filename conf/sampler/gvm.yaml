@@ -9,13 +9,13 @@ power: 0.5             # exponent of the budgets; below 1 they differ less; pape
 shrink: 2.0            # weight of the mean over all prompts in each prompt's estimates, in pilots; paper: 0
 max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; released code: 1
 min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; released code: 0
-rounding: largest_residual  # or low_p_first (paper): round down, the rest goes to the lowest accept rates
+rounding: largest_residual  # of budgets to whole numbers: largest_residual, or low_p_first (paper): round down, the rest goes to the lowest accept rates
 weighting: per_prompt_mean  # weight of a response in the loss: uniform (released code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
 max_weight: 10.0       # largest weight of a response with the latter two; the mean is 1
 discount: 0.99         # weight of earlier responses per rollout step since, with pilots=0
 pilots: 2              # responses per prompt before budgets are set; 0: estimated from earlier epochs; paper: 8
 reuse: auto            # true: a prompt's pilots train, as a part of its budget; auto: unless weighting is unbiased or rollouts are partial; first_step: only while on-policy; paper: false
 logprob: sum           # gradient of a response's log-prob: sum over tokens (paper) or mean
-average: mean          # over the norms of a prompt: mean (paper, released code) or rms (definition of G)
+average: mean          # how to average the norms of a prompt: mean (paper, released code) or rms (definition of G)
 norm_of: head          # parameters of the gradient: head (the output head in closed form, without a backward pass), embed_tokens (the input embedding; released code), lm_head (the output head by a backward pass), last_layer (of the decoder), full (all that train)
-cost: tokens           # for which the variance is minimized: tokens (smaller budgets for long responses) or responses (paper)
+cost: tokens           # the cost for which the variance is minimized: tokens (smaller budgets for long responses) or responses (paper)
