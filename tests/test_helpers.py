@@ -4,6 +4,8 @@ import socket
 from types import SimpleNamespace
 from unittest import mock
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from rlzoo.config.composition import compose_config, hydra_config
@@ -25,10 +27,15 @@ def test_an_undocumented_column_fails_the_session(tmp_path, monkeypatch):
     monkeypatch.delenv(documented.LIST)  # and puts the session's own back
     check = documented.OutputCheck()
     (tmp_path / "metrics.csv").write_text("rollout_step,surprise\n")
+    (tmp_path / "notes.txt").touch()
+    (tmp_path / "rollouts").mkdir()
+    columns = {"reward/short": [0.5], "lr": [0.1]}  # a metric is no column of these files
+    pq.write_table(pa.table(columns), tmp_path / "rollouts/step_000000.parquet")
     documented.note_outputs(tmp_path)
     session = SimpleNamespace(exitstatus=pytest.ExitCode.OK)
     check.pytest_sessionfinish(session)
-    assert check.undocumented == ["surprise"] and session.exitstatus == pytest.ExitCode.TESTS_FAILED
+    assert check.undocumented == ["column lr", "file notes.txt", "metric surprise"]
+    assert session.exitstatus == pytest.ExitCode.TESTS_FAILED
 
 
 def test_configurations_of_the_same_choices_share_nothing():

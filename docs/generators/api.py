@@ -22,9 +22,10 @@ SECTIONS = {
     " learning.losses.LossOutput learning.losses.clipped_surrogate_loss"
     " learning.losses.policy_log_ratio learning.losses.kl_to_reference"
     " learning.advantages.group_advantages",
-    "Algorithms": "supervised.SFT",
+    "Algorithms": "supervised.SFT distillation.OPD distillation.OPSD distillation.SDPO"
+    " distillation.HDPO",
     "Writing a sampler": "Sampler samplers.base.Observation samplers.round_to_total",
-    "Samplers": "",
+    "Samplers": "samplers.ReinforceAda samplers.Speed samplers.TwoRounds",
     "Rewards": "as_reward rewards.base.Reward rewards.base.Verdict rewards.base.Scores"
     " rewards.weighted.WeightedReward rewards.math.verifier.MathReward agents.set_reward",
     "Callbacks": "callbacks.Validation callbacks.Checkpoint callbacks.RolloutLog"
@@ -67,6 +68,8 @@ def names_by_section() -> dict[str, list[str]]:
         if package not in PACKAGES:
             raise ValueError(f"Add {name} to SECTIONS of {__file__}.")
         sections[PACKAGES[package]].append(name)
+    for heading in PACKAGES.values():
+        sections[heading].sort(key=lambda path: path.rpartition(".")[2].lower())
     return {heading: [f"rlzoo.{x}" for x in names] for heading, names in sections.items()}
 
 

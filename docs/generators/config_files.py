@@ -21,29 +21,34 @@ class ConfigFile(NamedTuple):
 
     values: dict[str, Any]  # that the file itself sets, by dotted key
     bases: list[str]  # the files of its folder that it includes
-    inherited: dict[str, Any]  # from these
+    inherited: dict[str, Any]  # from these, and from its choices of subgroups
     comments: dict[str, str]
     choices: dict[str, str]  # that it makes for other groups
+
+    def all_values(self) -> dict[str, Any]:
+        return self.inherited | self.values
 
     def effects(self) -> dict[str, Effect]:
         """The effects that the signatures of its targets declare."""
         settings: dict[str, Any] = {}
-        for key, value in (self.inherited | self.values).items():
+        for key, value in self.all_values().items():
             *parents, name = key.split(".")
-            functools.reduce(lambda node, x: node.setdefault(x, {}), parents, settings)[name] = (
-                value
-            )
+            node = settings
+            for parent in parents:
+                node = node.setdefault(parent, {})
+            node[name] = value
         return make_record(settings, Caller.EXACT).declared_effects()
 
 
-def flatten(node: Mapping[str, Any], prefix: str, comments: Mapping[str, str]) -> Iterator[Any]:
+def flatten(
+    node: Mapping[str, Any], prefix: str, comments: Mapping[str, str]
+) -> Iterator[tuple[str, Any]]:
     """The dotted keys with their values. A mapping without explained keys is one value."""
     for name, value in node.items():
         key = f"{prefix}.{name}" if prefix else name
-        is_parent = any(text for x, text in comments.items() if x.startswith(f"{key}."))
-        if isinstance(value, Mapping) and (
-            is_parent or "_target_" in value or "_partial_" in value
-        ):
+        inner = {text for x, text in comments.items() if x.startswith(f"{key}.")}
+        is_explained = bool(inner - {"", comments[key]})
+        if isinstance(value, Mapping) and (is_explained or {"_target_", "_partial_"} & {*value}):
             yield from flatten(value, key, comments)
         else:
             yield key, value
@@ -65,11 +70,13 @@ def read_config(name: str) -> ConfigFile:
         if isinstance(entry, Mapping):
             ((option, choice),) = entry.items()
             other = GROUP_OPTION.sub(r"\1", option)
-            choices[other[1:] if other.startswith("/") else f"{group}/{other}"] = choice
+            is_subgroup = bool(group) and not other.startswith("/")
+            choices[f"{group}/{other}" if is_subgroup else other.removeprefix("/")] = choice
+            if is_subgroup:
+                inherited |= read_config(f"{group}/{other}/{choice}").all_values()
         elif (path.parent / f"{entry}.yaml").is_file():
             bases.append(entry)
-            base = read_config(f"{group}/{entry}")
-            inherited |= base.inherited | base.values
+            inherited |= read_config(f"{group}/{entry}").all_values()
     comments = comments_in(path, package)
     values = dict(flatten(node, package, comments))
     removed = tuple(f"{key}." for key, value in values.items() if value is None)

@@ -6,7 +6,8 @@ import textwrap
 from .markdown import code, escape
 
 SECTION = re.compile(r"(Args|Attributes|Returns|Raises|Yields):\n")
-ENTRY = re.compile(r"(\*{0,2}[\w.]+(?:, \*{0,2}\w+)*): (.*)")
+ENTRY = re.compile(r"(\*{0,2}[\w.]+(?:\(\w*\))?(?:, \*{0,2}\w+)*): (.*)")
+PAGE = re.compile(r"(?<![`/])docs/([\w/]+\.md)")
 TITLES = {"Args": "Arguments"}
 
 
@@ -39,9 +40,10 @@ def entry_list(text: str) -> str | None:
         entry = ENTRY.fullmatch(" ".join(item.split()))
         if entry is None:
             return None
-        lines.append(f"- {code(*entry[1].split(', '))}: {escape(entry[2])}")
+        lines.append(f"- {code(*entry[1].split(', '))}: {one_line(entry[2])}")
     return "\n".join(lines)
 
 
 def one_line(text: str) -> str:
-    return escape(" ".join(text.split()))
+    """A paragraph in which the pages that it names are links."""
+    return PAGE.sub(r"[\1](../\1)", escape(" ".join(text.split())))

@@ -11,7 +11,6 @@ from rlzoo.declarations import Effect
 from .markdown import code, table
 
 HEADER = ("setting", "default", "meaning", "change on resume")
-REFERENCE = re.compile(r"\$\{(?:oc\.select:)?([\w.]+)(?:,\w+)?\}")
 RESOLVERS = {  # defaults that a run computes
     r"\$\{(?:at_most|num_validated):(\d+)\}": r"at most `\1`",
     r"\$\{passes:(\d+)\}": r"\1 passes over the data",
@@ -22,7 +21,7 @@ RESOLVERS = {  # defaults that a run computes
     r"\$\{oc\.decode:\$\{oc\.env:(\w+),\d+\}\}": r"`$\1`",
     r"outputs/\$\{run_name:\}": "`outputs/DATE/TIME`",
     r"\?\?\?": "required",
-    REFERENCE.pattern: r"that of `\1`",
+    r"\$\{([\w.]+)\}": r"that of `\1`",
 }
 EFFECTS = {  # a short name for each, and what has it
     Effect.NOTHING: ("no effect", "no result depends on it"),

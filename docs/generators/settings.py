@@ -21,8 +21,10 @@ from .setting_rows import (
 )
 
 INTRODUCTION = """\
-Write a setting as `KEY=VALUE`, and choose among the files of a group as `GROUP=CHOICE`. A short name
-such as `kl_coef` is enough if it is unique. [Settings](../settings.md) has the rules and examples."""
+Write a setting as `KEY=VALUE`, and choose among the files of a group as `GROUP=CHOICE`. A short
+name such as `kl_coef` is enough if it is unique. [Settings](../settings.md) has the rules and
+examples, and [the last section](#changes-on-resume) explains the last column. "Paper" or "released
+code" at the end of a meaning names the source of the default."""
 CHANGES = """\
 The last column of each table says what `rlzoo run` does if a [resume](../resuming.md) changes the
 setting, and names the kind of change. `resume=weights` there means that only this kind of resume,
@@ -33,8 +35,10 @@ GROUPS = {  # with what a reader must know besides their files
     "data": "`data=PATH` is short for `data=file data.path=PATH`.",
     "data/template": "`template=NAME` is short for `data/template=NAME`.",
     "reward": "`reward=MODULE.FUNCTION` names your own, and `reward=[A,B]` adds rewards up. The"
-    " other choices have the settings of `reward=math` too.",
-    "algo": "`algo=MODULE.CLASS` names your own.",
+    " other choices have the settings of `reward=math` too, and `reward.model` is short for"
+    " `reward.parts.PART.model`.",
+    "algo": "`algo=MODULE.CLASS` names your own. Where a meaning says None, write `null` on the"
+    " command line.",
     "sampler": "`sampler=MODULE.CLASS` names your own.",
     "datamodule": "The algorithm chooses the data module.",
     "environment": "By default, a run has none.",
@@ -46,16 +50,22 @@ GROUPS = {  # with what a reader must know besides their files
     " your own.",
     "logger": "",
 }
-MODELS = ("tiny", "hf")  # the files that `sizes` come from; "declared" is made by `model=DIRECTORY`
-READERS = {"lr": "algo.optimizer.lr", "critic_lr": "algo.critic_lr"}  # of keys of the model's file
+MODELS = ("tiny", "hf")  # the files that set `sizes`
+LEARNING_RATES = ("lr", "critic_lr")  # a run passes them on to the optimizer
+CONNECTION = re.compile(r"\$\{(run_dir|model|trainer\.(devices|num_nodes)|oc\.select:.*)\}")
 SIZE = re.compile(r"\$\{(sizes\.\w+)\}")
 
 
 def is_setting(key: str, file: ConfigFile) -> bool:
-    """Whether a key is for users: it has a comment, and does not say how to build an object."""
+    """Whether a key is for users, and not one that only connects the components."""
+    value = file.values[key]
     is_internal = key.startswith(("hydra.", "sizes.")) or key.endswith(("_partial_", "_target_"))
-    is_removal = file.values[key] is None and ".parts." in key and key.count(".") == 2
-    return bool(file.comments.get(key)) and not is_internal and not is_removal
+    is_connection = CONNECTION.fullmatch(str(value)) or is_removed_part(key, value)
+    return bool(file.comments[key]) and not is_internal and not is_connection
+
+
+def is_removed_part(key: str, value: Any) -> bool:
+    return value is None and re.fullmatch(r"reward\.parts\.\w+", key) is not None
 
 
 def new_keys(file: ConfigFile) -> list[str]:
@@ -79,43 +89,45 @@ def describe_default(value: Any) -> str:
 def rows_of(files: Mapping[str, ConfigFile]) -> dict[str, Row]:
     """The rows of the settings that some choices introduce; all of them have the same keys."""
     first = next(iter(files.values()))
-    effects = first.effects() | dict.fromkeys(READERS.values(), Effect.OPTIMIZER)
+    effects = first.effects() | dict.fromkeys(LEARNING_RATES, Effect.OPTIMIZER)
     rows = {}
     for key in new_keys(first):
         default = default_by_choice({name: file.values[key] for name, file in files.items()})
-        meaning = max((file.comments[key] for file in files.values()), key=len)
-        change = change_text(effect_of(READERS.get(key, key), effects))
-        rows[key] = Row(default, escape(meaning), change)
+        change = change_text(effect_of(key, effects))
+        rows[key] = Row(default, escape(first.comments[key]), change)
     return rows
 
 
-def what_it_sets(file: ConfigFile, is_algorithm: bool = False) -> str:
-    """The choices of other groups that a file makes, and the inherited values that it changes."""
-    changed = {
-        key: value
-        for key, value in file.values.items()
-        if is_algorithm or (file.inherited.get(key, value) != value and "_target_" not in key)
-    }
-    return code(*(f"{key}={value_text(x)}" for key, x in (file.choices | changed).items()))
+def is_change(key: str, file: ConfigFile) -> bool:
+    """Whether a key tells a choice from the files that it includes, with a value worth showing."""
+    value = file.values[key]
+    is_part = is_removed_part(key, value) or re.fullmatch(r"reward\.parts\.\w+\._target_", key)
+    if key.startswith("algo.") or (is_part and file.bases):
+        return True
+    is_computed = str(value).startswith("${")
+    return file.inherited.get(key, value) != value and not is_computed and "_target_" not in key
+
+
+def what_it_sets(file: ConfigFile) -> str:
+    """The files that a choice includes, and how it differs from them."""
+    changes = {key: value for key, value in file.values.items() if is_change(key, file)}
+    overrides = [code(f"{key}={value_text(x)}") for key, x in (file.choices | changes).items()]
+    return ", ".join([*(f"all of `{base}`" for base in file.bases), *overrides])
 
 
 def choices_table(group: str, files: Mapping[str, ConfigFile]) -> str:
-    default = read_config("train").choices.get(f"/{group}")
+    default = read_config("train").choices.get(group)
     header = ("choice", "what it is", "sets")
     rows = [
         (
             code(name) + " (default)" * (name == default),
             escape(choices(group)[name]),
-            ", ".join(filter(None, (base_text(file), what_it_sets(file, group == "algo")))),
+            what_it_sets(file),
         )
         for name, file in files.items()
     ]
     width = 3 if any(row[2] for row in rows) else 2
     return table(header[:width], [row[:width] for row in rows])
-
-
-def base_text(file: ConfigFile) -> str:
-    return f"all of {code(*file.bases)}" if file.bases else ""
 
 
 def choice_sections(group: str, files: Mapping[str, ConfigFile]) -> Iterator[str]:
@@ -125,10 +137,10 @@ def choice_sections(group: str, files: Mapping[str, ConfigFile]) -> Iterator[str
         targets = [value for key, value in file.values.items() if key.endswith("_target_")]
         if keys := new_keys(file):
             equal.setdefault((*targets, *keys), {})[name] = file
-    has_bases = {key: any(x.bases for x in same.values()) for key, same in equal.items()}
-    for key in sorted(equal, key=has_bases.__getitem__):  # what others inherit comes first
-        yield f"### {code(*(f'{group}={name}' for name in equal[key]))}"
-        yield settings_table(rows_of(equal[key]))
+    bases = {base for file in files.values() for base in file.bases}
+    for same in sorted(equal.values(), key=bases.isdisjoint):  # what others inherit comes first
+        yield f"### {code(*(f'{group}={name}' for name in same))}"
+        yield settings_table(rows_of(same))
 
 
 def group_section(group: str) -> list[str]:

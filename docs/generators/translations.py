@@ -1,10 +1,8 @@
 """The page of the settings of TRL and verl."""
 
-from typing import Any
+from rlzoo.config.other_libraries import settings, tables
 
-from rlzoo.config.other_libraries import KEY, equivalents, settings
-
-from .markdown import code, contents, document, table
+from .markdown import contents, document
 
 INTRODUCTION = """\
 The names are those of `GRPOConfig` in TRL 1.20, and of verl 0.9.1 without `actor_rollout_ref.`. If
@@ -12,16 +10,6 @@ you pass one of them to `rlzoo run`, the error gives the translation for your va
 [Coming from TRL or verl](../coming_from.md) has a whole run, and the defaults that differ."""
 
 
-def cells(row: dict[str, Any]) -> tuple[str, ...]:
-    trl = code(*row.get("trl", "").split())
-    verl = code(*row.get("verl", "").split())
-    keys = code(*KEY.findall(row.get("to", "")))
-    notes = "; ".join(filter(None, (equivalents(row), row.get("note"))))
-    return trl, verl, keys or "–", notes
-
-
 def page() -> str:
-    parts = [INTRODUCTION, contents(settings())]
-    for heading, rows in settings().items():
-        parts += [f"## {heading}", table(("TRL", "verl", "rlzoo", "note"), map(cells, rows))]
+    parts = [INTRODUCTION, contents(settings()), "\n".join(tables()).rstrip()]
     return document("Settings of TRL and verl", "`rlzoo/config/other_libraries.yaml`", parts)

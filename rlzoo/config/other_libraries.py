@@ -18,6 +18,7 @@ from rlzoo.config.names import OPTIONAL_KEYS
 VERL = (  # first parts of keys that rlzoo does not have
     "actor_rollout_ref.",
     "algorithm.",
+    "async_training.",
     "critic.",
     "reward_model.",
     "custom_reward_function.",
@@ -141,14 +142,16 @@ def python_setting(key: str) -> str | None:
 
 
 def tables() -> Iterator[str]:
-    """The lines of a table for each heading. docs/coming_from.md has the first, the site all."""
+    """The lines of a table for each heading, as docs/reference/translations.md has them."""
     for heading, rows in settings().items():
-        yield from (f"### {heading}", "", "| TRL, verl | rlzoo |", "|---|---|")
+        yield from (f"## {heading}", "", "| TRL | verl | rlzoo | note |", "|---|---|---|---|")
         for row in rows:
-            theirs = ", ".join(f"`{x}`" for k in ("trl", "verl") for x in row.get(k, "").split())
-            ours = ", ".join(f"`{key}`" for key in KEY.findall(row.get("to", "")))
-            notes = "; ".join(filter(None, (equivalents(row), row.get("note"))))
-            yield f"| {theirs} | {': '.join(filter(None, (ours, notes)))} |"
+            trl = row.get("trl", "").split()
+            verl = row.get("verl", "").split()
+            keys = KEY.findall(row.get("to", ""))
+            cells = [", ".join(f"`{name}`" for name in column) for column in (trl, verl, keys)]
+            note = "; ".join(filter(None, (equivalents(row), row.get("note"))))
+            yield f"| {' | '.join([*cells, note])} |"
         yield ""
 
 

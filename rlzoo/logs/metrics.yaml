@@ -73,7 +73,7 @@ sections:
         verdicts
     - names: [val/reward, val/reward/PART]
       meaning: >-
-        mean reward, and the unweighted mean of each [part](rewards.md#several-functions) if the
+        mean reward, and the unweighted mean of each [part](rewards.md#say-which-responses-are-correct) if the
         reward has several
       curves:
         val/reward: {panel: Reward, label: validation, position: 1}
@@ -99,14 +99,14 @@ sections:
     - names: [val/source/NAME/...]
       meaning: >-
         validation metrics of each source of a
-        [mixture](mixtures.md#metrics-and-the-best-checkpoint), and its share of the validation's
+        [mixture](data.md#follow-each-source), and its share of the validation's
         responses and tokens
       curves:
         val/source/NAME/avg_at_K: {panel: Validation accuracy by source, label: "{}"}
         val/source/NAME/reward: {panel: Reward by source, label: "{}, validation", position: 2}
     - names: [val/SUITE/...]
       meaning: >-
-        validation metrics of each [benchmark](evaluation.md#validation-during-training) in `eval=`
+        validation metrics of each [benchmark](evaluation.md#validate-during-training) in `eval=`
     - names: [val/restarted, val/reward_restarted]
       meaning: >-
         1 in the extra validation after a resume that [changed the
@@ -162,7 +162,7 @@ sections:
         - source/NAME/response_share
         - source/NAME/token_share
       meaning: >-
-        for each source of a [mixture](mixtures.md): mean reward, accuracy, mean length, and the
+        for each source of a [mixture](data.md#mix-several-data-sets): mean reward, accuracy, mean length, and the
         source's share of the step's responses and tokens
       curves:
         source/NAME/accept_rate: {panel: Training accuracy by source, label: "{}"}
@@ -216,7 +216,7 @@ sections:
         with [`max_staleness`](asynchronous.md): share of the step's tokens that were sampled with
         older weights, and the optimizer steps since a token was sampled
     - names: [curriculum/level]
-      meaning: highest [level of difficulty](tasks.md#rising-difficulty) that the run trains on. Levels that are texts are numbered from 0
+      meaning: highest [level of difficulty](tasks.md#raise-the-difficulty-during-training) that the run trains on. Levels that are texts are numbered from 0
 
   Tools and agents:
     - names: [tools/turns]
@@ -425,7 +425,7 @@ sections:
         of its longest response. An engine that cannot decode all responses at once needs more steps
     - names: [rescored_responses]
       meaning: >-
-        responses that a [reward of whole groups](rewards.md#groups) scored again because their
+        responses that a [reward of whole groups](rewards.md#compare-the-responses-of-a-group) scored again because their
         group had changed
     - names: [reread_tokens]
       meaning: >-

@@ -3,9 +3,8 @@
 import pytest
 
 from rlzoo.config.composition import UnknownKeys, hydra_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import all_keys
-from rlzoo.config.other_libraries import KEY, full_key, settings, tables
+from rlzoo.config.other_libraries import KEY, full_key, settings
 from rlzoo.run import message_of
 
 ANSWERS = {
@@ -48,6 +47,10 @@ ANSWERS = {
     "trainer.total_epochs=15": "limits.max_responses=${passes:15}",
     "trainer.val_before_train=False": "is always on: a run validates before",
     "trainer.resume_mode=auto": "ckpt_path=auto",
+    "async_training.staleness_threshold=0.5": "`datamodule.max_staleness` here (whole rollout",
+    "trainer.v1.trainer_mode=separate_async": "datamodule.max_staleness=1 engine=vllm_server",
+    "weight_sync_steps=4": "`algo.updates` here",
+    "async_training.dynamic_schedule_policy=default": "has no equivalent here",
     "val_prompts=4": "Did you mean data.num_val=4?",
 }
 
@@ -61,14 +64,9 @@ def test_setting_of_trl_or_verl_is_translated(override, words):
     assert words in message_of(raised.value)
 
 
-def test_page_has_the_table_of_steps():
-    first_table = "\n".join(tables()).partition("\n### ")[0]
-    assert first_table in (conf_dir().parent / "docs" / "coming_from.md").read_text()
-
-
 def test_settings_of_the_tables_exist():
     keys = {"algo", "reward", "sampler", "engine", "environment", "strategy", "logger", "model"}
-    keys |= {"engine.addresses", "data", "agent"}
+    keys |= {"engine.addresses", "data", "agent", "environment.max_episodes"}
     for algorithm in ("ppo", "sapo"):
         choices = [
             "engine=vllm",

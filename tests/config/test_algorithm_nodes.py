@@ -149,7 +149,7 @@ overrides = ["algo=dapo", "run_dir=unused"]
 configs = [compose_config([*overrides, *x], "train") for x in ([], ["sharpness=2"])]
 has_torch = "torch" in sys.modules
 
-from algorithm_settings import settings_page
+from generators.algorithm_settings import algorithm_sections
 from rlzoo.assembly.algorithm import build_algorithm
 from rlzoo.assembly.run_config import make_config
 from rlzoo.assembly.run_record import command_record
@@ -158,7 +158,7 @@ from rlzoo.config.comparison import compare
 algos = [build_algorithm(cfg) for cfg in configs]
 records = [command_record(make_config(cfg, algo), algo) for cfg, algo in zip(configs, algos)]
 differences = [(x.key, x.old, x.new, x.effect.name) for x in compare(*records)]
-print(json.dumps([explanation, has_torch, settings_page(), differences]))
+print(json.dumps([explanation, has_torch, "".join(algorithm_sections()), differences]))
 """
 EDITS = {  # of rlzoo/algos/grpo.py
     "from typing import Any\n": (
@@ -178,7 +178,7 @@ EDITS = {  # of rlzoo/algos/grpo.py
 def test_new_argument_needs_no_other_edit(tmp_path):
     for folder in ("rlzoo", "conf"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
-    shutil.copy(ROOT / "docs/algorithm_settings.py", tmp_path)
+    shutil.copytree(ROOT / "docs/generators", tmp_path / "generators")
     file = tmp_path / "rlzoo/algos/grpo.py"
     for old, new in EDITS.items():
         file.write_text(file.read_text().replace(old, new, 1))
@@ -188,7 +188,7 @@ def test_new_argument_needs_no_other_edit(tmp_path):
     explanation, has_torch, page, differences = json.loads(done.stdout.splitlines()[-1])
     assert explanation.startswith("algo.sharpness=0.75\n  how sharp it is.")
     assert not has_torch
-    row = "| `sharpness` | `0.75` | how sharp it is. It needs `algo.kl_coef above 0`. | other round"
-    assert row in page
+    meaning = "how sharp it is. It needs `algo.kl_coef above 0`."
+    assert f"| `algo.sharpness` | `0.75` | {meaning} | warning (rounding) |" in page
     assert differences == [["algo.sharpness", 0.75, 2, "ROUNDING"]]
     assert "algo.sharpness=2 has no effect with algo.kl_coef=0" in done.stderr

@@ -1,67 +1,58 @@
-"""Checks, once at the end of the session, that the manual explains all files and columns that the
-runs of the tests have written.
-
-`python -m tests.helpers.documented` writes the tables of columns in docs/output.md from the table
-of metrics.
-"""
+"""Checks, once at the end of the session, that rlzoo/logs/files.yaml and rlzoo/logs/metrics.yaml
+declare all files and columns that the runs of the tests have written."""
 
 import csv
 import os
 import re
 import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import pyarrow
+import pyarrow.parquet
 import pytest
 
-from rlzoo.logs.metric_table import metric_table
+from docs.generators.files import declared_names
+from rlzoo.logs.metric_table import PLACEHOLDER, metric_table
 
-DOCS = Path(__file__).parents[2] / "docs"
 LIST = "RLZOO_TESTS_OUTPUTS"  # variable with the file that all processes add names to
 
-OUTPUT = DOCS / "output.md"
-COLUMN_ROWS = re.compile(r"^(\| column \| (?:meaning|counts) \|\n\|---\|---\|\n)(?:\|.*\n)*", re.M)
-HEADING = re.compile(r"^(?:## |\*\*)([^*\n]+)", re.M)
 
-
-def with_generated_tables(page: str) -> str:
-    """The text of docs/output.md with each section of the table of metrics under its heading."""
-    sections = dict(metric_table().sections)
-
-    def table(match: re.Match[str]) -> str:
-        heading = HEADING.findall(page[: match.start()])[-1]
-        rows = [f"| `{'`, `'.join(x.names)}` | {x.meaning} |\n" for x in sections.pop(heading)]
-        return match[1] + "".join(rows)
-
-    generated = COLUMN_ROWS.sub(table, page)
-    assert not sections, f"docs/output.md has no table under {[*sections]}"
-    return generated
-
-
-def note_outputs(run_dir: Path) -> None:
-    """Adds the files of a run, and the columns of its tables, to what is checked.
+def outputs_of(run_dir: Path) -> Iterator[str]:
+    """The files of a run, its metrics and the columns of its responses, each after its kind.
 
     A file that is being written, as by the heartbeat of a run that goes on or was killed, counts
     under the name that it will have.
     """
     paths = [path for path in run_dir.glob("*") if not path.name.startswith(".")]
-    names = [path.name.removesuffix(".partial") for path in paths]
+    yield from (f"file {path.name.removesuffix('.partial')}" for path in paths)
     for table in ("metrics.csv", "ledger.csv"):
         if (run_dir / table).is_file():
             with (run_dir / table).open() as file:
-                names += next(csv.reader(file))
+                yield from (f"metric {name}" for name in next(csv.reader(file)))
+    for path in [*run_dir.glob("rollouts/*.parquet"), *run_dir.glob("validation/*.parquet")]:
+        with suppress(pyarrow.ArrowInvalid):  # a test has damaged it
+            yield from (f"column {name}" for name in pyarrow.parquet.read_schema(path).names)
+
+
+def note_outputs(run_dir: Path) -> None:
+    """Adds the outputs of a run to what is checked."""
     with open(os.environ.get(LIST, os.devnull), "a") as file:
-        file.write("".join(f"{name}\n" for name in names))
+        file.write("".join(f"{name}\n" for name in {*outputs_of(run_dir)}))
 
 
-def documented_names() -> re.Pattern[str]:
-    """The names in the first column of the tables of docs/output.md and docs/tools.md.
-
-    Words in capitals stand for anything, and so does what follows `/...`.
-    """
-    pages = [(DOCS / name).read_text() for name in ("output.md", "tools.md")]
-    cells = re.findall(r"^\| (`.*?) \|", "\n".join(pages), re.MULTILINE)
-    names = [name.strip("/") for cell in cells for name in re.findall("`(.+?)`", cell)]
-    return re.compile("|".join(re.sub(r"[A-Z]+|\\\.\\\.\\\.", ".+", re.escape(n)) for n in names))
+def undeclared(outputs: Iterable[str]) -> list[str]:
+    """The results of `outputs_of` that no declaration stands for."""
+    metrics = [metric for section in metric_table().sections.values() for metric in section]
+    names = [
+        *(f"file {name.removesuffix('/')}" for name in declared_names("Run directory")),
+        *(f"metric {name}" for metric in metrics for name in metric.names),
+        *(f"column {name}" for name in declared_names("Columns of rollout files")),
+    ]
+    patterns = (".+".join(map(re.escape, PLACEHOLDER.split(name))) for name in names)
+    declared = re.compile("|".join(patterns))
+    return sorted({name for name in outputs if not declared.fullmatch(name)})
 
 
 class OutputCheck:
@@ -74,17 +65,14 @@ class OutputCheck:
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         with self.file:
-            names = set(self.file.read().splitlines())
-        pattern = documented_names()
-        self.undocumented = sorted(name for name in names if not pattern.fullmatch(name))
+            self.undocumented = undeclared(self.file.read().splitlines())
         if self.undocumented:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         if self.undocumented:
-            message = f"FAILED: docs/output.md does not explain {self.undocumented}"
-            terminalreporter.write_line(message, red=True)
-
-
-if __name__ == "__main__":
-    OUTPUT.write_text(with_generated_tables(OUTPUT.read_text()))
+            terminalreporter.write_line(
+                f"FAILED: declare {self.undocumented} in rlzoo/logs/files.yaml or"
+                " rlzoo/logs/metrics.yaml, and run `python docs/generate.py`",
+                red=True,
+            )

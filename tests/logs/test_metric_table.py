@@ -1,22 +1,9 @@
-"""Charts and the tables of docs/output.md follow from the table of metrics."""
+"""Charts follow from the table of metrics."""
 
 import re
 
 from rlzoo.logs.metric_table import metric_table, name_pattern
 from rlzoo.logs.panels import filled_panels
-from tests.helpers.documented import OUTPUT, with_generated_tables
-
-
-def test_the_manual_has_the_rows_of_the_table():
-    page = OUTPUT.read_text()
-    assert page == with_generated_tables(page), "run `python -m tests.helpers.documented`"
-
-
-def test_a_row_that_was_changed_by_hand_is_restored():
-    page = OUTPUT.read_text()
-    edited = page.replace("| `lr` |", "| `learning_rate` |")
-    assert edited != page
-    assert with_generated_tables(edited) == page
 
 
 def test_each_curve_is_a_column_of_its_metric_and_each_panel_has_one():
@@ -27,6 +14,7 @@ def test_each_curve_is_a_column_of_its_metric_and_each_panel_has_one():
             for name in metric.curves:
                 assert name in metric.names or re.fullmatch(pattern, name), name
     assert all(panel.columns for panel in table.panels)
+    assert table.notes.keys() <= table.sections.keys()
 
 
 def test_curves_have_their_positions_and_omitted_columns_are_not_drawn():

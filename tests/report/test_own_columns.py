@@ -19,9 +19,8 @@ def test_each_column_of_the_user_has_a_chart(tmp_path):
 
 
 def test_documented_columns_are_not_taken_for_the_users():
-    page = (ROOT / "docs" / "output.md").read_text()
-    tables = page[page.index("## Columns of metrics.csv") : page.index("## Files in rollouts/")]
-    cells = re.findall(r"^\| (`.*?) \|", tables, re.MULTILINE)
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    cells = re.findall(r"^\| (`.*?) \|", page, re.MULTILINE)
     names = [name for cell in cells for name in re.findall("`(.+?)`", cell)]
     assert len(names) > 80
     assert [name for name in names if not is_built_in(name.replace("_K", "_8"))] == []
