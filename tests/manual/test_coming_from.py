@@ -1,0 +1,24 @@
+"""The examples of docs/coming_from.md do what the page says."""
+
+import pytest
+
+import rlzoo
+from tests.helpers.manual import follow_page
+
+
+@pytest.mark.slow
+def test_examples_run(tmp_path):
+    reader = follow_page(
+        "docs/coming_from.md",
+        tmp_path,
+        replace={
+            "max_responses=256": "max_responses=64",
+            'run_dir="outputs/trl"': 'run_dir="outputs/trl", report=False',
+        },
+        run_settings=("report=false", "num_threads=1"),
+        refused=["# refused"],
+    )
+    assert "algo.passes=2" in reader.output_of("num_iterations")
+    assert "datamodule.responses_per_prompt=16" in reader.output_of("rollout.n=16")
+    for name in ("trl", "verl"):  # the tiny policy solves some of the sums
+        assert {*rlzoo.load(tmp_path / "outputs" / name).rollouts["reward"]} == {0.0, 1.0}
