@@ -15,7 +15,7 @@ from rlzoo.cli import doctor, usage
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
-from tests.helpers.doc_pages import rows_of
+from tests.helpers.doc_pages import ROOT, rows_of
 
 
 def test_the_overview_fits_a_screen_and_names_what_there_is():
@@ -102,7 +102,8 @@ def test_one_command_runs_the_others_and_tells_a_wrong_one(tmp_path, monkeypatch
         commands.main()
         return capsys.readouterr().out.strip()
 
-    assert call("--version") == metadata.version("rlzoo-llm")
+    # An editable installation keeps the metadata of the version that was installed.
+    assert f"\nversion: {call('--version')}\n" in (ROOT / "CITATION.cff").read_text()
     for name in commands.COMMANDS:
         call(name, "--help")
         module, arguments = run.pop()
