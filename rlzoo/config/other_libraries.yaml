@@ -1,5 +1,6 @@
-# Settings of TRL 1.20 (GRPOConfig, its command line) and verl 0.9.1 (without `actor_rollout_ref.`),
-# and what does the same here. Error messages and the manual's tables are made from this file.
+# Settings of TRL 1.20 (GRPOConfig, its command line; AsyncGRPOConfig as of 1.16) and verl 0.9.1
+# (without `actor_rollout_ref.`), and what does the same here. Error messages and the manual's tables
+# are made from this file.
 #   to      overrides, with VALUE for the user's value; without "=" if values differ in meaning
 #   values  the user's values that are written differently here, or select other overrides
 #   note    what differs
@@ -107,6 +108,33 @@ Generation:
   - {trl: vllm_importance_sampling_clip_max vllm_importance_sampling_cap, verl: algorithm.rollout_correction.rollout_is_threshold, to: algo.tis_cap=VALUE}
   - {trl: vllm_importance_sampling_clip_min, to: algo.tis_min=VALUE}
   - {trl: vllm_importance_sampling_mode, to: algo.tis_mode, values: {token_truncate: token_truncate, token_mask: token_mask}, note: "`geometric_mask` masks responses, by the mean of their tokens"}
+Asynchronous training:
+  - trl: max_staleness
+    to: datamodule.max_staleness=VALUE
+    note: "counts rollout steps, and a step waits for its own episodes. TRL counts weight syncs, and discards older responses"
+  - verl: async_training.staleness_threshold
+    to: datamodule.max_staleness
+    note: "whole rollout steps that are generated ahead; round verl's fraction up"
+  - verl: trainer.v1.trainer_mode
+    to: datamodule.max_staleness
+    values: {sync: 0, colocate_async: datamodule.max_staleness=1 engine=vllm, separate_async: datamodule.max_staleness=1 engine=vllm_server}
+    note: "0 is synchronous. Above 0, `engine=vllm` shares the trainer's GPUs, and `engine=vllm_server` has its own"
+  - verl: trainer.v1.colocate_async.num_warmup_batches trainer.v1.separate_async.num_warmup_batches
+    to: datamodule.max_staleness
+    note: "whole rollout steps that are generated ahead"
+  - verl: trainer.v1.sampler.max_off_policy_threshold trainer.v1.sampler.max_off_policy_strategy
+    to: datamodule.max_staleness
+    note: "bounds the age of tokens too, in rollout steps. No response is dropped, as with verl's `wait`"
+  - trl: weight_sync_steps
+    verl: async_training.trigger_parameter_sync_step trainer.v1.separate_async.parameter_sync_step
+    to: algo.updates
+    note: "optimizer steps of a rollout step, after which the engine gets the weights. Multiply `datamodule.responses_per_step` by it too"
+  - {verl: async_training.require_batches, to: datamodule.responses_per_step, note: "`ppo_mini_batch_size` × `require_batches` × `trigger_parameter_sync_step` × `rollout.n`"}
+  - {verl: rollout.total_rollout_steps, to: limits.max_responses, note: "verl's number of prompts × `rollout.n`"}
+  - {trl: max_inflight_tasks, verl: async_training.concurrent_samples_per_replica, to: environment.max_episodes, note: "episodes of an agent in each process. `engine.concurrency` limits the requests to a server"}
+  - {verl: async_training.partial_rollout, note: "always on with `max_staleness`: a response goes on after a weight sync"}
+  - {trl: queue_maxsize, note: "not needed: the queue holds `max_staleness` + 1 rollout steps"}
+  - {verl: algorithm.rollout_correction.bypass_mode, to: algo.old_logprobs, values: {"true": engine, "false": trainer}}
 Data and rewards:
   - {trl: train_dataset dataset_name, verl: data.train_files, to: data=file data.path=VALUE, python: 'RolloutDataModule(data)'}
   - {trl: eval_dataset, verl: data.val_files, to: data.val_path=VALUE, note: "with `data=file`"}
