@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+import warnings
 from typing import TYPE_CHECKING, Any, Protocol
 
+from rlzoo.compatibility import OldNameWarning
 from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
 from rlzoo.logs.pace import RunProgress
@@ -133,6 +136,15 @@ class Run:
         results = all_gather((limit, self.stop_requested))
         requested = "trainer.should_stop" if any(stop for _, stop in results) else None
         self.ended_by = results[0][0] or requested
+
+    def will_continue(self, updates: int) -> bool:
+        """Deprecated: whether the counts allow another rollout step after so many updates."""
+        message = "Run.will_continue is deprecated: read run.progress, which knows all limits."
+        warnings.warn(message, OldNameWarning, stacklevel=2)
+        most = self.limits.max_updates
+        remaining = None if most is None else most - updates
+        limits = dataclasses.replace(self.limits, max_seconds=None, max_updates=remaining)
+        return self.ledger.exceeded(limits) is None
 
     def signal_of_any_rank(self) -> str | None:
         """The signal that asked any rank to stop; collective."""

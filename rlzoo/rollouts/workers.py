@@ -229,5 +229,6 @@ class GroupWorker:
         if generator.reward.grouped:
             rollouts.prompts = request.prompts
             unparsed_references += score_rank_groups(generator.reward, rollouts, self.with_pilots)
+            rollouts.num_unparsed_references = len(unparsed_references)
             rollouts.prompts = []  # every rank has them
         return rollouts, unparsed_references

@@ -8,8 +8,9 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from rlzoo.callbacks.state import restore_rollouts
+from rlzoo.callbacks.state import Run, restore_rollouts
 from rlzoo.compatibility import (
+    OldNameWarning,
     add_data_position,
     update_settings,
     upgrade_checkpoint,
@@ -17,6 +18,8 @@ from rlzoo.compatibility import (
     upgrade_data_state,
 )
 from rlzoo.errors import UserError
+from rlzoo.logs.ledger import Ledger, Limits
+from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.checkpoints import data_state, read_state, run_state
 from rlzoo.models.paths import training_settings
@@ -108,3 +111,9 @@ def test_merged_nodes_of_a_sampler_keep_their_references():
 def test_the_package_imports_no_large_library():
     program = "import sys, rlzoo.compatibility; print(*{'torch', 'omegaconf'} & {*sys.modules})"
     assert not subprocess.check_output([sys.executable, "-c", program], text=True).strip()
+
+
+def test_run_still_tells_whether_it_will_continue():
+    run = Run(Limits(max_updates=4), Ledger(), ProgressBars(enabled=False))
+    with pytest.warns(OldNameWarning, match="run.progress"):
+        assert [run.will_continue(3), run.will_continue(4)] == [True, False]
