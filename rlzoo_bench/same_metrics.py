@@ -2,10 +2,10 @@
 
     rlzoo bench same_metrics CHECKOUT [NAME ...]
 
-Trains for four rollout steps at seed 0 with each algorithm, and with GRPO and each sampler: in this
-checkout and in another one, such as a `git worktree` of an earlier commit. Prints every difference
-in metrics.csv, columns of time aside, and exits with 1 if there is one. With names, only these
-algorithms and samplers run. All of them take about five minutes of a core for each checkout.
+Trains for four rollout steps at seed 0 with each algorithm, and with GRPO and each sampler, and in
+the other ways to generate: in this checkout and in another one, such as a `git worktree` of an
+earlier commit. Prints every difference in metrics.csv, columns of time aside, and exits with 1 if
+there is one. With names, only these run. All take about five minutes of a core for each checkout.
 """
 
 from __future__ import annotations
@@ -35,6 +35,13 @@ OPTIONS = {  # that an algorithm needs
     "gdpo": ("reward=accuracy_format",),
     "opd": ("algo.teacher=tiny",),
 }
+ONE_STEP = ("pipeline=one_step", "engine=transformers_process", "algo.tis_cap=2.0")
+LONG_EPOCHS = ("datamodule.prompts_per_epoch=12", "limits.max_responses=192")
+GENERATION = {
+    "one_step": ("sampler=uniform", *ONE_STEP, *LONG_EPOCHS),
+    "one_step_gvm": ("sampler=gvm", *ONE_STEP, *LONG_EPOCHS),
+    "partial": ("sampler=uniform", "datamodule.partial_rollout_tokens=8", *LONG_EPOCHS),
+}
 
 
 def cases(conf: Path, names: Sequence[str]) -> Iterator[tuple[str, tuple[str, ...]]]:
@@ -49,6 +56,9 @@ def cases(conf: Path, names: Sequence[str]) -> Iterator[tuple[str, tuple[str, ..
     for name in samplers:
         if not names or name in names:
             yield f"grpo_{name}", ("algo=grpo", f"sampler={name}", *ONLINE)
+    for name, overrides in GENERATION.items():
+        if not names or name in names:
+            yield name, ("algo=grpo", *ONLINE, *overrides)
 
 
 def train(folder: Path, conf: Path, names: Sequence[str]) -> None:
@@ -69,7 +79,7 @@ def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(prog="rlzoo bench same_metrics", description=__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.add_argument("checkout", type=Path, help="folder of the other version")
-    parser.add_argument("names", nargs="*", help="algorithms and samplers; all by default")
+    parser.add_argument("names", nargs="*", help=f"algorithms, samplers, {', '.join(GENERATION)}")
     options = parser.parse_args(argv)
     from rlzoo_bench._equal import equal_but_time
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from rlzoo.errors import UserError
 from rlzoo.rollouts.ages import age_columns
@@ -11,13 +11,29 @@ from rlzoo.rollouts.generate import add_further_rounds
 from rlzoo.rollouts.queue import QueuedStep
 
 if TYPE_CHECKING:
+    from rlzoo.algos.base import PolicyAlgorithm
     from rlzoo.callbacks.state import Run
-    from rlzoo.loop.rollout import RolloutLoop
+    from rlzoo.logs.pace import Pace
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.types import Rollouts
 
 
-def source_of(run: Run, data: RolloutDataModule) -> Callable[[RolloutLoop], Rollouts]:
+class Loop(Protocol):
+    """What the sources use of `rlzoo.loop.rollout.RolloutLoop`."""
+
+    run: Run
+    data: RolloutDataModule
+    algo: PolicyAlgorithm
+    pace: Pace
+
+    @property
+    def updates_per_step(self) -> int: ...
+    def allocate(self) -> None: ...
+    def sync_weights(self) -> None: ...
+    def observe(self, rollouts: Rollouts) -> None: ...
+
+
+def source_of(run: Run, data: RolloutDataModule) -> Callable[[Loop], Rollouts]:
     """The source of the next step. What a checkpoint holds of another source trains first."""
     if data.replay_files:
         return from_files
@@ -26,7 +42,7 @@ def source_of(run: Run, data: RolloutDataModule) -> Callable[[RolloutLoop], Roll
     return from_queue
 
 
-def from_queue(loop: RolloutLoop) -> Rollouts:
+def from_queue(loop: Loop) -> Rollouts:
     """The groups of the step's own prompts, with their pilots and the sampler's further rounds."""
     run = loop.run
     data = loop.data
@@ -51,7 +67,7 @@ def from_queue(loop: RolloutLoop) -> Rollouts:
     return rollouts
 
 
-def from_partial_rollouts(loop: RolloutLoop) -> Rollouts:
+def from_partial_rollouts(loop: Loop) -> Rollouts:
     """The groups that end in this step. After an error, a resume generates the step again."""
     run = loop.run
     data = loop.data
@@ -67,7 +83,7 @@ def from_partial_rollouts(loop: RolloutLoop) -> Rollouts:
     return rollouts
 
 
-def from_files(loop: RolloutLoop) -> Rollouts:
+def from_files(loop: Loop) -> Rollouts:
     """The responses that another run has recorded for this step."""
     loop.data.next_prompts()
     rollouts = loop.data.replayed()
@@ -75,7 +91,7 @@ def from_files(loop: RolloutLoop) -> Rollouts:
     return rollouts
 
 
-def fill_queue(loop: RolloutLoop, size: int, is_first_due: bool = False) -> None:
+def fill_queue(loop: Loop, size: int, is_first_due: bool = False) -> None:
     """Sees to it that so many steps are under way, with the policy's present weights; fewer if the
     run will not train on them, or their budgets cannot be set yet. Collective.
 
@@ -108,7 +124,7 @@ def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
     return QueuedStep(rollout_step, prompts, missing)
 
 
-def may_draw_ahead(loop: RolloutLoop) -> bool:
+def may_draw_ahead(loop: Loop) -> bool:
     """Whether the upcoming step may start before the earlier ones have trained. New budgets wait
     for them if they need pilots, and with `pipeline=one_step`, whose samplers see every result."""
     data = loop.data
@@ -119,7 +135,7 @@ def may_draw_ahead(loop: RolloutLoop) -> bool:
     return (last_step is None or data.upcoming_step < last_step) and is_within_limits(loop)
 
 
-def is_within_limits(loop: RolloutLoop) -> bool:
+def is_within_limits(loop: Loop) -> bool:
     """Whether the steps that are drawn will leave the run below its limits, even if all their
     responses are as long as they can be. Time limits and signals are not predictable."""
     run = loop.run
