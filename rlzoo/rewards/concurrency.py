@@ -91,4 +91,5 @@ class OfLastCall(Generic[T]):
         self._local(instance)["values"] = values
 
     def _local(self, instance: object) -> dict[str, Any]:
-        return vars(vars(instance).setdefault(self.key, threading.local()))
+        local: threading.local = vars(instance).setdefault(self.key, threading.local())
+        return vars(local)

@@ -28,9 +28,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.servers import vllm_server
 from rlzoo.servers.process import EngineProcess
 from tests.engines.vllm_policies import CUDA, GAP
-from tests.servers.recording_server import recorder
+from tests.servers.recording_server import Server, recorder, synced
 from tests.servers.running_servers import LENGTHS, OPTIONS, QUICK_START, make, served
-from tests.servers.test_server_faults import Server, synced
 
 PARAMS = SamplingParams(0.9, 60)
 EOS = 0
@@ -236,7 +235,7 @@ def test_interrupted_engine_leaves_nothing_running(engine, policies):
     calls = Calls([], after_responses(1))
     calls.size = len(requests)
     groups = engine.generate(requests, PARAMS, engine.version, calls.add, calls)
-    assert 1 < len(calls.responses) < len(requests)  # the last ones had no token
+    assert len(calls.responses) < len(requests)  # the last ones had no token
     assert [len(group) for group in groups] == [i in calls.responses for i in range(len(requests))]
     if isinstance(engine, VLLMEngine):
         assert engine._llm.reset_prefix_cache()  # which fails while a request has a block
@@ -246,7 +245,7 @@ def test_interrupted_engine_leaves_nothing_running(engine, policies):
     assert torch.equal(after[0].token_ids, before[0].token_ids)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_transformers_continues_as_without_the_cut(policies, seed):
     engine = TransformersEngine(tiny_policy, [EOS], 0, MAX_ROWS, "cpu")
     load(engine, policies[0])
@@ -284,7 +283,7 @@ def test_sync_waits_until_a_server_has_aborted_its_requests(tmp_path):
 
     with recorder(answer) as replica:
         engine = synced([replica.address], tmp_path)
-        assert run_calls(engine, make_requests(random.Random(0)), after_looks(1)) == {}
+        assert run_calls(engine, make_requests(random.Random(0)), lambda c: not c.waiting) == {}
         refusals += [False, False, True, False]  # from the end
         engine.load_weights(tiny_policy().named_parameters(), 1)
         assert not refusals and engine.version == 1

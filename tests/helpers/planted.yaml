@@ -534,3 +534,6 @@
 - [resolvers in stored text are called, stored_settings, "escaped(content or {})", "dict(content or {})", tests/test_stored_runs.py]
 - [a stored template has calls as values, prompt_keys, "without_calls(template.get(key, default))", "template.get(key, default)", tests/test_stored_runs.py]
 - [lr=auto steps past a close teacher, lr_correction, "min(share * change.entropy, TEACHER_SHARE * change.teacher_kl)", share * change.entropy, tests/learning/test_auto_lr.py]
+- [an interruption loses the tokens of running responses, Rows.unfinished, "self._responses(rows, self.active[rows]) if len(rows) else []", "[]", tests/engines/test_interruption.py]
+- [weights are loaded while a server still aborts requests, VLLMServerEngine.load_weights, self.replicas.call_all(self._wait_until_idle), pass, tests/engines/test_interruption.py -k sync_waits]
+- [each call of a judge has its own limit of requests, Judge._start_requests, len(self._running) < self.concurrency, "True", tests/rewards/test_concurrent_calls.py -k share_its_limit]

@@ -23,8 +23,8 @@ from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from tests.helpers.programs import reward as reward
 from tests.rewards.classifiers import save_classifier
-from tests.rewards.test_judge import judge
-from tests.rewards.test_judge import server as server
+from tests.rewards.judge_server import judge
+from tests.rewards.judge_server import server as server
 
 PATIENCE = 60  # seconds after which a test fails; none waits for them
 PROMPT = Prompt("a", "What is 1 + 1?", "2")

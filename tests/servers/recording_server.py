@@ -1,13 +1,19 @@
-"""A server that records its requests."""
+"""A server that records its requests, and the answers of an imitated replica."""
 
 import json
 import threading
 from collections.abc import Callable
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from types import SimpleNamespace
 
+from rlzoo.models.loading import TINY
+from rlzoo.models.policy import load_policy
+from rlzoo.servers.vllm_server import VLLMServerEngine
+
 LENGTHS = {"max_prompt_tokens": 64, "max_response_tokens": 64}
+UNAVAILABLE = (503, {"error": "overloaded"})
 
 
 def accept(path: str, body: dict | None) -> tuple[int, object]:
@@ -45,3 +51,38 @@ def recorder(answer: Callable[[str, dict | None], tuple[int, object]] = accept):
     finally:
         server.shutdown()
         server.server_close()
+
+
+class Server:
+    """Answers as a replica does. Its responses are its own number, again and again."""
+
+    def __init__(self, number: int) -> None:
+        self.number, self.weights_id, self.num_generated = number, "", 0
+        self.failures = 0  # requests that are still to fail
+        self.unavailable = False
+        self.special: Callable[[int], object] = lambda seed: None  # another answer for a seed
+
+    def answer(self, path: str, body: dict | None) -> tuple[int, object]:
+        if self.unavailable or self.failures > 0:
+            self.failures -= 1
+            return UNAVAILABLE
+        if path == "/inference/v1/generate":
+            self.num_generated += 1
+            logprobs = {"content": [{"logprob": -1.0}] * 2}
+            tokens = [self.number, self.number]
+            choice = {"finish_reason": "stop", "token_ids": tokens, "logprobs": logprobs}
+            special = self.special(body["sampling_params"]["seed"])
+            return 200, special or {"choices": [choice]}
+        if path == "/collective_rpc" and body["method"] == "rlzoo_load":
+            self.weights_id = body["args"][2]
+            return 200, {"results": [{"version": body["args"][1], "weights_id": self.weights_id}]}
+        return 200, {"results": [{"weights_id": self.weights_id}], "success": True}
+
+
+def synced(addresses: list[str], folder: Path, **options: object) -> VLLMServerEngine:
+    """An engine whose replicas hold its weights."""
+    engine = VLLMServerEngine(
+        str(TINY), [0], addresses=addresses, folder=str(folder), concurrency=2, **LENGTHS | options
+    )
+    engine.load_weights(load_policy("tiny").named_parameters(), 0)
+    return engine

@@ -5,49 +5,19 @@ import asyncio
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 
 from rlzoo.engines.base import Request, Response, SamplingParams, ServerError
 from rlzoo.errors import UserError
-from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.servers import http
 from rlzoo.servers.http import Replicas
-from rlzoo.servers.vllm_server import VLLMServerEngine
 from tests.helpers.forked import free_port
-from tests.servers.recording_server import LENGTHS, recorder
+from tests.servers.recording_server import UNAVAILABLE, Server, recorder, synced
 
 REQUESTS = [Request((3, 4, 5), tuple(range(8 * i, 8 * i + 8))) for i in range(4)]
-UNAVAILABLE = (503, {"error": "overloaded"})
-
-
-class Server:
-    """Answers as a replica does. Its responses are its own number, again and again."""
-
-    def __init__(self, number: int) -> None:
-        self.number, self.weights_id, self.num_generated = number, "", 0
-        self.failures = 0  # requests that are still to fail
-        self.unavailable = False
-        self.special: Callable[[int], object] = lambda seed: None  # another answer for a seed
-
-    def answer(self, path: str, body: dict | None) -> tuple[int, object]:
-        if self.unavailable or self.failures > 0:
-            self.failures -= 1
-            return UNAVAILABLE
-        if path == "/inference/v1/generate":
-            self.num_generated += 1
-            logprobs = {"content": [{"logprob": -1.0}] * 2}
-            tokens = [self.number, self.number]
-            choice = {"finish_reason": "stop", "token_ids": tokens, "logprobs": logprobs}
-            special = self.special(body["sampling_params"]["seed"])
-            return 200, special or {"choices": [choice]}
-        if path == "/collective_rpc" and body["method"] == "rlzoo_load":
-            self.weights_id = body["args"][2]
-            return 200, {"results": [{"version": body["args"][1], "weights_id": self.weights_id}]}
-        return 200, {"results": [{"weights_id": self.weights_id}], "success": True}
 
 
 @pytest.fixture
@@ -58,15 +28,6 @@ def servers(monkeypatch) -> Iterator[dict[str, Server]]:
     one, two = Server(1), Server(2)
     with recorder(one.answer) as first, recorder(two.answer) as second:
         yield {first.address: one, second.address: two}
-
-
-def synced(addresses: list[str], folder: Path, **options: object) -> VLLMServerEngine:
-    """An engine whose replicas hold its weights."""
-    engine = VLLMServerEngine(
-        str(TINY), [0], addresses=addresses, folder=str(folder), concurrency=2, **LENGTHS | options
-    )
-    engine.load_weights(load_policy("tiny").named_parameters(), 0)
-    return engine
 
 
 def numbers(responses: list[list[Response]]) -> list[int]:
