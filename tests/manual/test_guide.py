@@ -91,7 +91,7 @@ def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
     with open(tmp_path / "study/table.csv", newline="") as file:
         scores = {x["variant"]: float(x["heldout/avg_at_4"]) for x in csv.DictReader(file)}
     assert scores.keys() == {"GRPO", "Ours"} and min(scores.values()) > 0
-    assert "vs GRPO" in (tmp_path / "study/table.md").read_text()
+    assert "vs GRPO" in (tmp_path / "study" / "table.md").read_text()
     with reader.in_folder():
         assert reader.scope["run"].metrics["mine/nll"].iloc[-1] > 0
     for written in (

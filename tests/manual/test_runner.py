@@ -49,8 +49,8 @@ raise RuntimeError
 
 @pytest.fixture
 def page(tmp_path):
-    (tmp_path / "page.md").write_text(PAGE)
-    return str(tmp_path / "page.md")
+    (tmp_path / "page").write_text(PAGE)
+    return str(tmp_path / "page")
 
 
 def test_blocks_run_in_order_in_one_folder(page, tmp_path):
@@ -88,7 +88,7 @@ def test_block_that_another_test_runs_is_left_out(page, tmp_path):
 
 
 def test_every_page_with_code_has_a_test():
-    """tests/manual/test_PAGE.py follows docs/PAGE.md, and one test follows the whole guide."""
+    """A file of this folder is named after its page; one follows the whole guide."""
     untested = []
     for page in sorted(ROOT.glob("docs/**/*.md")):
         name = "guide" if page.parent.name == "guide" else page.stem
