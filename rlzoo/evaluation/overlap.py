@@ -1,4 +1,9 @@
-"""Warns of a suite whose questions the model is trained on."""
+"""Warns of a suite whose questions the model is trained on.
+
+Questions are compared by `Prompt.row_key`, so one is missed if its row has its own system prompt,
+tools or template arguments, or is passed to an environment. An evaluation knows only the questions
+in the run's rollout files: none of a supervised run, or of a step without a file.
+"""
 
 import logging
 from collections.abc import Sequence
