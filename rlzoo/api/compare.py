@@ -35,7 +35,21 @@ def compare(
 
     Returns:
         A row for each variant, with accuracies in percent (docs/report.md). A number that cannot
-        be computed is NaN, and the column `notes` has the reason.
+        be computed is NaN, and the column `notes` has the reason. Columns that end in `_low` and
+        `_high` are the ends of a 95% interval. A study's `table.csv` has the same columns:
+
+        - `variant` (in a grid, a column for each axis), `reference`, `seeds`.
+        - The scores: `final` of the validation, whose metric `final_metric` names, and
+          `SUITE/avg_at_K`, `SUITE/pass_at_K` or `SUITE/reward` of each benchmark.
+        - Each score with `_min` and `_max` over seeds, with `_difference` to the reference, the
+          number of `_pairs`, and the p-value without (`_p`) and with Holm's correction (`_p_holm`).
+        - `against`, the kind of cost, and `cost`, its mean at the last validation.
+        - `target`, `reached` (runs that reach it), `cost_to_target`, `cost_ratio` (times fewer) and
+          `equal_cost_difference`.
+        - `first` and `best` validation score, and `final_pass`, the last pass@k.
+        - `entropy` and `kl_to_start` of the final policy, in nats per token, on responses to
+          validation prompts that are sampled without tools or an agent.
+        - `responses`, `tokens`, `updates` and `seconds`: the mean totals of a run.
     """
     folders = []
     for item in runs:

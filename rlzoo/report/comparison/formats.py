@@ -26,7 +26,7 @@ class Part(NamedTuple):
 
 
 def data_frame(comparison: Comparison) -> pd.DataFrame:
-    """A row for each variant; docs/report.md lists the columns."""
+    """A row for each variant; `rlzoo.compare` lists the columns."""
     design = comparison.design
     records = []
     for row in comparison.rows:
