@@ -296,6 +296,12 @@ def is_choice(override: Override) -> bool:
     return is_group and bool(loader.get_group_options(key))  # which copies all of Hydra's store
 
 
+def adds_component(override: Override) -> bool:
+    """Whether an override adds a whole node with a `_target_`, as `reward=[a,b]` does."""
+    is_added = override.is_add() or override.is_force_add()
+    return is_added and isinstance(value := override.value(), dict) and "_target_" in value
+
+
 def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     """Overrides with the full name of each key that is given by a short one (`full_name`).
 
@@ -310,10 +316,13 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     complete = []
     unknown = dict[str, str]()
     added = {override.key_or_group for override in single if override.is_force_add()}
+    new_nodes = tuple(f"{x.key_or_group}." for x in single if adds_component(x))
     for override, text in zip(parsed, overrides, strict=True):
         name = override.key_or_group
         if override.is_add() and name.startswith("algo.") and name in keys:
             text = f"+{text}"  # the class has a default for it
+        elif name.startswith(new_nodes) and name not in keys and text[0] not in "+~":
+            text = f"++{text}"  # the component's signature decides whether it has such a key
         elif not (is_choice(override) or is_old_key(name) or override.is_add()):
             key = name if override.is_delete() else full_name(cfg, name)
             is_new = key not in keys and not override.is_force_add()

@@ -2,7 +2,7 @@
 
 Whatever Lightning offers either does what Lightning documents, or raises a UserError before the
 first response. `rlzoo.loop.hook_checks` does the same for overridden hooks. docs/python.md lists
-what is refused.
+the common refusals.
 """
 
 from __future__ import annotations

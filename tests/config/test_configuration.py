@@ -215,6 +215,15 @@ def test_a_list_of_rewards_sums_them_in_a_file_and_an_override(tmp_path):
             assert cfg.reward.parts.accuracy is not None and cfg.reward.verdict == ["accuracy"]
 
 
+@pytest.mark.parametrize(
+    "added", ["reward=[math,mine.short]", "+reward.parts.short={_target_:mine.short}"]
+)
+@pytest.mark.parametrize("key", ["weight", "seconds", "max_chars"])
+def test_keys_of_a_part_from_the_command_line_can_be_set_there(added, key):
+    with hydra_config(expand_config_file([added, f"reward.parts.short.{key}=2"])) as cfg:
+        assert cfg.reward.parts.short == {"_target_": "mine.short", key: 2}
+
+
 def test_a_choice_is_described_by_the_first_sentence_of_its_file():
     description = "Math verifier: 1 for a correct final answer, 0 for any other"
     assert choices("reward")["math"] == description
