@@ -76,3 +76,14 @@ def test_report_advises_it_unless_the_run_would_be_refused(algo, is_advised, tmp
     warm.passed(tmp_path, *SLOW, "sampler=uniform", f"algo={algo}")
     fixes = [finding.fix for finding in diagnose(read_run(tmp_path))]
     assert any("max_staleness=1" in fix for fix in fixes) == is_advised
+
+
+@pytest.mark.slow
+def test_stale_run_has_a_report_without_the_advice(tmp_path):
+    options = ("max_staleness=2", "limits.max_responses=48", "report=true")
+    assert "could not be written" not in warm.passed(tmp_path, *SLOW, *options)
+    run = read_run(tmp_path)
+    assert len(run.values("logprob_gap/mean")) < len(run.values("reward")) == 3
+    assert (tmp_path / "report.html").exists()
+    assert not any("max_staleness" in finding.fix for finding in diagnose(run))
+    assert sum(run.summary["token_fate"].values()) == pytest.approx(1)
