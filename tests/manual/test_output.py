@@ -26,7 +26,7 @@ def test_examples_run(tmp_path):
     }
     reader = follow_page("docs/output.md", tmp_path, replace=replace, run_settings=SMALL)
     outputs = tmp_path / "outputs"
-    assert reader.scope["run"].metrics["rollout_step"].tolist() == [0, 1, 2]
+    assert rlzoo.load(outputs / "mine").metrics["rollout_step"].tolist() == [0, 1, 2]
     assert reader.scope["responses"]["rollout_step"].unique().tolist() == [0, 1]
     assert len(reader.scope["responses"]) == 64
     assert reader.scope["status"].state == "finished"
