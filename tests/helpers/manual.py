@@ -1,6 +1,6 @@
 """Runs the code blocks of a page of the manual in order, in one folder, as a reader does.
 
-- A block whose first line names a file (`# mine.py`, `# study/variants.yaml`) is saved. Blocks for the
+- A block whose first line names a file (`# mine.py`, `# run.yaml`) is saved. Blocks for the
   same Python file are appended.
 - Other Python is executed, in one scope.
 - `rlzoo ...` and `python SCRIPT` run in this process. Other commands run in bash. Commands that
