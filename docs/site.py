@@ -110,7 +110,8 @@ def convert_link(match: re.Match[str], source: str, sources: set[str], folder: P
         return match[0]
     linked = os.path.normpath(os.path.join(os.path.dirname(source), path))
     if not image and linked not in sources:
-        return text if text.strip("`") == linked else f"{text} (`{linked}`)"
+        is_file_name = text.strip("`") in (linked, Path(linked).name)
+        return f"`{linked}`" if is_file_name else f"{text} (`{linked}`)"
     if image and (ROOT / linked).is_file():  # the others are plotted for the site
         copy = folder / site_path(linked)
         copy.parent.mkdir(parents=True, exist_ok=True)

@@ -2,33 +2,36 @@
 
 import re
 import shlex
+from pathlib import Path
 
 import pytest
 
 from tests.cli.command_checks import HYDRA, check_overrides, parse_options
-from tests.helpers.doc_pages import PAGES, REPORTS
+from tests.helpers.doc_pages import PAGES, REPORTS, ROOT
 
 BLOCK = re.compile(r"```bash\n(.*?)```", re.DOTALL)
 INLINE = re.compile(r"`((?:python -m rlzoo[. ]|rlzoo )[a-z_]+[^`]*)`")
 CALL = re.compile(r"(?:-m rlzoo[. ]|^rlzoo )([a-z_.]+) +(\S.*)$")
 
 
-def commands() -> list[tuple[str, str]]:
-    """Module and arguments of each command that calls one of rlzoo's."""
-    found = set()
-    for page in (*PAGES, *REPORTS):
-        text = page.read_text()
-        blocks = "\n".join(BLOCK.findall(text)).replace("\\\n", " ").splitlines()
-        for line in [*blocks, *INLINE.findall(text)]:
-            called = CALL.search(line.partition(" #")[0])
-            if called and "experiment=" not in line:  # tests/launch/test_recipes.py has these
-                found.add((called[1], " ".join(called[2].split())))
-    return sorted(found)
+def calls(lines: list[str]) -> set[tuple[str, str]]:
+    """Module and arguments of each line that calls one of rlzoo's commands."""
+    lines = [line for line in lines if "experiment=" not in line]  # tests/launch/test_recipes.py
+    matches = filter(None, (CALL.search(line.partition(" #")[0]) for line in lines))
+    return {(match[1], " ".join(match[2].split())) for match in matches if match[2] != "--help"}
 
 
-COMMANDS = commands()
-WORDS = {command: {command[0], *shlex.split(command[1])} for command in COMMANDS}
-WIDEST = [c for c in COMMANDS if c[0] in HYDRA and not any(WORDS[c] < w for w in WORDS.values())]
+def block_lines(page: Path) -> list[str]:
+    return "\n".join(BLOCK.findall(page.read_text())).replace("\\\n", " ").splitlines()
+
+
+INLINE_CALLS = calls([x for page in (*PAGES, *REPORTS) for x in INLINE.findall(page.read_text())])
+BLOCK_CALLS = calls([line for page in (*PAGES, *REPORTS) for line in block_lines(page)])
+COMMANDS = sorted(INLINE_CALLS | BLOCK_CALLS)
+# tests/manual runs or composes these, with the files and modules of their pages
+OF_MANUAL = calls([line for page in ROOT.glob("docs/**/*.md") for line in block_lines(page)])
+WORDS = {c: {c[0], *shlex.split(c[1])} for c in COMMANDS if c[0] in HYDRA and c not in OF_MANUAL}
+WIDEST = [c for c in WORDS if not any(WORDS[c] < words for words in WORDS.values())]
 
 
 def test_there_are_commands_of_every_kind():

@@ -28,6 +28,7 @@ from unittest import mock
 
 import rlzoo.__main__
 from rlzoo.cli import evaluate
+from rlzoo.cli.curate import __main__ as curate
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import check_settings
 from rlzoo.run import expand_arguments
@@ -40,7 +41,7 @@ NEEDS_GPU = re.compile(r"(?:#!.*\n)?# Needs (?:a GPU|several GPUs)\b.*\n")
 FILE_NAME = re.compile(r"(?:#!.*\n)?# (\S+\.(?:py|yaml|sh))\b")
 SETUP = re.compile(r"(\w+=\S+ +)*(make|(python -m |uv )?pip install|source) ")
 SHELL_SYNTAX = {"|", "||", "&&", ";", "<", "<<", ">", ">>", ">&"}
-RLZOO_COMMAND = re.compile(r"(?:\brlzoo |-m rlzoo[. ])(run|evaluate) (.*)")
+RLZOO_COMMAND = re.compile(r"(?:\brlzoo |-m rlzoo[. ])(run|evaluate|curate) (.*)")
 
 
 class Block(NamedTuple):
@@ -117,6 +118,8 @@ def check_without_running(block: Block) -> None:
         with warm.process_kept():
             if name == "run":
                 check_settings(compose_config(expand_arguments(arguments), "train"))
+            elif name == "curate":
+                curate.configuration(arguments)
             else:
                 evaluate.configuration(evaluate.command_overrides(arguments))
 
