@@ -20,6 +20,7 @@ TABLE = {  # patterns of keys; each counts for the keys below it too
     Effect.EXECUTION: (
         *("ckpt_path", "resume", "trial", "plan", "limits", "sizes", "val_every", "eval"),
         *("callbacks", "trainer", "strategy._target_", "strategy.stage", "engine._target_"),
+        *("strategy.devices", "strategy.nodes"),  # strategy=auto repeats those of the trainer
     ),
     Effect.CONTENT: ("data", "replay", "tokenizer", "model.path"),
     Effect.ROUNDING: (
