@@ -38,5 +38,6 @@ from rlzoo.sources import Source as Source
 from rlzoo.strategies import FSDP as FSDP
 from rlzoo.strategies.deepspeed import DeepSpeed as DeepSpeed
 
+INTERFACE: dict[str, str]
 SPIN_VARIABLES: tuple[str, ...]
 __version__: str

@@ -143,8 +143,8 @@ def describe_class(module: str, cls: ast.ClassDef) -> Iterator[str]:
     if constructor:
         yield signature(cls.name, parameters(constructor))
     yield from to_markdown(docstring)
-    if constructor in cls.body:
-        yield from to_markdown(constructor and ast.get_docstring(constructor))
+    if constructor and constructor in cls.body:
+        yield from to_markdown(ast.get_docstring(constructor))
     elif not constructor and "\nAttributes:" not in str(docstring):
         yield fields(module, cls)
     for name in MEMBERS.get(cls.name, "").split():

@@ -35,4 +35,5 @@ def test_examples_run(tmp_path):
     assert "trackers.MLflow" in reader.output_of("logger=mlflow")
     assert not undeclared(name for x in ("mine", "replayed") for name in outputs_of(outputs / x))
     budgets = pq.read_schema(outputs / "mine/budgets/plan_0000.parquet").names
-    assert {*budgets} <= {*declared_names("Columns of budget files")}
+    names = {name.removeprefix("after/") for name in budgets}
+    assert names <= {*declared_names("Columns of budget files")}
