@@ -135,9 +135,10 @@ class Agent:
             if episode.failed is not None:
                 self.warn_once("failed", f"{episode.failed}. Such episodes do not train.")
             elif episode.error is not None and episode.limit is None:
+                error = episode.error.rstrip(".")
                 self.warn_once(
                     episode.error.partition(":")[0],
-                    f"The agent {self.name} raised {episode.error}. Such episodes get the lowest"
+                    f"The agent {self.name} raised {error}. Such episodes get the lowest"
                     " reward of their step, since the policy's text may have caused the error.",
                 )
             elif episode.limit is not None:
