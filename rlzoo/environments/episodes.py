@@ -17,6 +17,8 @@ from rlzoo.environments.record import EpisodeRecord, write_records
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.types import Prompt, Rollouts
 
+RESET_SECONDS = 5.0  # that a run which stops waits for instances that are starting, to close them
+
 
 @dataclass(eq=False)
 class Episodes:
@@ -63,15 +65,20 @@ class Episodes:
         return self
 
     def __exit__(self, error_type: object, *exception: object) -> None:
-        """After an error, each instance is closed as soon as no tool uses it."""
+        """After an error or a stop, closes all instances, also those in which a tool still runs:
+        the process may end before it returns."""
         if error_type is None:
             return
+        running = {key: reply for key, reply in self.replies.items() if not reply.cancel()}
+        starting = dict[Future[Request | None], EpisodeRecord]()  # whose `reset` may be running
         for key, record in [*self.records.items()]:
-            reply = self.replies.get(key)
-            if reply is None or reply.cancel():
-                self._abandon(record)
+            if key in running and record.instance is None and self.environment.target is not None:
+                starting[running[key]] = record
             else:
-                reply.add_done_callback(partial(self._abandon, record))
+                self._abandon(record)
+        wait(starting, timeout=RESET_SECONDS)
+        for reply, record in starting.items():
+            reply.add_done_callback(partial(self._abandon, record))
 
     def _abandon(self, record: EpisodeRecord, *_: object) -> None:
         self.environment.release(record.instance, failed=True)

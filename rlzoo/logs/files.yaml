@@ -87,8 +87,8 @@ Columns of rollout files:
     teacher_logprobs: >-
       for each token, the log-prob under `algo.teacher`, with `algo.divergence=sampled`
     token_ages: >-
-      for each token, how many optimizer steps before `policy_version` it was sampled; with partial
-      rollouts or pilots of an earlier step
+      for each token, how many optimizer steps before `policy_version` it was sampled; with
+      `max_staleness`, partial rollouts or pilots of an earlier step
     ungraded: >-
       whether a judge or a reward's server failed; the column can be missing if none failed
     source: the prompt's source, in a [mixture](data.md#mix-several-data-sets)

@@ -139,8 +139,8 @@ class Rollouts:
     rounds: Annotated[int, PerStep()] = 1  # generation rounds of the rollout step
     replayed: Annotated[bool, PerStep()] = False  # read from a file instead of generated
     lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
-    # N x [L] with partial rollouts, stored responses or older pilots: optimizer steps between the
-    # weights that sampled a token and `policy_version`
+    # N x [L] with `max_staleness`, partial rollouts, stored responses or older pilots: optimizer
+    # steps between the weights that sampled a token and `policy_version`
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
     # Whether no earlier rollout step had responses to train on
     follows_empty_steps: Annotated[bool, PerStep()] = False

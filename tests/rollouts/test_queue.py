@@ -357,14 +357,12 @@ def test_an_error_of_the_engine_reaches_the_main_thread(own_process, error):
     assert not queue.generator.environment.open_episodes
 
 
-def test_instances_of_abandoned_episodes_are_closed():
-    instances = []
-    has_called = threading.Event()
+def test_a_stop_closes_instances_whose_tool_still_runs():
+    calling = []
     may_reply = threading.Event()
 
     class Sandbox(Counter):
         def reset(self, **row):
-            instances.append(self)
             self.is_closed = False
 
         def add(self, number: int) -> str:
@@ -373,7 +371,7 @@ def test_instances_of_abandoned_episodes_are_closed():
             Args:
                 number: The number.
             """
-            has_called.set()
+            calling.append(self)
             may_reply.wait(20)
             return "1"
 
@@ -382,12 +380,9 @@ def test_instances_of_abandoned_episodes_are_closed():
 
     with queue_of(VersionEngine(), 1, Calling(Sandbox, max_turns=2, describe=False)) as queue:
         add_step(queue, 0)
-        queue.wait(queue.steps, has_called.is_set)
+        queue.wait(queue.steps, lambda: len(calling) == 6)
+    assert [instance.is_closed for instance in calling] == [True] * 6
     may_reply.set()
-    deadline = time.monotonic() + 10
-    while not all(x.is_closed for x in instances) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert all(instance.is_closed for instance in instances)
 
 
 @pytest.mark.parametrize("seed", range(20))
