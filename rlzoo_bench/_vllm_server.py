@@ -38,6 +38,7 @@ def running_server(model: str, images: bool) -> Iterator[str]:
     config = load_config(model)
     overrides = hf_overrides(config, empty_model(config, images=images))
     options = [*OPTIONS, *OPTIONS_OF_MEMORY, "--hf-overrides", json.dumps(overrides)]
+    options.append("--disable-uvicorn-access-log")
     if not torch.cuda.is_available():
         options += ["--compilation-config", json.dumps(cpu_compilation_config())]
     if has_states(config):
