@@ -35,6 +35,11 @@ def test_table_has_the_metrics_of_the_page(reader):
     assert "pass_at_2" in figures(reader, "before")["arithmetic"]
 
 
+def test_smaller_k_has_its_interval(reader):
+    score = figures(reader, "before")["arithmetic"]["pass_at_2"]
+    assert score["low"] < score["value"] <= score["high"]
+
+
 def test_rescoring_keeps_the_accuracy_of_the_same_responses(reader):
     first, second = (figures(reader, name)["file"] for name in ("heldout", "heldout-rescored"))
     assert first["avg_at_4"] == second["avg_at_4"]
