@@ -33,6 +33,7 @@ MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards
     "user_prefix": "data.template.user_prefix",
     "user_suffix": "data.template.user_suffix",
 }
+VALIDATION_SIZES = ("data.val_prompts", "data.num_val")  # of files; of generated questions
 UNLISTED = (  # arguments that no file of conf/ has
     "coef",  # of teachers
     *("default_hp_metric", "log_graph", "prefix", "root_dir", "sub_dir"),  # of TensorBoard
@@ -109,6 +110,10 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     is_general = last == "_target_" or (is_part and last in PART)  # whatever the target is
     if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or is_general or takes(node, last):
         return name
+    if name in VALIDATION_SIZES or f"data.{name}" in VALIDATION_SIZES:
+        sizes = [key for key in VALIDATION_SIZES if key in keys]
+        if len(sizes) == 1:  # either name means the one that the data has
+            return sizes[0]
     if MAIN_KEYS.get(name) in keys:
         return MAIN_KEYS[name]
     values = dict(leaves(to_container(cfg, resolve=False)))

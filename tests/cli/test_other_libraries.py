@@ -51,7 +51,7 @@ ANSWERS = {
     "trainer.v1.trainer_mode=separate_async": "datamodule.max_staleness=1 engine=vllm_server",
     "weight_sync_steps=4": "`algo.updates` here",
     "async_training.dynamic_schedule_policy=default": "has no equivalent here",
-    "val_prompts=4": "Did you mean data.num_val=4?",
+    "max_prompts=4": "Did you mean data.num_train=4?",
 }
 
 

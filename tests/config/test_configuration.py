@@ -224,6 +224,13 @@ def test_keys_of_a_part_from_the_command_line_can_be_set_there(added, key):
         assert cfg.reward.parts.short == {"_target_": "mine.short", key: 2}
 
 
+@pytest.mark.parametrize("name", ["num_val", "val_prompts", "data.num_val", "data.val_prompts"])
+@pytest.mark.parametrize("data, key", [("arithmetic", "num_val"), ("file", "val_prompts")])
+def test_both_names_set_the_number_of_validation_prompts(name, data, key):
+    with hydra_config([f"data={data}", f"{name}=3"]) as cfg:
+        assert {x: cfg.data[x] for x in ("num_val", "val_prompts") if x in cfg.data} == {key: 3}
+
+
 def test_a_choice_is_described_by_the_first_sentence_of_its_file():
     description = "Math verifier: 1 for a correct final answer, 0 for any other"
     assert choices("reward")["math"] == description
