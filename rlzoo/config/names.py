@@ -2,7 +2,7 @@
 
 import difflib
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from typing import Any, cast
 
@@ -91,6 +91,14 @@ def to_container(cfg: DictConfig, *, resolve: bool) -> dict[str, Any]:
     return cast(dict[str, Any], OmegaConf.to_container(cfg, resolve=resolve))
 
 
+def main_key(name: str, keys: Collection[str]) -> str | None:
+    """The key of `MAIN_KEYS`; for either of `VALIDATION_SIZES`, the one that the data has."""
+    if name in VALIDATION_SIZES or f"data.{name}" in VALIDATION_SIZES:
+        sizes = [key for key in VALIDATION_SIZES if key in keys]
+        return sizes[0] if len(sizes) == 1 else None
+    return MAIN_KEYS.get(name)
+
+
 def full_name(cfg: DictConfig, name: str) -> str | None:
     """The dotted key that a name stands for; None if there is none.
 
@@ -110,12 +118,8 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     is_general = last == "_target_" or (is_part and last in PART)  # whatever the target is
     if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or is_general or takes(node, last):
         return name
-    if name in VALIDATION_SIZES or f"data.{name}" in VALIDATION_SIZES:
-        sizes = [key for key in VALIDATION_SIZES if key in keys]
-        if len(sizes) == 1:  # either name means the one that the data has
-            return sizes[0]
-    if MAIN_KEYS.get(name) in keys:
-        return MAIN_KEYS[name]
+    if (main := main_key(name, keys)) in keys:
+        return main
     values = dict(leaves(to_container(cfg, resolve=False)))
     matches = [
         key
