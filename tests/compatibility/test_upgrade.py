@@ -8,7 +8,7 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from rlzoo.callbacks.state import Run, restore_rollouts
+from rlzoo.callbacks.state import Run
 from rlzoo.compatibility import (
     OldNameWarning,
     add_data_position,
@@ -23,6 +23,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.checkpoints import data_state, read_state, run_state
 from rlzoo.models.paths import training_settings
+from rlzoo.rollouts.saved import restore_rollouts
 from rlzoo.types import Prompt
 from tests.helpers.released import FIXTURES
 
