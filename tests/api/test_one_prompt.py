@@ -81,15 +81,15 @@ def file(tmp_path):
 def asked(monkeypatch):
     """The tokens of each prompt for QUESTION that is generated from, by stream or suite."""
     found = {}
-    generate = RolloutGenerator.generate
+    request = RolloutGenerator.request
 
     def record(self, prompts, budgets, stream, *arguments, **options):
         for prompt in prompts:
             if prompt.question == QUESTION:
                 found["suite" if prompt.id.startswith("file/") else stream] = [*prompt.token_ids]
-        return generate(self, prompts, budgets, stream, *arguments, **options)
+        return request(self, prompts, budgets, stream, *arguments, **options)
 
-    monkeypatch.setattr(RolloutGenerator, "generate", record)
+    monkeypatch.setattr(RolloutGenerator, "request", record)
     return found
 
 

@@ -75,11 +75,24 @@ def test_prefetched_step_has_the_weights_before_the_last_step(tmp_path, whole, b
     assert [int(row["responses/ahead"]) for row in prefetcher] == [16, 16, 0, 16, 16, 0]
 
 
+def save_as_released(path: Path) -> None:
+    """Rewrites a checkpoint as version 0.4.0 saved the step that was generated ahead."""
+    checkpoint = torch.load(path, weights_only=True)
+    state = checkpoint["callbacks"]["Loop"]
+    (step,) = state.pop("queue")
+    state["ahead"] = step["finished"]
+    del checkpoint["RolloutDataModule"]["steps_ahead"]
+    torch.save(checkpoint, path.resolve())
+
+
 @pytest.mark.slow
-def test_stopped_pipeline_run_resumes_equally(tmp_path, whole):
+@pytest.mark.parametrize("is_released", [False, True])
+def test_stopped_pipeline_run_resumes_equally(tmp_path, whole, is_released):
     warm.passed(tmp_path, *AHEAD, "limits.max_seconds=1e-3")  # the next step has been drawn
     (first,) = rows(tmp_path)
     assert (first["responses"], first["responses/ahead"]) == ("16", "16")
+    if is_released:
+        save_as_released(tmp_path / "checkpoints" / "last.ckpt")
     in_turn = ("engine=transformers", *EPOCHS, "ckpt_path=last", "resume=weights")
     told = warm.refused(tmp_path, *in_turn)  # with pipeline=none, and nothing that weighs it
     assert "generated 2 updates ago" in told and "Set algo.tis_cap=2.0" in told

@@ -145,16 +145,16 @@ def test_a_killed_run_resumes_with_the_same_budgets(name, tmp_path, monkeypatch)
     options = (f"sampler={name}", *KILLED[name], "engine=transformers")
     options += ("limits.max_responses=96",)
     warm.passed(tmp_path / "whole", *options)
-    draw, stream = RolloutGenerator.generate, "pilot" if name == "gvm" else "train"
+    draw, stream = RolloutGenerator.request, "pilot" if name == "gvm" else "train"
     streams = []
 
-    def generate_or_die(self, prompts, budgets, kind, *position):
+    def generate_or_die(self, prompts, budgets, kind, *position, **options):
         streams.append(kind)
         if streams.count(stream) == 4:
             raise KeyboardInterrupt
-        return draw(self, prompts, budgets, kind, *position)
+        return draw(self, prompts, budgets, kind, *position, **options)
 
-    monkeypatch.setattr(RolloutGenerator, "generate", generate_or_die)
+    monkeypatch.setattr(RolloutGenerator, "request", generate_or_die)
     assert warm.run(tmp_path / "killed", *options).code != 0
     monkeypatch.undo()
     warm.passed(tmp_path / "killed", *options, "ckpt_path=last")
