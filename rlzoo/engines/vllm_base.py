@@ -192,6 +192,14 @@ def turn_off_usage_stats() -> None:
         os.environ["VLLM_NO_USAGE_STATS"] = "1"
 
 
+class LogFile(logging.FileHandler):
+    """vLLM's log. vLLM may go on logging when a run has ended and its folder is removed."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(FileNotFoundError):  # a handler that Hydra has closed opens its file again
+            super().emit(record)
+
+
 def import_vllm(log_file: Path) -> Any:
     """vLLM, with its log in a file; must run inside `isolated`."""
     turn_off_usage_stats()
@@ -200,7 +208,7 @@ def import_vllm(log_file: Path) -> Any:
     for handler in [h for h in logger.handlers if isinstance(h, logging.FileHandler)]:
         logger.removeHandler(handler)  # of an earlier engine
         handler.close()
-    logger.addHandler(logging.FileHandler(log_file))
+    logger.addHandler(LogFile(log_file))
     logger.setLevel(logging.INFO)
     logger.propagate = False
     try:

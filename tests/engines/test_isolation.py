@@ -1,12 +1,14 @@
 """vLLM's start does not change the trainer's process."""
 
+import logging
+import shutil
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from rlzoo.engines.vllm import VLLMEngine
-from rlzoo.engines.vllm_base import isolated, torch_threads
+from rlzoo.engines.vllm_base import LogFile, isolated, torch_threads
 from rlzoo.models.loading import TINY
 
 
@@ -74,3 +76,12 @@ def test_trainer_and_engine_use_separate_cuda_streams(trainer_stream, tmp_path):
         assert torch.cuda.current_stream() is engine_stream
         assert engine_stream.waited_for == {"trainer"}
     assert torch.cuda.current_stream() is trainer_stream
+
+
+def test_logging_outlives_the_folder_of_the_log(tmp_path):
+    (tmp_path / "run").mkdir()
+    handler = LogFile(tmp_path / "run" / "vllm.log")
+    handler.close()
+    shutil.rmtree(tmp_path / "run")
+    handler.emit(logging.makeLogRecord({"msg": "late"}))
+    assert not (tmp_path / "run").exists()
