@@ -15,6 +15,7 @@ from rlzoo.rng import derive_seed
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.partial import groups_of_ranks, sample_segments
 from rlzoo.rollouts.segments import Group, PartialResponse
+from rlzoo.samplers.base import Sampler
 from rlzoo.types import Rollouts
 
 MIN_SPEEDUP = 1.25  # of a rollout step, which is worth training on older tokens
@@ -35,9 +36,12 @@ class Gain(NamedTuple):
         return self.step_seconds / (self.step_seconds - self.saved_seconds)
 
 
-def segment_tokens_of(cfg: DictConfig) -> int | None:
+def segment_tokens_of(cfg: DictConfig, sampler: Sampler | None = None) -> int | None:
     """The run's `partial_rollout_tokens`, or else the usual number; None if the run cannot have
     partial rollouts.
+
+    Args:
+        sampler: that of `cfg`, if it is built already.
 
     Raises:
         UserError: it cannot, but the setting asks for them.
@@ -52,7 +56,7 @@ def segment_tokens_of(cfg: DictConfig) -> int | None:
         check_partial_rollouts(
             tokens,
             limit,
-            instantiate(cfg.sampler),
+            sampler or instantiate(cfg.sampler),
             has_tools=cfg.get("environment") is not None,
             prefetch=cfg.pipeline != "none",
             replay=cfg.replay,

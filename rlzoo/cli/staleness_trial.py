@@ -7,7 +7,6 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from hydra.utils import instantiate
 from lightning import Callback
 from omegaconf import DictConfig
 
@@ -24,6 +23,7 @@ from rlzoo.report.staleness_gain import (
     predict,
     run_has_server,
 )
+from rlzoo.samplers.base import Sampler
 
 MAX_STEPS = 256  # of a run that are simulated
 
@@ -40,17 +40,18 @@ class StalenessCheck(Callback):
     would. The trial itself has another sampler, no pipeline and no partial rollouts.
 
     Args:
-        cfg: of the run.
+        cfg, sampler: of the run.
     """
 
-    def __init__(self, cfg: DictConfig) -> None:
+    def __init__(self, cfg: DictConfig, sampler: Sampler) -> None:
         self.cfg = cfg
+        self.sampler = sampler
         self.obstacle: str | None = None
 
     def on_train_start(self, trainer: Any, algo: Any) -> None:
         settings = self.cfg.datamodule
         data = copy.copy(trainer.datamodule)
-        data.sampler = instantiate(self.cfg.sampler)
+        data.sampler = self.sampler
         data.prefetch = self.cfg.pipeline != "none"
         data.partial_rollout_tokens = settings.partial_rollout_tokens
         self.obstacle = staleness_obstacle(algo, data)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import yaml
+from hydra.utils import instantiate
 from lightning import Callback
 from omegaconf import DictConfig
 
@@ -247,8 +248,10 @@ def try_run(cfg: DictConfig) -> None:
     is_whole = step.datamodule.responses_per_step == whole.datamodule.responses_per_step
     limit = whole.datamodule.max_response_tokens
     truncates_early = is_reduced(cfg, parameters) and limit > MAX_TOKENS
-    trial = Trial(segment_tokens_of(whole), is_whole and not truncates_early, truncates_early)
-    staleness = StalenessCheck(whole)
+    sampler = instantiate(whole.sampler)
+    segment_tokens = segment_tokens_of(whole, sampler)
+    trial = Trial(segment_tokens, is_whole and not truncates_early, truncates_early)
+    staleness = StalenessCheck(whole, sampler)
     callbacks = [trial, staleness]
     train(step, callbacks, check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
     if is_first():
