@@ -142,9 +142,9 @@ class Run:
         message = "Run.will_continue is deprecated: read run.progress, which knows all limits."
         warnings.warn(message, OldNameWarning, stacklevel=2)
         most = self.limits.max_updates
-        remaining = None if most is None else most - updates
-        limits = dataclasses.replace(self.limits, max_seconds=None, max_updates=remaining)
-        return self.ledger.exceeded(limits) is None
+        if most is not None and self.ledger.updates + updates >= most:
+            return False
+        return self.ledger.exceeded(dataclasses.replace(self.limits, max_seconds=None)) is None
 
     def signal_of_any_rank(self) -> str | None:
         """The signal that asked any rank to stop; collective."""

@@ -19,7 +19,10 @@ import torch
 
 from rlzoo.data.lazy import find_prompts
 from rlzoo.engines.base import ServerError
+from rlzoo.logs.ledger import Ledger
 from rlzoo.ranks import Barrier
+from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.failures import failure_column
 from rlzoo.rewards.streaming import increments
 from rlzoo.rollouts.ages import at_version
 from rlzoo.rollouts.datamodule import RolloutDataModule
@@ -72,6 +75,22 @@ class QueuedStep:
         order = group_ids.argsort(stable=True).tolist()
         return join_rollouts(parts, prompts, group_ids).at(order)
 
+    def drop_failed_groups(self) -> None:
+        """Lets the groups start again in which an environment or a reward has failed. Else the
+        outage that has ended a run would end its resume too."""
+        rollouts = self.merged()
+        has_failed = rollouts.verdicts == Verdict.UNVERIFIABLE
+        for column in rollouts.parts.keys() & map(failure_column, rollouts.failed):
+            has_failed |= rollouts.parts[column] == 1
+        if not has_failed.any():
+            return
+        if self.is_complete:
+            self.counted = (len(rollouts), self.finished_tokens)
+            self.is_complete = False
+        is_kept = ~torch.isin(rollouts.group_ids, rollouts.group_ids[has_failed])
+        self.finished = [rollouts.at(is_kept.nonzero()[:, 0].tolist()).without_totals()]
+        self.unparsed_references = []
+
     def state_dict(self) -> dict[str, Any]:
         return {
             "rollout_step": self.rollout_step,
@@ -94,7 +113,7 @@ def restore_step(state: dict[str, Any], data: RolloutDataModule) -> QueuedStep:
         prompts = [by_id[prompt_id] for prompt_id in state["prompt_ids"]]
     finished = [] if state["finished"] is None else [restore_rollouts(state["finished"], prompts)]
     responses, tokens = state["counted"]
-    return QueuedStep(
+    step = QueuedStep(
         state["rollout_step"],
         prompts,
         [*state["budgets"]],
@@ -103,6 +122,9 @@ def restore_step(state: dict[str, Any], data: RolloutDataModule) -> QueuedStep:
         state["is_complete"],
         counted=(responses, tokens),
     )
+    if finished and finished[0].token_ages is not None:  # else the resume is exact
+        step.drop_failed_groups()
+    return step
 
 
 class RolloutQueue:
@@ -117,9 +139,12 @@ class RolloutQueue:
 
     def __init__(self, generator: RolloutGenerator, max_staleness: int = 0) -> None:
         self.generator = generator
-        self.ledger = generator.ledger
         self.max_staleness = max_staleness
         self.steps: list[QueuedStep] = []
+
+    @property
+    def ledger(self) -> Ledger:
+        return self.generator.ledger
 
     @cached_property
     def shared(self) -> SharedEngine:
@@ -155,10 +180,10 @@ class RolloutQueue:
 
     def _discard_unfinished(self, step: QueuedStep) -> None:
         """Counts what an earlier worker has generated for the groups that it did not finish."""
-        responses, tokens = step.counted
+        _, tokens = step.counted
         step.kept_tokens = step.finished_tokens
         self._count_discarded(tokens - step.kept_tokens)
-        self._recount(step, responses, step.kept_tokens)
+        self._recount(step, sum(map(len, step.finished)), step.kept_tokens)
 
     def wait(self, steps: Sequence[QueuedStep], gives_up: Callable[[], bool] = bool) -> None:
         """Returns when some steps are complete; collective. The other steps go on meanwhile.
@@ -227,12 +252,14 @@ class RolloutQueue:
         if not all(report.is_done for report in reports):
             self._recount(step, sum(map(len, step.finished)), tokens)
             return
+        rollouts = step.merged()
         step.worker = None
-        step.finished = [step.merged()]
+        step.finished = []  # if a check refuses them, a resume generates the step again
+        self.generator.record(rollouts, step.stream, step.unparsed_references)
+        step.finished = [rollouts]
         step.is_complete = True
         self._recount(step, 0, 0)
         self._count_discarded(tokens - step.finished_tokens)  # such as those after a stop string
-        self.generator.record(step.finished[0], step.stream, step.unparsed_references)
 
     def _recount(self, step: QueuedStep, responses: int, tokens: int) -> None:
         """Replaces what the ledger has of a step that is not complete."""

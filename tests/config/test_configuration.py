@@ -93,7 +93,7 @@ def test_only_the_chosen_options_keys_are_offered(conf: Path, others: list[str])
 @pytest.mark.parametrize(
     "settings",
     [
-        {"data": "file", "num_val": 3},
+        {"data": "file", "num_train": 3},
         {"data": "arithmetic", "val_prompt": 3},
         {"engine": "vllm", "max_row": 3},
         {"algo": "sft", "datamodule": "sft", "callbacks": "sft", "responses_per_promp": 3},

@@ -94,7 +94,7 @@ def test_spike_of_the_loss_ends_the_run(tmp_path):
 def test_checkpoint_of_an_error_in_generation_resumes_exactly(tmp_path):
     class Fails(Callback):
         def on_boundary(self, run, algo):
-            run.generator.gather = lambda *args: 1 / 0
+            run.generator.record = lambda *args: 1 / 0
 
     with pytest.raises(ZeroDivisionError):
         fit(tmp_path, Fails(), callbacks.OnExceptionCheckpoint(tmp_path), limit_val_batches=0)

@@ -317,6 +317,41 @@ def test_a_resume_keeps_finished_groups_and_counts_the_tokens_of_the_others(stal
     assert counts["tokens/train"] + counts["tokens/discarded"] == generated
 
 
+@pytest.mark.parametrize("part", ["agent", "reward"])
+def test_groups_of_an_outage_start_again_after_a_resume(part):
+    down = {part}
+
+    def solve(client, question):
+        answer = say(client, question)
+        if "agent" in down and question == "What is 1?":
+            raise ConnectionError("down")
+        return answer
+
+    def judge(prompts, texts, truncated):
+        if "reward" in down and prompts[0].id == "p1":
+            raise ConnectionError("down")
+        return [1.0] * len(texts)
+
+    judge.by_group = True
+    engines = VersionEngine(), VersionEngine()
+    with queue_of(engines[0], 1, Agent(solve, max_failures=1.0), judge) as queue:
+        add_step(queue, 0)
+        queue.wait(queue.steps)
+        assert queue.steps[0].finished[0].excluded.tolist() == [False] * SIZE + [True] * SIZE
+        steps, ledger = queue.state_dict(), queue.ledger.state_dict()
+    down.clear()
+    with queue_of(engines[1], 1, Agent(solve), judge) as queue:
+        queue.ledger.load_state_dict(ledger)
+        queue.load_state_dict(steps, SimpleNamespace(train_prompts=as_lazy(queue.prompts)))
+        queue.start(queue.steps[0], is_due=True)
+        with queue.oldest() as (_, rollouts):
+            assert rollouts.rewards.tolist() == [1.0] * 6 and not rollouts.failed
+    counts = queue.ledger.counts
+    assert (counts["responses/ahead"], counts["tokens/ahead"]) == (0, 0)
+    assert counts["tokens/train"] == engines[0].num_tokens
+    assert counts["tokens/discarded"] == engines[1].num_tokens
+
+
 class WholeResponses(VersionEngine):
     """Knows of no interruptions."""
 
