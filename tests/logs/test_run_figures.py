@@ -28,7 +28,7 @@ GVM = (  # one rollout step of 16 responses after 16 pilots, validated twice wit
     "datamodule.val_responses=3",
     "limits.max_responses=32",
 )
-RATES = ("time/tokens_per_second", "time/training_tflops")
+RATES = ("time/tokens_per_second", "time/training_tflops", "time/idle_share")
 
 
 def rows_of(path: Path) -> list[dict[str, str]]:

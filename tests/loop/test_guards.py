@@ -176,6 +176,7 @@ def synced(check: str, times: int, engine: CountingEngine, policy=None) -> int:
     module = SimpleNamespace(
         policy=policy,
         device=torch.device("cpu"),
+        mismatch=SimpleNamespace(is_asynchronous=False),
         trainer=SimpleNamespace(precision="32-true", precision_plugin=Precision()),
     )
     sync = WeightSync(check)
