@@ -45,10 +45,9 @@ class PriorityPool:
         future: Future[T] = Future()
         with self.lock:
             heapq.heappush(self.waiting, (priority, next(self.numbers), call, future))
-            needs_thread = self.num_threads < self.size
-            self.num_threads += needs_thread
-        if needs_thread:
-            threading.Thread(target=self._work, name=self.name, daemon=True).start()
+            if self.num_threads < self.size:
+                threading.Thread(target=self._work, name=self.name, daemon=True).start()
+                self.num_threads += 1
         return future
 
     def _work(self) -> None:

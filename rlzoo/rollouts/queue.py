@@ -185,7 +185,9 @@ class RolloutQueue:
         self._count_discarded(tokens - step.kept_tokens)
         self._recount(step, sum(map(len, step.finished)), step.kept_tokens)
 
-    def wait(self, steps: Sequence[QueuedStep], gives_up: Callable[[], bool] = bool) -> None:
+    def wait(
+        self, steps: Sequence[QueuedStep], gives_up: Callable[[], bool] = lambda: False
+    ) -> None:
         """Returns when some steps are complete; collective. The other steps go on meanwhile.
 
         Args:
