@@ -1,21 +1,24 @@
 """Plants each fault of planted.yaml in a copy of the repository and runs what must notice.
 
-    python tests/helpers/planted.py [WORDS] [-j JOBS]  # only faults with these words
+    python tests/helpers/planted.py [WORDS] [--under PATH ...] [-j JOBS]
 
 Prints a line per fault and how many of them were noticed, and ends with exit code 1 if one was not.
 Each fault first meets the tests of `make test`, which notice most of them in some seconds. What is
-left at the end meets the slow ones.
+left at the end meets the slow ones. Last, the tests that failed must pass without any fault.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import shutil
 import sys
 import tempfile
 from collections import deque
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import deepspeed  # noqa: F401  what the tests import, once for all of them
 import lightning.pytorch  # noqa: F401
@@ -29,70 +32,142 @@ from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa
 
 ROOT = Path(__file__).parents[2]
 FAULTS = Path(__file__).with_name("planted.yaml")
+QUICK, SLOW, ALL = "not slow and not browser", "slow and not browser", "not browser"
+PASSED = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
-NO_TESTS = 5  # pytest's exit code
-QUICK, SLOW = "not slow and not browser", "slow and not browser"
+class Fault(NamedTuple):
+    """An entry of planted.yaml."""
+
+    description: str
+    target: str
+    old: str
+    new: str
+    tests: str
 
 
-def start(copy: Path, tests: str, marks: str) -> int:
-    """Process of pytest in the copy, forked from this one with the imports behind it."""
-    if pid := os.fork():
-        return pid
-    os.setpgid(0, 0)
-    output = os.open(copy.with_suffix(".txt"), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    for descriptor in (1, 2):
-        os.dup2(output, descriptor)
-    os.chdir(copy)
-    os.environ |= {"PYTHONPATH": str(copy), "OMP_NUM_THREADS": "1"}
-    ours = (str(ROOT), str(FAULTS.parent))
-    sys.path[:] = [str(copy), *(place for place in sys.path if place not in ours)]
-    torch.set_num_threads(1)
-    code = pytest.main(["-xq", "-n", "0", "-m", marks, "-p", "no:cacheprovider", *tests.split()])
-    sys.stdout.flush()
-    os._exit(code)
+class Copy:
+    """A copy of the repository, in which one pytest runs at a time. It is also pytest's plugin."""
+
+    def __init__(self, folder: Path) -> None:
+        self.root = folder / "rlzoo"
+        self.output = folder / "output.txt"
+        self.failure = folder / "failure.txt"  # has the id of the test that failed last
+        self.originals: dict[Path, str] = {}
+        ignored = shutil.ignore_patterns(".*", "outputs", "build", "*.egg-info")
+        shutil.copytree(ROOT, self.root, ignore=ignored)
+
+    def plant(self, fault: Fault, package: Package) -> None:
+        file, faulty_source = package.plant(fault.target, fault.old, fault.new)
+        path = self.root / file.relative_to(ROOT)
+        self.originals[path] = path.read_text()
+        path.write_text(faulty_source)
+
+    def restore(self) -> None:
+        for path, source in self.originals.items():
+            path.write_text(source)
+        self.originals.clear()
+
+    def start_pytest(self, *arguments: str) -> int:
+        """The id of a process that is forked from this one, with the imports behind it."""
+        if pid := os.fork():
+            return pid
+        os.setpgid(0, 0)
+        output = os.open(self.output, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        for descriptor in (1, 2):
+            os.dup2(output, descriptor)
+        os.chdir(self.root)
+        os.environ |= {"PYTHONPATH": str(self.root), "OMP_NUM_THREADS": "1"}
+        outside = (str(ROOT), str(FAULTS.parent))
+        sys.path[:] = [str(self.root), *(place for place in sys.path if place not in outside)]
+        torch.set_num_threads(1)
+        code = pytest.main(["-q", "-n", "0", "-p", "no:cacheprovider", *arguments], plugins=[self])
+        sys.stdout.flush()
+        os._exit(code)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            self.failure.write_text(report.nodeid)
+
+    def failed_test(self, exit_code: int, fault: Fault) -> str | None:
+        """The id of the test that has noticed the fault, if one has."""
+        if exit_code in PASSED:
+            return None
+        if exit_code != pytest.ExitCode.TESTS_FAILED or not self.failure.exists():
+            ending = f"pytest ended with exit code {exit_code} on {fault.description}"
+            raise RuntimeError(f"{ending}:\n{self.output.read_text()[-3000:]}")
+        test = self.failure.read_text()
+        self.failure.unlink()
+        return test
+
+
+def select_faults(package: Package, words: str, paths: Sequence[Path]) -> list[Fault]:
+    """The faults with these words in their description, whose code is under one of the paths."""
+    selected = []
+    for entry in yaml.safe_load(FAULTS.read_text()):
+        fault = Fault(*entry)
+        file, _ = package.find(fault.target)
+        if words in fault.description and any(file.is_relative_to(ROOT / path) for path in paths):
+            selected.append(fault)
+    return selected
+
+
+def try_faults(
+    faults: Sequence[Fault], package: Package, copies: Sequence[Copy]
+) -> Iterator[tuple[Fault, str | None]]:
+    """Yields each fault with the test that has noticed it, or with None."""
+    waiting = deque((fault, QUICK) for fault in faults)
+    free = list(copies)
+    running: dict[int, tuple[Copy, Fault, str]] = {}  # by the id of the process
+    while waiting or running:
+        while waiting and free:
+            fault, marks = waiting.popleft()
+            copy = free.pop()
+            copy.plant(fault, package)
+            pid = copy.start_pytest("-x", "-m", marks, *shlex.split(fault.tests))
+            running[pid] = copy, fault, marks
+        pid, status = os.wait()
+        copy, fault, marks = running.pop(pid)
+        test = copy.failed_test(os.waitstatus_to_exitcode(status), fault)
+        copy.restore()
+        free.append(copy)
+        if test is None and marks == QUICK:
+            waiting.append((fault, SLOW))
+        else:
+            yield fault, test
+
+
+def require_passing(tests: Sequence[str], copy: Copy) -> None:
+    """A test that fails in the copy anyway would seem to notice every fault."""
+    _, status = os.waitpid(copy.start_pytest("-m", ALL, *sorted(set(tests))), 0)
+    if status != 0:
+        sys.exit(f"Tests fail without a fault:\n{copy.output.read_text()[-3000:]}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("words", nargs="?", default="", help="of the faults' descriptions")
+    about = "only faults in these files or folders, such as rlzoo/loop"
+    parser.add_argument("--under", nargs="+", type=Path, default=[ROOT], metavar="PATH", help=about)
     parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count(), help="faults at a time")
     options = parser.parse_args()
-    faults = [fault for fault in yaml.safe_load(FAULTS.read_text()) if options.words in fault[0]]
-    waiting, noticed, package = deque((fault, QUICK) for fault in faults), 0, Package(ROOT)
-    running: dict[int, tuple[Path, list[str], str, Path, str]] = {}  # by process: copy, fault, ...
+    package = Package(ROOT)
+    faults = select_faults(package, options.words, options.under)
+    if not faults:
+        parser.error(f"{FAULTS.name} has no fault with these words under these paths.")
+    failed_tests = []
     with tempfile.TemporaryDirectory() as folder:
-        free = [Path(folder) / str(job) / "rlzoo" for job in range(options.jobs)]
-        for copy in free:
-            ignored = shutil.ignore_patterns(".*", "outputs", "build", "*.egg-info")
-            shutil.copytree(ROOT, copy, ignore=ignored)
-        while waiting or running:
-            while waiting and free:
-                fault, marks = waiting.popleft()
-                _, target, old, new, tests = fault
-                copy = free.pop()
-                file, faulty = package.plant(target, old, new)
-                path = copy / file.relative_to(ROOT)
-                source = file.read_text()
-                path.write_text(faulty)
-                running[start(copy, tests, marks)] = copy, fault, marks, path, source
-            pid, status = os.wait()
-            copy, fault, marks, path, source = running.pop(pid)
-            what, code = fault[0], os.waitstatus_to_exitcode(status)
-            if code not in (0, 1, NO_TESTS):
-                said = copy.with_suffix(".txt").read_text()
-                raise RuntimeError(f"pytest ended with exit code {code} on {what}:\n{said[-3000:]}")
-            path.write_text(source)
-            free.append(copy)
-            if code == 1:
-                noticed += 1
-                print("red  ", what, flush=True)
-            elif marks == QUICK:
-                waiting.append((fault, SLOW))
+        copies = [Copy(Path(folder, str(job))) for job in range(options.jobs)]
+        for fault, test in try_faults(faults, package, copies):
+            if test is None:
+                print(f"GREEN {fault.description}", flush=True)
             else:
-                print("GREEN", what, flush=True)
-    print(f"{noticed} of {len(faults)} faults were noticed")
-    sys.exit(noticed < len(faults))
+                print(f"red   {fault.description}: {test}", flush=True)
+                failed_tests.append(test)
+        if failed_tests:
+            require_passing(failed_tests, copies[0])
+    print(f"{len(failed_tests)} of {len(faults)} faults were noticed")
+    sys.exit(len(failed_tests) < len(faults))
 
 
 if __name__ == "__main__":
