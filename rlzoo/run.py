@@ -2,6 +2,7 @@
 
 import errno
 import gc
+import logging
 import os
 import re
 import sys
@@ -34,6 +35,7 @@ from rlzoo.config.composition import (
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
+from rlzoo.logs.details import is_for_terminal
 from rlzoo.loop.launch.inputs import check_start
 from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
 
@@ -106,6 +108,8 @@ def start(cfg: DictConfig) -> None:
 
 def run(cfg: DictConfig) -> None:
     """Trains. If a job of a sweep in this process fails, the others still run."""
+    for handler in logging.getLogger().handlers:  # Hydra has just made them
+        handler.addFilter(is_for_terminal)
     hydra_config = HydraConfig.get()
     multirun = hydra_config.mode == RunMode.MULTIRUN
     if multirun:

@@ -6,7 +6,6 @@ rlzoo evaluate rescore=DIR                               scores existing respons
 rlzoo evaluate 'compare=[DIR_A,DIR_B]'                   a table of both, and a paired test
 """
 
-import logging
 import os
 import re
 import sys
@@ -24,6 +23,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.errors import UserError, describe_raised, write_error, write_json
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
+from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import make
 from rlzoo.models.paths import model_directory
 from rlzoo.run import INTERRUPTED
@@ -72,9 +72,7 @@ EVALUATE: dict[str, Any] = {  # keys of evaluate.yaml
 
 def main() -> None:
     """Entry point; exits with 2 after a user's mistake and with 130 after Ctrl-C."""
-    logging.basicConfig(format="%(message)s", stream=sys.stdout, level=logging.INFO)
-    for name in ("httpx", "httpx2"):  # a line for each request to the hub
-        logging.getLogger(name).setLevel(logging.WARNING)
+    log_to_terminal()
     show_warnings()
     arguments = sys.argv[1:]
     if not arguments or {"-h", "--help"} & set(arguments):

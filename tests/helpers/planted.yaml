@@ -298,6 +298,7 @@
 # Pages
 - [a docstring cites a section that is not there, mixed_groups, '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; official code keeps it (docs/formulas.md 7.2).\n    ''', '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; official code keeps it (docs/formulas.md 7.9).\n    ''', tests/test_docs.py]
 # From the configuration to the run
+- [notes of libraries reach the terminal, is_for_terminal, "record.levelno >= logging.WARNING", "True", tests/logs/test_first_screen.py -k notes]
 - [a class made from ours is read as a stranger, is_kind, "isinstance(target, type) and issubclass(target, kind)", "isinstance(target, type) and target is kind", tests/config/test_targets.py]
 - [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/base/test_arguments.py]
 

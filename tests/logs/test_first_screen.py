@@ -1,8 +1,10 @@
 """What a run prints until its last step, and what only `log.txt` has."""
 
+import logging
 import re
 
 import pytest
+from matplotlib import font_manager
 
 from rlzoo.logs.loggers import read_rows
 from tests.helpers import warm
@@ -50,3 +52,21 @@ def test_tight_memory_is_on_the_terminal_too(tmp_path, monkeypatch):
     output = warm.passed(tmp_path, "limits.max_responses=16")
     for line in MEMORY_LINES:
         assert output.count(line) == (tmp_path / "log.txt").read_text().count(line) == 1
+
+
+def log_from_everywhere(completions, **_):
+    """A reward that logs as matplotlib does when it first lists the fonts, and as a user does."""
+    library = logging.getLogger("matplotlib.font_manager")
+    file = font_manager.__file__
+    for level, text in {logging.INFO: "library's note", logging.WARNING: "library's alarm"}.items():
+        library.handle(library.makeRecord(library.name, level, file, 1, text, (), None))
+    logging.getLogger("mine").info("user's note")
+    return [float(len(text) % 2) for text in completions]
+
+
+def test_notes_of_libraries_are_only_in_the_log(tmp_path):
+    small = [setting for setting in warm.SMALL if not setting.startswith("reward.")]
+    output = warm.passed(tmp_path, *small, f"reward={__name__}.log_from_everywhere", small=False)
+    assert "library's alarm" in output and "user's note" in output
+    assert "library's note" not in output
+    assert "library's note" in (tmp_path / "log.txt").read_text()

@@ -27,6 +27,7 @@ from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture
 from rlzoo.data.columns import RECORDED
 from rlzoo.errors import UserError, describe_raised
+from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import claim
 from rlzoo.run import INTERRUPTED, explain
 from rlzoo.utils.values import PathText, Text
@@ -44,7 +45,7 @@ SETTINGS: dict[str, Any] = {  # of curate.yaml itself
 
 def main() -> None:
     """Entry point; exits with 2 on a user error and 130 on Ctrl-C."""
-    logging.basicConfig(format="%(message)s", stream=sys.stdout, level=logging.INFO)
+    log_to_terminal()
     overrides = quoted_homes(sys.argv[1:])
     if {"-h", "--help"} & set(overrides) or not overrides:
         stages = sorted(path.stem for path in (conf_dir() / "curate").glob("*.yaml"))
