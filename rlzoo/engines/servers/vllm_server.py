@@ -123,7 +123,10 @@ class VLLMServerEngine(VLLMBase):
         how_to_start = {"tensor_parallel": tensor_parallel, "dtype": dtype, "options": options}
         check_server_choice({"addresses": addresses, "servers": servers, **how_to_start})
         if transfer != "nccl" and not Path(folder).is_dir():
-            raise UserError(f"engine.folder={folder} is not a folder on this machine.")
+            raise UserError(
+                f"engine.folder={folder} is not a folder on this machine. Name one that the trainer"
+                " and the servers share."
+            )
         super().__init__(*model, **shared)
         key = read_key(api_key_variable)
         self.replicas = Replicas(addresses, timeout, key, rlzoo_serve_command(self))

@@ -93,9 +93,9 @@ def test_servers_take_the_gpus_that_the_trainer_leaves(seed, monkeypatch):
         ({"servers": 1, "options": {"port": 1}}, "port: rlzoo sets it"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, words):
+def test_settings_that_cannot_work_are_refused(settings, words, tmp_path):
     with pytest.raises(UserError, match=words):
-        make(str(TINY), **{"addresses": []} | settings)
+        make(str(TINY), **{"addresses": [], "folder": str(tmp_path)} | settings)
 
 
 @pytest.mark.slow
