@@ -219,6 +219,12 @@ def own_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rlzoo.rewards.pool.WorkerServer", warm.WorkerServer)
 
 
+@pytest.fixture
+def own_warning_filters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """rlzoo shows its deprecations in spite of `filterwarnings`, unless Python has an option -W."""
+    monkeypatch.setattr(sys, "warnoptions", ["default"])
+
+
 def make_tiny_model(
     seed: int = 0,
     tied: bool = False,

@@ -143,6 +143,7 @@ def columns(path: Path) -> set[str]:
         return {name for name, value in [*csv.DictReader(file)][-1].items() if value}
 
 
+@pytest.mark.usefixtures("own_warning_filters")
 @pytest.mark.filterwarnings("ignore:sampler.allocator.NAME and")
 @pytest.mark.quick("format_4")
 def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):

@@ -177,6 +177,7 @@ def of_instances(environments, **kwargs):
     return [instance.get_reward() for instance in environments]
 
 
+@pytest.mark.usefixtures("own_warning_filters")
 @pytest.mark.filterwarnings("ignore:Several parts of the reward could decide")
 @pytest.mark.parametrize("factory", [Counter, lambda: Counter(), partial(Counter)])
 @pytest.mark.parametrize(
