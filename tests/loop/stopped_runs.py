@@ -125,6 +125,12 @@ class WithOwnHook(GRPO):
     def on_train_epoch_start(self):
         self.loop.find(Fault).passes("own_epoch_start")
 
+    def on_train_batch_end(self, *_):
+        self.loop.find(Fault).passes("own_batch_end")
+
+    def on_train_epoch_end(self):
+        self.loop.find(Fault).passes("own_epoch_end")
+
 
 class Counting(Uniform):
     """Weights responses by the number of its observations, so that a repeated one shows."""

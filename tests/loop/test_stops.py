@@ -53,6 +53,9 @@ def cases():
         yield from (Case("bug", point, mode, after=1) for point in IN_EVERY_STEP)
     for point, mode in product([*BETWEEN_EPOCHS, "boundary"], ["averaged", "lightning"]):
         yield Case("bug", point, mode)
+    for strategy in ("auto", "ddp"):
+        yield Case("bug", "own_batch_end", strategy=strategy, after=1)
+        yield Case("bug", "own_epoch_end", strategy=strategy)
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +69,7 @@ def references(tmp_path_factory):
     "bug-advantages-on_policy-auto-1",
     "signal-generation-stale-auto-2",
     "bug-generation-stale-ddp-2",
+    "bug-own_batch_end-on_policy-ddp-1",
     shares=128,
 )
 @pytest.mark.parametrize("case", [*cases()], ids=str)
