@@ -2,6 +2,7 @@
 
 import math
 import re
+import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -255,6 +256,13 @@ class ProgressBars:
             self.print_line(f"\nQuestion: {row['question']}", style="bold")
             verdict = {"right": "correct, ", None: ""}.get(row["verdict"], f"{row['verdict']}, ")
             self.print_line(f"{row['response']}\n({verdict}reward {row['reward']:.3g})")
+
+    def print_paragraph(self, text: str) -> None:
+        """Prints prose. A terminal would break its lines within words, numbers and paths."""
+        if self._console.is_terminal:
+            width = self._console.width
+            text = textwrap.fill(text, width, break_long_words=False, break_on_hyphens=False)
+        self.print_line(text)
 
     def print_line(self, text: str, style: str = "") -> None:
         """Prints text above the bars, without markup and line breaks of rich."""

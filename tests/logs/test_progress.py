@@ -150,3 +150,18 @@ def test_text_with_brackets_is_printed_unchanged():
     bars, out = make_bars(terminal=False)
     bars.print_line("took [bold]12[/bold] s " + "x" * 200)
     assert out.getvalue() == "took [bold]12[/bold] s " + "x" * 200 + "\n"
+
+
+@pytest.mark.parametrize("width", [40, 80, 120])
+@pytest.mark.parametrize("terminal", [True, False])
+def test_paragraph_breaks_between_words_only_on_a_terminal(terminal, width):
+    text = "Everything is in outputs/2026-01-02/03-04-05: 233,068 generated tokens. " * 3 + "End."
+    out = io.StringIO()
+    console = Console(file=out, force_terminal=terminal, width=width, color_system=None)
+    ProgressBars(console=console).print_paragraph(text)
+    lines = out.getvalue().splitlines()
+    assert " ".join(lines) == text
+    if terminal:
+        assert max(map(len, lines)) <= width
+    else:
+        assert lines == [text]

@@ -394,7 +394,7 @@ def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exceptio
         )
     try:
         for line in summarize(run_dir, cfg, run, rollout_steps, exported=export_error is None):
-            run.bars.print_line(line)
+            run.bars.print_paragraph(line)
     except Exception as error:
         errors.append(
             f"summary.json could not be written: {type(error).__name__}: {error}."
