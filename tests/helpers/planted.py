@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -80,6 +81,7 @@ class Copy:
         os.environ |= {"PYTHONPATH": str(self.root), "OMP_NUM_THREADS": "1"}
         outside = (str(ROOT), str(FAULTS.parent))
         sys.path[:] = [str(self.root), *(place for place in sys.path if place not in outside)]
+        del sys.modules["__main__"].__file__  # or the processes of a test would import this script
         torch.set_num_threads(1)
         code = pytest.main(["-q", "-n", "0", "-p", "no:cacheprovider", *arguments], plugins=[self])
         sys.stdout.flush()
@@ -102,12 +104,13 @@ class Copy:
 
 
 def select_faults(package: Package, words: str, paths: Sequence[Path]) -> list[Fault]:
-    """The faults with these words in their description, whose code is under one of the paths."""
+    """The faults whose description matches the words, and whose code is under one of the paths."""
     selected = []
     for entry in yaml.safe_load(FAULTS.read_text()):
         fault = Fault(*entry)
         file, _ = package.find(fault.target)
-        if words in fault.description and any(file.is_relative_to(ROOT / path) for path in paths):
+        is_under_path = any(file.is_relative_to(ROOT / path) for path in paths)
+        if is_under_path and re.search(words, fault.description):
             selected.append(fault)
     return selected
 
@@ -146,7 +149,7 @@ def require_passing(tests: Sequence[str], copy: Copy) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("words", nargs="?", default="", help="of the faults' descriptions")
+    parser.add_argument("words", nargs="?", default="", help="a regular expression")
     about = "only faults in these files or folders, such as rlzoo/loop"
     parser.add_argument("--under", nargs="+", type=Path, default=[ROOT], metavar="PATH", help=about)
     parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count(), help="faults at a time")
