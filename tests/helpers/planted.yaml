@@ -527,7 +527,7 @@
 - [a trainer in bfloat16 loses small adapters, adapted_forward, not rounds_once(layer), "True", tests/models/test_stochastic_rounding.py]
 - [a constructor gets its arguments unconverted, convert_call, "call.arguments.update(check_arguments(type(instance), constructor, call.arguments))", "check_arguments(type(instance), constructor, call.arguments)", tests/utils/test_checked_constructors.py]
 - [a run constructs its algorithm again, train_in, "build(cfg, resolved.algo)", "build(cfg)", tests/config/assembly/test_constructions.py]
-- [pilots keep the score of their own vote, groups.has_changed, "member.record.group_size != len(group)", "member.record.group_size == 0", tests/rollouts/test_whole_groups.py -k gvm-whole]
+- [pilots keep the score of their own vote, groups.has_changed, "member.record.group_size != len(group)", "member.record.group_size == 0", tests/rollouts/test_whole_groups.py -k fewer_pilots]
 - [an outage of a reward counts as a wrong answer, ScoreTable.ungraded_mask, self.excluded.any(), "False", tests/rewards/test_ungraded.py -k leave_out]
 - [failed episodes vote, WeightedReward.score_whole_groups, "indices = [i for i in indices if not table.failed_episodes[i]]", pass, tests/rewards/test_ungraded.py -k failed_episode]
 - [equal answers vote apart, MajorityVote.equal_pairs, "verdict != Verdict.RIGHT", "True", tests/rewards/test_majority_vote.py -k most_frequent]

@@ -37,6 +37,13 @@ def test_vote_is_that_of_the_whole_group(sampler, mode):
 
 
 @pytest.mark.slow
+def test_group_of_fewer_pilots_votes_again():
+    """With more pilots than its budget, a group has no new response."""
+    counts = run_steps("gvm", "whole", pilots=8)
+    check(counts, "whole", counts["scored_alone"])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["whole", "prefetch"])
 def test_only_pilots_are_scored_twice(mode):
     assert "rescored_responses" not in run_steps("uniform", mode)

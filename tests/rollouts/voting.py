@@ -88,7 +88,7 @@ class Length:
         return [float(len(text)) for text in texts]
 
 
-def make_loop(sampler: str, mode: str, length: Length) -> RolloutLoop:
+def make_loop(sampler: str, mode: str, length: Length, **settings) -> RolloutLoop:
     """A loop without a model. `mode` is "whole", "partial", "prefetch" or "stored"."""
     node = OmegaConf.load(FOLDER / f"{sampler}.yaml")
     if "seed" in node.keys():
@@ -98,7 +98,7 @@ def make_loop(sampler: str, mode: str, length: Length) -> RolloutLoop:
     data = RolloutDataModule(
         ArithmeticPrompts(num_train=16, num_val=2),
         TOKENIZER,
-        build(node),
+        build(OmegaConf.merge(node, settings)),
         prompts_per_epoch=8,
         responses_per_prompt=6,
         responses_per_step=24,
@@ -167,10 +167,10 @@ def with_stored(loop: RolloutLoop, rollouts: Rollouts, pool: list) -> Rollouts:
     return batch.at(range(len(indices), len(batch)))
 
 
-def run_steps(sampler: str, mode: str) -> dict:
+def run_steps(sampler: str, mode: str, **settings) -> dict:
     """Six rollout steps with a resume after the third, and a validation; what they counted."""
     length = Length()
-    loop = make_loop(sampler, mode, length)
+    loop = make_loop(sampler, mode, length, **settings)
     pool = []
     counts = Counter()
 
@@ -180,7 +180,7 @@ def run_steps(sampler: str, mode: str) -> dict:
     with mock.patch.object(pilots, "response_norms", norms):
         for step in range(6):
             if step == 3:
-                loop, pool = resumed(loop, make_loop(sampler, mode, length), pool)
+                loop, pool = resumed(loop, make_loop(sampler, mode, length, **settings), pool)
             if not loop.data.has_budgets:
                 loop.allocate()
             pieces = [loop.next_rollouts()]
