@@ -467,7 +467,7 @@
 - ["an early stop costs another rollout step", "LoopCallback.end_if_requested", "any(all_gather(trainer.should_stop)) and self.run.ended_by is None", "False", "tests/loop/test_loop.py"]
 - ["a step without all of its updates is not logged", "LoopCallback.on_train_epoch_end", "self._training is not None", "False", "tests/loop/test_loop.py"]
 - ["EarlyStopping counts epochs that were not validated", "LoopCallback.attach", "trainer.check_val_every_n_epoch = trainer_checks.NEVER", "pass", "tests/api/test_lightning.py"]
-- ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", "tests/loop/launch/test_resume.py"]
+- ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
 - [queries of zeros stay in the result of attention, packed_attention, "output[:, added:]", "output[:, :-added]", tests/models/test_packed.py]
 - [heads share their keys on a GPU without flash attention, logprobs.sdpa, "q.is_cuda and not has_flash_attention(q, v)", "False", tests/simulated_gpu/test_packed_families.py]
 
