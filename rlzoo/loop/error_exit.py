@@ -12,10 +12,11 @@ step that has failed. KeyboardInterrupt, which a second Ctrl-C raises, ends the 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from enum import Enum, auto
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from lightning import Callback, Trainer
@@ -29,7 +30,7 @@ from rlzoo.loop.hook_checks import overrides
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.models.gather import not_finite
 from rlzoo.utils.attendance import attendance
-from rlzoo.utils.ranks import agree_on_error, all_gather, raise_errors_of_others
+from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
 
 log = logging.getLogger(__name__)
 
@@ -186,6 +187,32 @@ class PostponedErrors:
     def raise_first(self) -> None:
         if self.first is not None:
             raise self.first
+
+
+def share_errors_between_ranks(trainer: Trainer) -> None:
+    """Lets the ranks learn of each other's errors, until `attendance.leave`; collective.
+
+    A rank that waits in a collective of tensors cannot learn of them. Lightning begins such
+    collectives after the last hook of the loop, so the ranks meet before each.
+    """
+    if trainer.world_size == 1:
+        return
+    begin_attendance()
+    epoch_loop = trainer.fit_loop.epoch_loop
+    methods_with_collectives = (
+        (epoch_loop, "advance"),  # broadcasts whether SIGTERM was received
+        (epoch_loop.val_loop, "run"),  # sets up the data loader
+        (trainer.strategy, "validation_step"),  # broadcasts buffers, or gathers weights
+        (epoch_loop.val_loop, "_store_dataloader_outputs"),  # averages the logged scores
+    )
+    for owner, name in methods_with_collectives:
+        method = getattr(type(owner), name)
+        setattr(owner, name, partial(call_unless_others_failed, method, owner))
+
+
+def call_unless_others_failed(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    raise_errors_of_others()
+    return function(*args, **kwargs)
 
 
 def end_failed_validation(trainer: Trainer) -> None:

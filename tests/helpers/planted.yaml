@@ -303,7 +303,7 @@
 - [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/base/test_arguments.py]
 
 # The loop
-- [an error in an algorithm's hook reaches no other rank, followed_by_loop, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]
+- [an error in an algorithm's hook reaches no other rank, call_unless_others_failed, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]
 - [a stop that a callback asks for cuts a rollout step, LoopCallback.postpone_stop, "trainer.should_stop = False", pass, tests/loop/test_loop.py]
 - ["a boundary after every update", "LoopCallback.on_train_batch_end", "if update.last:\n    self.finish_step(trainer)", "self.finish_step(trainer)", "tests/loop/test_loop.py"]
 - ["the row is written before the callback of one's own has added to it", "RolloutLoop.end_step", "self.call_custom_callbacks(trainer, errors)", "self.rollout_log.write(run, data, algo)\nself.call_custom_callbacks(trainer, errors)", "tests/loop/test_loop.py"]

@@ -33,7 +33,18 @@ MODES = {
     "ahead": {"prefetch": True},
     "averaged": {},  # with WeightAveraging, which swaps the weights for validations
     "lightning": {},  # with Lightning's own validation
+    "interval": {},  # with that after every step, so that no hook of an epoch follows it
 }
+VALIDATION_HOOKS = (
+    "validation_model_zero_grad",
+    "validation_model_eval",
+    "validation_start",
+    "validation_epoch_start",
+    "validation_batch_start",
+    "validation_batch_end",
+    "validation_epoch_end",
+    "validation_end",
+)
 ERRORS = {"bug": KeyError, "server": ServerError, "exit": SystemExit, "outage": ConnectionError}
 
 
@@ -88,6 +99,8 @@ class Fault(Callback):
         self.before(loop.sampler, "allocate", "budgets")
         self.before(loop.sampler, "metrics", "observation")
         self.before(algo, "compute_advantages", "advantages")
+        for hook in VALIDATION_HOOKS:
+            self.before(algo, f"on_{hook}", f"own_{hook}")
         scorer = loop.run.generator.scorer
 
         def scorer_of_stream(prompts, params, version, stream):
@@ -180,7 +193,7 @@ def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
     data = RolloutDataModule(ROWS, reward=varied, seed=0, **settings)
     checkpoint = Checkpoint(folder, every=None, monitor=None)  # as for a pretrained model
     callbacks = [Counting(), fault, checkpoint, RolloutLog(folder), Preemption()]
-    if case.mode != "lightning":
+    if case.mode not in ("lightning", "interval"):
         callbacks.append(Validation(every=2))
     if case.mode == "averaged":
         callbacks.append(EMAWeightAveraging(decay=0.5))
@@ -189,6 +202,7 @@ def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
         devices=1 if case.strategy == "auto" else 2,
         strategy=case.strategy,
         max_epochs=2,
+        val_check_interval=1 if case.mode == "interval" else None,
         callbacks=callbacks,
         logger=CSVLogger(folder),
         enable_progress_bar=False,

@@ -13,6 +13,7 @@ from tests.helpers import warm
 from tests.helpers.forked import free_port, on_ranks
 from tests.loop.stopped_runs import (
     ROWS,
+    VALIDATION_HOOKS,
     Case,
     Fault,
     fit,
@@ -56,6 +57,10 @@ def cases():
     for strategy in ("auto", "ddp"):
         yield Case("bug", "own_batch_end", strategy=strategy, after=1)
         yield Case("bug", "own_epoch_end", strategy=strategy)
+    for hook in VALIDATION_HOOKS:
+        yield Case("bug", f"own_{hook}", "interval", "ddp", after=1)
+    for point in ("validation", "validation_end", "own_batch_end"):
+        yield Case("bug", point, "interval", "ddp", after=1)
 
 
 @pytest.fixture(scope="module")

@@ -58,12 +58,7 @@ from rlzoo.models.quantization import (
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature, converting
-from rlzoo.utils.ranks import raise_errors_of_others
 from rlzoo.utils.values import LearningRate
-
-# After these hooks of an algorithm, Lightning tests `should_stop` and broadcasts a tensor. It calls
-# no callback in between.
-HOOKS_BEFORE_UPDATE = ("on_train_epoch_start", "on_train_batch_end")
 
 
 def refuse_compiled(policy: torch.nn.Module) -> None:
@@ -81,18 +76,16 @@ def find_loop(trainer: lightning.Trainer) -> TrainingLoop | None:
     return next((x for x in vars(trainer)["callbacks"] if isinstance(x, TrainingLoop)), None)
 
 
-def followed_by_loop(hook: Callable[..., None], name: str) -> Callable[..., None]:
-    """One of `HOOKS_BEFORE_UPDATE`, after which the ranks learn of each other's errors, and
-    `trainer.should_stop` waits for the end of the rollout step."""
+def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..., None]:
+    """A hook after which `trainer.should_stop` waits for the end of the rollout step. No callback
+    is called between an algorithm's hook and Lightning's test of the flag."""
 
     @wraps(hook)
     def call(self: "PolicyModule", *args: Any, **kwargs: Any) -> None:
         hook(self, *args, **kwargs)
         if self.loop is None:
             return
-        if getattr(type(self), name) is call:  # only some ranks may call `super()`
-            raise_errors_of_others()
-        if name == "on_train_epoch_start":
+        if begins_step:
             self.loop.postpone_stop(self.trainer)
         else:
             self.loop.postpone_stop_within_step(self.trainer)
@@ -120,11 +113,11 @@ class PolicyModule(lightning.LightningModule):
         super().__init_subclass__(**kwargs)
         update_algorithm(cls)
         converting(cls)
-        for name in HOOKS_BEFORE_UPDATE:
+        for name, begins_step in (("on_train_epoch_start", True), ("on_train_batch_end", False)):
             owner = next(base for base in cls.__mro__ if name in vars(base))
             is_mixin = not issubclass(owner, PolicyModule) and owner is not ModelHooks
             if owner is cls or is_mixin:
-                setattr(cls, name, followed_by_loop(getattr(cls, name), name))
+                setattr(cls, name, postponing_stop(getattr(cls, name), begins_step))
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         """Records the arguments of the outermost constructor, for `hparams`."""
