@@ -109,6 +109,8 @@ lint: venv
 	.venv/bin/ruff format --check
 	mkdir -p build/lint && ln -sfn ../../experiments/benchmarks build/lint/rlzoo_bench
 	.venv/bin/mypy rlzoo docs build/lint/rlzoo_bench
+	.venv/bin/mypy --platform linux --follow-imports skip --cache-dir build/lint/linux \
+		$$(grep -rl --include='*.py' sys.platform rlzoo)
 
 docs: venv
 	.venv/bin/python docs/site.py build/site

@@ -100,17 +100,3 @@ def test_main_job_trains(like_macos, tmp_path):
     assert status["machine"].startswith(socket.gethostname())  # on Linux, the id of the boot
     assert float(read_rows(tmp_path / "metrics.csv")[-1]["unverifiable"]) == 0
     assert json.loads((tmp_path / "forecast.json").read_text())["measured"]["training"] > 0.1e9
-
-
-@pytest.mark.slow
-@pytest.mark.locked
-def test_mypy_finds_no_name_that_macos_lacks():
-    """Without the libraries, mypy takes seconds. Their absence causes errors of other kinds."""
-    imports = re.compile(r"^ *(import|from) (os|resource|signal|select|socket|fcntl)\b", re.M)
-    files = [file for file in ROOT.glob("rlzoo/**/*.py") if imports.search(file.read_text())]
-    command = [sys.executable, "-m", "mypy", "--platform=darwin", "--config-file="]
-    command += ["--no-site-packages", "--ignore-missing-imports", "--follow-imports=skip"]
-    command += [f"--cache-dir={os.devnull}", *files]
-    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
-    assert f" {len(files)} source files" in output
-    assert re.findall(r".*error: Module .*has no attribute.*", output) == []
