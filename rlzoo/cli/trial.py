@@ -46,6 +46,7 @@ from rlzoo.errors import UserError
 from rlzoo.learning.advantages import group_stats
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.early_ends import main_fact
+from rlzoo.logs.progress import format_count
 from rlzoo.loop.launch.training import train
 from rlzoo.loop.rollout import RolloutLoop
 from rlzoo.memory.workload import on_gpu
@@ -318,7 +319,8 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     hours = run_hours(cfg, trial)
     if signal.fact:
         yield f"{signal.fact}\n"
-    responses, prompts = counted(signal.responses, "response"), counted(signal.prompts, "prompt")
+    responses = format_count(signal.responses, "response")
+    prompts = format_count(signal.prompts, "prompt")
     yield f"Trial: {responses} to {prompts}. The first one:\n"
     yield f"{trial.example}\n"
     yield from table(list(rows(trial.signals)))
@@ -328,7 +330,7 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
         f" of {signal.prompts} here."
     )
     steps = count_work(cfg, signal.tokens, updates=trial.updates_per_step).steps
-    length = counted(steps, "rollout step")
+    length = format_count(steps, "rollout step")
     yield f"The run has {length} and takes {duration(hours)} on this machine."
     if trial.truncates_early and signal.ended < 1:
         yield (
@@ -344,10 +346,6 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
     yield from (f"- {reason}" for _, reason in found)
     if settings := " ".join(filter(None, (setting for setting, _ in found))):
         yield f"Add: {settings}"
-
-
-def counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def rows(signals: Mapping[str, Signal]) -> Iterator[list[str]]:
@@ -400,7 +398,7 @@ def advice(cfg: DictConfig, trial: Trial, hours: float) -> Iterator[tuple[str, s
     if name != YOURS:
         reason = (
             f"With data/template={name}, rewards differ for {best.teaching} of"
-            f" {counted(best.prompts, 'prompt')}, and responses have {best.tokens:.0f} tokens."
+            f" {format_count(best.prompts, 'prompt')}, and responses have {best.tokens:.0f} tokens."
         )
         yield f"data/template={name}", reason
     limit = cfg.datamodule.max_response_tokens

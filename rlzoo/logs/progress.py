@@ -59,6 +59,10 @@ def format_duration(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h"
 
 
+def format_count(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def format_rows(rows: Mapping[str, str]) -> str:
     """Rows of the table at the start of a run, from their labels and texts."""
     return "\n".join(label.ljust(LABEL_WIDTH) + text for label, text in rows.items())

@@ -18,6 +18,7 @@ from rlzoo.export import write_card
 from rlzoo.logs.early_ends import main_fact
 from rlzoo.logs.ledger import TOKEN_USES
 from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_metrics, validated_ks
+from rlzoo.logs.progress import format_count
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 
@@ -181,12 +182,13 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
     if column == VAL_REWARD:
         name = "mean reward"
         style = ".3g"
+    updates = format_count(figures["updates"], "update")
     page = "open report.html, " if has_report else ""
     return [
         "",
         f"Validation {name} went from {first:{style}} to {last:{style}} (best {best:{style}}) with"
         f" {figures['responses']:,} responses, {figures['tokens']:,} generated tokens and"
-        f" {figures['updates']:,} updates, in {figures['seconds']:.0f} s{sampler_time(figures)}.",
+        f" {updates}, in {figures['seconds']:.0f} s{sampler_time(figures)}.",
         *restart_line(figures),
         *reward_line(figures, first, last),
         *([] if figures["updates"] else [why_no_update(figures["token_fate"])]),
