@@ -31,6 +31,10 @@ LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("same")
 DEAREST = (  # files of half a minute and more, so that the processes end together
+    "test_combinations.py",
+    "test_stored_runs.py",
+    "test_staleness.py",
+    "test_extended_runs.py",
     "test_runs.py",
     "test_guide.py",
     "test_bench_vllm_families.py",
