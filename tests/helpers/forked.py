@@ -14,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Sequence
 from multiprocessing import forkserver, resource_tracker, util
@@ -175,15 +176,20 @@ def free_port() -> int:
     raise OSError("100 ports between 15000 and 32000 are in use")
 
 
+def redirect_output(file: str) -> None:
+    """Appends this process's standard output and error to the file."""
+    output = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    for descriptor in (1, 2):
+        os.dup2(output, descriptor)
+    os.close(output)
+
+
 def become(
     argv: list[str], said: str, cwd: str, environment: dict[str, str], leader: int | None
 ) -> None:
     """Turns a forked process into the program."""
     os.setpgid(0, leader or 0)
-    output = os.open(said, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    for descriptor in (1, 2):
-        os.dup2(output, descriptor)
-    os.close(output)
+    redirect_output(said)
     os.chdir(cwd)
     sys.path.insert(0, cwd)  # as python -m has it
     os.environ.clear()
@@ -214,9 +220,20 @@ def forks_for_spawn() -> contextlib.AbstractContextManager[object]:
 def on_ranks(function: Callable[..., None], arguments: tuple, ranks: int) -> None:
     """Calls the function with each rank and the arguments, each in a process of its own.
 
+    This process prints their output at the end, so that pytest captures it.
+
     Raises:
         Exception: one of them failed.
     """
-    torch.multiprocessing.start_processes(
-        function, arguments, nprocs=ranks, start_method="forkserver"
-    )
+    with tempfile.NamedTemporaryFile("r", errors="replace") as output:
+        try:
+            torch.multiprocessing.start_processes(
+                call_on_rank, (function, arguments, output.name), ranks, start_method="forkserver"
+            )
+        finally:
+            sys.stderr.write(output.read())
+
+
+def call_on_rank(rank: int, function: Callable[..., None], arguments: tuple, output: str) -> None:
+    redirect_output(output)
+    function(rank, *arguments)
