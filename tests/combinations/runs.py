@@ -66,6 +66,7 @@ def better_half(completions):
     return [float(digest(x) >= median) for x in completions]
 
 
+is_odd.gives_verdicts = True
 better_half.by_group = True
 REWARDS = {"function": is_odd, "parts": [is_odd, style], "by_group": better_half}
 

@@ -369,7 +369,8 @@ class Judge:
 
 
 @pytest.mark.slow
-def test_the_algorithm_in_the_readme_of_format_1_trains(tmp_path, monkeypatch):
+@pytest.mark.filterwarnings("ignore::rlzoo.compatibility.OldNameWarning")
+def test_the_algorithm_in_the_readme_of_format_1_trains(tmp_path, monkeypatch, own_warning_filters):
     monkeypatch.syspath_prepend(str(FIXTURES))
     for name in [name for name in sys.modules if name.partition(".")[0] == "mine"]:
         monkeypatch.delitem(sys.modules, name)  # of another test
