@@ -12,6 +12,7 @@ NUM_BLOCKS = 1024
 BLOCK_BYTES = 4096
 END_BYTES = 1 << 16
 NUM_LEADING_VALUES = 4096
+NUM_PARTS = (2, 1)  # of the digest of a file of weights, in rlzoo 0.6.0 and 0.5.0
 
 
 def leading_values_digest(tensor: "Tensor") -> str:
@@ -23,9 +24,14 @@ def leading_values_digest(tensor: "Tensor") -> str:
     return hashlib.blake2b(values.numpy().tobytes(), digest_size=6).hexdigest()
 
 
-def released_part(digest: str) -> str:
-    """The digest that rlzoo 0.5.0 computed for the same tensor or file."""
-    return digest.partition(":")[0]
+def released_part(digest: str, num_parts: int = 1) -> str:
+    """The digest that a released version computed for the same tensor or file; see NUM_PARTS."""
+    return ":".join(digest.split(":")[:num_parts])
+
+
+def have_same_parts(digest: str, other: str) -> bool:
+    """Whether two digests agree in all parts that both versions of rlzoo have computed."""
+    return all(a == b for a, b in zip(digest.split(":"), other.split(":"), strict=False))
 
 
 def released_digests(digests: dict[str, str] | list[str]) -> set[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
-from rlzoo.compatibility.digests import released_part
+from rlzoo.compatibility.digests import have_same_parts
 from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.descriptions import as_sum, numbers_or_digest
 from rlzoo.config.digests import MODEL_CONFIG, MODEL_WEIGHTS, WEIGHTS_KEY, weights_key
@@ -209,7 +209,7 @@ def are_same_digests(old: Any, new: Any) -> bool:
     if isinstance(old, dict | list) and isinstance(new, dict | list):
         return are_same_weights(old, new)
     if isinstance(old, str) and isinstance(new, str):
-        return old in (new, released_part(new)) or new == released_part(old)
+        return have_same_parts(old, new)
     return bool(old == new)
 
 

@@ -124,12 +124,16 @@ def short_digest(content: bytes) -> str:
 
 
 def file_digest(file: Path) -> str:
-    """Of the content of a file, or of the weights in a file or a checkpoint's folder."""
+    """Of the content of a file, or of the weights in a file or a checkpoint's folder.
+
+    A digest of weights begins with those that released versions stored, which ignore tensor names.
+    """
     has_weights = file.suffix in WEIGHT_FILES or file.is_dir()
     if has_weights and (tensors := weight_digests(str(file))):
         released = "".join(sorted(released_digests(tensors)))
         whole = "".join(sorted({*tensors.values()}))
-        return f"{short_digest(released.encode())}:{short_digest(whole.encode())}"
+        named = json.dumps(tensors, sort_keys=True)
+        return ":".join(short_digest(text.encode()) for text in (released, whole, named))
     if file.is_dir():
         return "unreadable"
     with file.open("rb") as stream:

@@ -24,7 +24,8 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
     Ranks ask before they are connected. The first one locks the entry and reads the weights, and
     the others wait for its result. If the cache cannot be written, every call reads them.
     """
-    entry = entry_of(path)
+    version = file_version(path)
+    entry = entry_of(path, version)
     try:
         entry.parent.mkdir(parents=True, exist_ok=True)
         stream = entry.open("a+b", buffering=0)
@@ -33,8 +34,7 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
     with stream:
         with suppress(OSError):  # some file systems have no locks
             fcntl.flock(stream, fcntl.LOCK_EX)
-        version = file_version(path)
-        with suppress(OSError, ValueError, KeyError, TypeError):  # it is new, stale or damaged
+        with suppress(OSError, ValueError, KeyError, TypeError):  # it is new or damaged
             stream.seek(0)
             return dict(json.load(stream)[version])
         digests = compute(path)
@@ -44,9 +44,11 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
         return digests
 
 
-def entry_of(path: Path) -> Path:
+def entry_of(path: Path, version: str) -> Path:
+    """Each version has its own entry: nodes that share the cache may have their own copies of a
+    model at one path, and must neither wait for nor evict one another."""
     cache = os.environ.get("HF_ASSETS_CACHE") or constants.HF_ASSETS_CACHE
-    name = hashlib.blake2b(bytes(path.resolve()), digest_size=16).hexdigest()
+    name = hashlib.blake2b(bytes(path.resolve()) + version.encode(), digest_size=16).hexdigest()
     return Path(cache, "rlzoo", "weight_digests", f"{name}.json").expanduser()
 
 

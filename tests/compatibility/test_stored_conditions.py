@@ -102,8 +102,9 @@ def test_evaluation_notices_an_edited_token_row(tmp_path):
     assert changes(stored, model) == ["model.weights"]
 
 
-def test_study_of_0_5_keeps_its_runs_and_evaluations(tmp_path):
-    released = "c7f70008"  # the tiny policy's file, as commit 77276bc7 computes it
+# The digests of the tiny policy's file, as the commits 77276bc7 and 2b4baf28 compute them
+@pytest.mark.parametrize("released", ["c7f70008", "c7f70008:2a14650f"])
+def test_released_study_keeps_its_runs_and_evaluations(released, tmp_path):
     digest = file_digest(TINY / "model.safetensors")
     edit_last_token(copy_of_tiny(tmp_path / "model"))
     edited = file_digest(tmp_path / "model/model.safetensors")

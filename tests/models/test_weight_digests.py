@@ -2,6 +2,7 @@
 
 import os
 import random
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,6 +10,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from rlzoo.config.comparison import are_same_digests
+from rlzoo.config.digests import file_digest
+from rlzoo.models import digest_cache
 from rlzoo.models import weight_digests as module
 from rlzoo.models.weight_digests import are_same_weights, weight_digests
 
@@ -50,9 +54,11 @@ def test_any_value_counts_and_no_name_or_format_does(seed, weights, tmp_path):
 def test_swapped_tensors_and_adapters_are_other_weights(weights, tmp_path):
     file = tmp_path / "model.safetensors"
     before = digests_of(weights, file)
+    of_study = file_digest(file)
     swapped = {"w2": weights["w3"], "w3": weights["w2"]}
     for change in (swapped, {"q.lora_B.default.weight": torch.ones(2)}):
         assert not are_same_weights(before, digests_of(weights | change, file))
+        assert not are_same_digests(of_study, file_digest(file))
 
 
 def test_concurrent_and_later_calls_read_a_file_once(weights, tmp_path, monkeypatch):
@@ -69,6 +75,26 @@ def test_concurrent_and_later_calls_read_a_file_once(weights, tmp_path, monkeypa
     with ThreadPoolExecutor(4) as pool:
         results = [*pool.map(weight_digests, [str(tmp_path / "model.safetensors")] * 8)]
     assert len(reads) == 1 and results[0] and results == [results[0]] * 8
+
+
+def test_nodes_read_their_own_copies_once_and_in_parallel(tmp_path, monkeypatch):
+    rank = threading.local()
+    all_nodes_read = threading.Barrier(4, timeout=10)
+    reads = []
+    monkeypatch.setattr(digest_cache, "file_version", lambda path: rank.node)
+
+    def read(path):
+        reads.append(rank.node)
+        all_nodes_read.wait()
+        return {"w": rank.node}
+
+    def ask(node):
+        rank.node = node
+        return digest_cache.cached_digests(tmp_path / "model.safetensors", read)["w"]
+
+    with ThreadPoolExecutor(16) as pool:
+        assert "".join(pool.map(ask, "abcd" * 4)) == "abcd" * 4
+    assert sorted(reads) == [*"abcd"]
 
 
 def test_damaged_or_unwritable_cache_changes_nothing(tmp_path, monkeypatch):

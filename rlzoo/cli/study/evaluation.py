@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlzoo.cli.evaluate import command_overrides, configuration
-from rlzoo.compatibility.digests import released_part
+from rlzoo.compatibility.digests import NUM_PARTS, released_part
 from rlzoo.config.digests import short_digest
 from rlzoo.config.effects import Caller
 from rlzoo.config.names import to_container
@@ -39,8 +39,11 @@ class Evaluation(NamedTuple):
     def continued_in(self, runs: Path) -> "Evaluation":
         """This evaluation, in the folders of a released version if that has begun it. Their name
         differs if a setting names local weights, such as those of a reward model."""
-        released = self._replace(files=tuple(map(released_part, self.files)))
-        return released if any(runs.glob(f"*/{released.folder}")) else self
+        for num_parts in NUM_PARTS:
+            released = self._replace(files=tuple(released_part(x, num_parts) for x in self.files))
+            if any(runs.glob(f"*/{released.folder}")):
+                return released
+        return self
 
     def arguments(self, run_dir: Path) -> list[str]:
         is_exported = (run_dir / "policy").exists()  # else the run stands for its best weights
