@@ -1,71 +1,21 @@
 """The calls of `extend_rollouts`, with an engine that counts upwards."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
 
 from rlzoo import GRPO
 from rlzoo.algos.base.microbatch import corrected_batch
-from rlzoo.data.templates import PromptTemplate
-from rlzoo.engines.base import Response, SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AGGREGATIONS, token_weights
-from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import prepare_updates
-from rlzoo.loop.extension import extend
-from rlzoo.rollouts.extension import ResponseGenerator
-from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.samplers import Uniform
-from rlzoo.types import Prompt, Rollouts
+from rlzoo.types import Rollouts
 from tests.environments.agents.scripted import TOKENIZER
 from tests.helpers.recorded import recorded_rollouts
-from tests.helpers.zoo import build, prepared
-
-LIMIT = 8
-END = TOKENIZER.eos_token_id
-TEMPLATE = PromptTemplate()
-ROW = {"answer": "It is #### 2", "gold": "2", "reward_model": {"ground_truth": 2}, "level": 2}
-A, B = TEMPLATE.encode([Prompt(x, "1 + 1", "2", "Two", ROW) for x in "ab"], TOKENIZER, 99)
-
-
-class Counter:
-    """Samples 10, 11, ... up to the limit. Its log-probs show the seed."""
-
-    def generate(self, requests, params, version, on_response, follow_ups=None):
-        groups = [[] for _ in requests]
-        for i, request in enumerate(requests):
-            size = request.max_tokens or params.max_response_tokens
-            for k, seed in enumerate(request.seeds):
-                logprobs = torch.full((size,), -seed / 2**63)
-                groups[i].append(Response(torch.arange(10, 10 + size), logprobs, True, 0))
-                on_response(i, k, groups[i][k])
-        return groups
-
-
-def length(prompts, texts, truncated, lengths):
-    return [*map(float, lengths)]
-
-
-def group_size(prompts, texts, truncated, group_ids):
-    return [float(list(group_ids).count(group)) for group in group_ids]
-
-
-def extended(hook, reward=length, algo=None):
-    """The result of a hook for two responses to each of A and B."""
-    algo = algo or build("grpo", configure=False)
-    algo.extend_rollouts = hook
-    params = SamplingParams(1.0, LIMIT)
-    bars = ProgressBars(enabled=False)
-    inner = RolloutGenerator(Counter(), reward, TOKENIZER, params, algo.ledger, bars, 0)
-    source = SimpleNamespace(template=TEMPLATE)
-    data = SimpleNamespace(tokenizer=TOKENIZER, params=params, max_prompt_tokens=40, source=source)
-    run = SimpleNamespace(generator=inner, ledger=algo.ledger, row={})
-    own = inner.generate([A, B], [2, 2], "train", 1)
-    rollouts = extend(own, algo, ResponseGenerator(inner, data, lambda: None), run)
-    assert inner.lengths.sums.keys() == {"a", "b"}  # which checkpoints hold
-    return rollouts
+from tests.helpers.zoo import build, each_kind, gradient, prepared
+from tests.loop.extension.counting import END, LIMIT, A, B, extended, group_size, length
 
 
 @pytest.mark.parametrize(
@@ -258,3 +208,20 @@ def test_prefix_without_a_continuation_is_in_no_mean(aggregation):
     alone = token_weights(torch.tensor([3]), torch.ones(1), aggregation, LIMIT)
     beside = token_weights(torch.tensor([3, 0]), torch.ones(2), aggregation, LIMIT)
     assert beside.divisor == alone.divisor
+
+
+@each_kind
+@pytest.mark.parametrize("ended", [[0], [1, 3, 5], range(8)], ids=["one", "some", "all"])
+def test_responses_without_a_generated_token_have_no_gradient(name, ended):
+    algo = build(name)
+    gradients = []
+    for token in (20, 21):
+        rollouts = recorded_rollouts()
+        rollouts.generated = rollouts.masks
+        for i in ended:
+            rollouts.generated[i].fill_(False)
+            rollouts.responses[i].fill_(token)
+        gradients.append(gradient(algo, rollouts))
+        assert rollouts.advantages.isfinite().all() or not algo.uses_advantages
+    torch.testing.assert_close(*gradients)
+    assert gradients[0].any() == (len(ended) < len(rollouts))
