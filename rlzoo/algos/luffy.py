@@ -6,11 +6,12 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
+from rlzoo.data.solutions import is_bare_answer, with_hashes
 from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
 from rlzoo.learning.microbatching import Aggregation
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
-from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
+from rlzoo.types import OptimizerFactory, Prompt, RolloutBatch, Rollouts
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate, Positive
 
 
@@ -19,7 +20,7 @@ class LUFFY(GRPO):
 
     The solution of a prompt joins its group, so it has an advantage until the policy does as well.
     Its tokens have their own loss, which favours those that the policy finds unlikely. Solutions
-    that are wrong or exceed the length limit are left out, as in the paper's data.
+    that are wrong, show no work or exceed the length limit are left out, as in the paper's data.
 
     The defaults depart from the authors' script in four ways: the solution is added to the group
     and replaces no response (`responses_per_prompt=7` gives their groups of 8); the entropy bonus
@@ -31,6 +32,7 @@ class LUFFY(GRPO):
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         shaping_gamma: a solution's token of probability p has the objective p / (p + gamma).
+        train_bare_answers: whether a solution trains if it only states the answer.
         scale_by_std: divides advantages by their group's standard deviation; the paper does not.
         aggregation: how token losses are averaged; the paper divides by a fixed length.
         clip_low, clip_high, dual_clip: clip the policy's own tokens; the authors' script does not.
@@ -48,6 +50,7 @@ class LUFFY(GRPO):
         lr: LearningRate | None = None,
         lora: Mapping[str, Any] | None = None,
         shaping_gamma: Positive = 0.1,
+        train_bare_answers: bool = False,
         scale_by_std: bool = False,
         aggregation: Aggregation = "fixed_length",
         clip_low: ClipLow = None,
@@ -68,21 +71,44 @@ class LUFFY(GRPO):
             **shared,
         )
         self.shaping_gamma = shaping_gamma
+        self.train_bare_answers = train_bare_answers
 
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
         """Adds the written solution of each prompt to its group."""
-        prompts = [prompt for prompt in rollouts.prompts if prompt.solution]
-        solutions = generator.from_responses(prompts, [str(x.solution) for x in prompts])
-        is_usable = (solutions.correct | ~solutions.judged) & ~solutions.truncated
+        solved = [prompt for prompt in rollouts.prompts if prompt.solution]
+        worked = [x for x in solved if self.train_bare_answers or not is_bare_answer(x)]
+        solutions = scored_solutions(worked, generator)
+        is_usable = ~is_wrong(solutions) & ~solutions.truncated
         if len(rollouts) and not is_usable.any():
             self.warn_once(
                 f"algo=luffy has no solution to train on in rollout step {rollouts.rollout_step}:"
-                f" {len(prompts)} of {len(rollouts.prompts)} prompts have one, and none is both"
-                " correct for the reward and within datamodule.max_response_tokens="
-                f"{self.max_response_tokens}. Set data.solution_column, or raise the limit.",
+                f" {len(solved)} of {len(rollouts.prompts)} prompts have one."
+                f" {self._why_unusable(len(solved), solutions)}",
                 kind="no solutions",
             )
         return Rollouts.join([rollouts, solutions.at(is_usable)])
+
+    def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
+        """The most common reason why the solutions of so many prompts do not train, and the fix."""
+        if not num_solved:
+            return "Set data.solution_column."
+        num_bare = num_solved - len(solutions)
+        num_long = int(solutions.truncated.sum())
+        num_wrong = len(solutions) - num_long
+        if num_bare >= max(num_long, num_wrong):
+            return (
+                f"{num_bare} only state the answer. Set data.solution_column to worked solutions,"
+                " or algo.train_bare_answers=true to teach answers without work."
+            )
+        if num_long >= num_wrong:
+            limit = f"datamodule.max_response_tokens={self.max_response_tokens}"
+            return f"{num_long} exceed {limit}. Raise the limit."
+        prompt = solutions.prompts[int(solutions.group_ids[~solutions.truncated][0])]
+        return (
+            f"The reward rejects {num_wrong}, such as one that ends in"
+            f" {str(prompt.solution)[-40:]!r}. End them in the form that it reads, or choose"
+            " another reward=."
+        )
 
     @token_level
     @zero_without_advantage
@@ -93,6 +119,25 @@ class LUFFY(GRPO):
         weights = batch.weights * batch.given_mask
         shaped = shaped_loss(logprobs, batch.advantages, weights, self.shaping_gamma)
         return LossOutput(loss_sum + shaped, metrics)
+
+
+def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rollouts:
+    """The solution of each prompt. If the reward rejects one whose last line is a box, that line
+    becomes `#### ANSWER`, which is all that GSM8K's own rewards read."""
+    texts = [str(prompt.solution) for prompt in prompts]
+    solutions = generator.from_responses(prompts, texts)
+    rejected = is_wrong(solutions).nonzero()[:, 0].tolist()
+    boxed = [i for i in rejected if not prompts[i].completion and with_hashes(texts[i]) != texts[i]]
+    rewritten = generator.from_responses(
+        [prompts[i] for i in boxed], [with_hashes(texts[i]) for i in boxed]
+    )
+    others = sorted({*range(len(prompts))} - {*boxed})
+    return Rollouts.join([solutions.at(others), rewritten])
+
+
+def is_wrong(solutions: Rollouts) -> Tensor:
+    """[N] bool, whole solutions that a reward with verdicts does not call correct."""
+    return solutions.judged & ~solutions.correct & ~solutions.truncated
 
 
 def shaped_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor, gamma: float) -> Tensor:

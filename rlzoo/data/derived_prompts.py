@@ -24,6 +24,8 @@ def derive_prompt(parent: Prompt, name: object, changes: Mapping[str, Any]) -> P
         prompt = with_question(prompt, others.pop("question"))
     if "answer" in others:
         prompt = with_answer(prompt, str(others.pop("answer")))
+    if others.get("solution", prompt.solution) != prompt.solution:
+        prompt = replace(prompt, completion=None)
     if changes.keys() & {"question", "turns", "template_arguments"}:
         prompt = replace(prompt, token_ids=())
     if others.get("turns") and parent.turns is None:  # rewards still get texts, as from the data

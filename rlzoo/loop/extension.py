@@ -16,6 +16,7 @@ from torch import Tensor
 from rlzoo.callbacks.source_metrics import training_scores
 from rlzoo.errors import UserError
 from rlzoo.rollouts.extension import SERIALS_PER_STEP, ResponseGenerator
+from rlzoo.rollouts.provisional_rewards import as_plain, owners_of
 from rlzoo.types import RolloutBatch, Rollouts
 from rlzoo.types.rollouts import merge_groups
 from rlzoo.utils.ranks import require_same_call
@@ -42,6 +43,7 @@ def extend(
             returned = algo.extend_rollouts(generator.register(own), generator)
     finally:
         generator.history = []
+    generator.end_step(algo)
 
     check_result(returned, own.rollout_step, hook)
     rollouts = replace(
@@ -110,7 +112,8 @@ def complete_attached(rollouts: Rollouts) -> None:
 
 
 def completed_values(name: str, values: Sequence[Any], sizes: Sequence[int]) -> Any:
-    entries = [torch.as_tensor(x, dtype=torch.float32, device="cpu").detach() for x in values]
+    plain = map(as_plain, values)
+    entries = [torch.as_tensor(x, dtype=torch.float32, device="cpu").detach() for x in plain]
     is_per_token = any(x.ndim and len(x) for x in entries) or all(x.ndim for x in entries)
     if not is_per_token:
         return torch.stack([x.sum() for x in entries])
@@ -127,11 +130,16 @@ def completed_values(name: str, values: Sequence[Any], sizes: Sequence[int]) -> 
 
 def score_joined_groups(rollouts: Rollouts, first_rewards: Tensor, run: Run) -> None:
     """Lets a reward that compares responses score the groups that have changed. The rewards that
-    the hook has set stay; they differ from `first_rewards` [N]."""
-    returned_rewards = rollouts.rewards.float()
-    rollouts.rewards = returned_rewards.clone()
-    run.generator.score_groups([rollouts], "added")
-    rollouts.rewards = rollouts.rewards.where(returned_rewards == first_rewards, returned_rewards)
+    the hook has set stay.
+
+    Args:
+        first_rewards: [N] before the hook. They reveal writes that bypass torch, as NumPy's do.
+    """
+    is_assigned = owners_of(rollouts.rewards) != rollouts.serial_numbers
+    rollouts.rewards = as_plain(rollouts.rewards).detach().to("cpu", torch.float32)
+    if run.generator.reward.grouped:
+        rollouts.has_assigned_reward = is_assigned | (rollouts.rewards != first_rewards)
+        run.generator.score_groups([rollouts], "added")
 
 
 def added_metrics(calls: Sequence[Rollouts]) -> dict[str, float]:

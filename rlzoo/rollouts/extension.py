@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import Any
@@ -11,8 +10,6 @@ import torch
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor
 
-from rlzoo.config.assembly.rewards import as_reward
-from rlzoo.data.chat_templates import EXAMPLE, tokenize
 from rlzoo.data.derived_prompts import derive_prompt
 from rlzoo.data.environment import context_tokens
 from rlzoo.data.templates import ANY_LENGTH
@@ -21,10 +18,13 @@ from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
 from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.rollouts.call_rewards import CallRewards
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.prefixes import ResponseStart, given_response, prefix_response
+from rlzoo.rollouts.provisional_rewards import ProvisionalRewards
 from rlzoo.rollouts.saved import copy_rollouts
+from rlzoo.rollouts.written_answers import WrittenAnswers
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.token_ids import TokenIds, as_token_ids
 from rlzoo.utils.ranks import require_same_call
@@ -54,7 +54,8 @@ class ResponseGenerator:
         self._wake_engine = wake_engine
         self._vocabulary = limits_of(self.tokenizer).vocabulary or len(self.tokenizer)
         self._warn_once = WarnOnce(log)
-        self._open_rewards: list[tuple[object, WeightedReward]] = []  # each after its `reward=`
+        self._rewards = CallRewards(generator.reward)
+        self._written_answers: dict[str | None, WrittenAnswers] = {}  # by source
         # The step's own responses, then those of each call; empty outside of the hook
         self.history: list[Rollouts] = []
 
@@ -77,7 +78,9 @@ class ResponseGenerator:
                 the limit is scored as it is.
             max_tokens: the most new tokens of a response, within the length limit.
             reward: replaces the run's reward for these responses; anything that
-                `RolloutDataModule(reward=...)` takes.
+                `RolloutDataModule(reward=...)` takes. It is built once. It is closed when the run
+                ends, or when a step uses a new object of its class instead; keep it in an attribute
+                of the algorithm to prevent the latter.
 
         Returns:
             Rollouts in the order of the prompts; group i belongs to `prompts[i]`.
@@ -110,9 +113,10 @@ class ResponseGenerator:
 
         Args:
             prompts: the prompt of each of N responses.
-            responses: N texts, which get an end token, or N x [L] token ids, which get none.
+            responses: N texts, or N x [L] token ids, which stay as they are. The chat template
+                writes a text as it does for `algo=sft`, and `prompt.solution` with its thoughts.
             logprobs: N x [L] log-probs under the policy that has sampled the tokens. They give
-                importance weights. Without them, tokens have no such weights.
+                importance weights. A text with log-probs gets only an end token.
 
         Returns:
             N rollouts; group i belongs to `prompts[i]`.
@@ -123,7 +127,7 @@ class ResponseGenerator:
         for i, response in enumerate(one_for_each(responses, "responses", prompts)):
             prompt = prompts[i]
             if isinstance(response, str):
-                response = self._encode_response(prompt, response)
+                response = self._encode_text(prompt, response, all_logprobs[i] is not None)
             name = f"responses[{i}] (prompt {prompt.id!r})"
             token_ids = as_token_ids(response, name, self._vocabulary)
             values = checked_logprobs(all_logprobs[i], token_ids, name)
@@ -152,13 +156,18 @@ class ResponseGenerator:
         first = rollouts.rollout_step * SERIALS_PER_STEP + sum(map(len, self.history))
         rollouts.serial_numbers = torch.arange(first, first + len(rollouts))
         self.history.append(rollouts)
-        return replace(copy_rollouts(rollouts), prompts=[*rollouts.prompts])
+        copy = replace(copy_rollouts(rollouts), prompts=[*rollouts.prompts])
+        if self._generator.reward.grouped:
+            copy.rewards = ProvisionalRewards.of(copy.rewards, rollouts.serial_numbers.clone())
+        return copy
+
+    def end_step(self, algo: object) -> None:
+        """Closes the rewards of earlier calls that the algorithm has replaced."""
+        self._rewards.end_step(algo)
 
     def close(self) -> None:
-        """Stops the worker processes of the rewards that calls have named."""
-        while self._open_rewards:
-            _, reward = self._open_rewards.pop()
-            reward.close()
+        """Closes the rewards that calls have named. The failure of one is a warning."""
+        self._rewards.close()
 
     # --- a call -----------------------------------------------------------------------------
 
@@ -213,16 +222,11 @@ class ResponseGenerator:
         return replace(self._generator, reward=reward, answers_to_check=())
 
     def _built_reward(self, choice: Any) -> WeightedReward:
-        """The reward for `reward=`. One that can be closed is kept until the run ends."""
-        for earlier_choice, reward in self._open_rewards:
-            if earlier_choice == choice:
-                return reward
-        reward = as_reward(choice)
+        """The reward for `reward=`."""
+        reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
         reward.has_totals = True  # else each call would announce its guesses
-        if any(hasattr(part.reward, "close") for part in reward.parts.values()):
-            self._open_rewards.append((choice, reward))
         return reward
 
     # --- tokens -----------------------------------------------------------------------------
@@ -286,27 +290,12 @@ class ResponseGenerator:
         truncated = len(token_ids) == limit and not has_ended
         return ResponseStart(given_response(token_ids, logprobs, truncated), 0)
 
-    def _encode_response(self, prompt: Prompt, text: str) -> list[int]:
-        """The tokens that the policy would sample for a text, with the end token."""
-        if prompt.opens_think:
-            text = text.lstrip().removeprefix("<think>").lstrip()
-        (token_ids,) = tokenize([text], self.tokenizer)
-        has_ended = token_ids and token_ids[-1] in end_ids_of(self.tokenizer)
-        return token_ids if has_ended else [*token_ids, self._end_token(prompt)]
-
-    def _end_token(self, prompt: Prompt) -> int:
-        """Of a model's end tokens, the one with which its chat template ends an answer."""
-        end_ids = end_ids_of(self.tokenizer)
-        following = list[int]()
-        if len(end_ids) > 1:
+    def _encode_text(self, prompt: Prompt, text: str, is_sampled: bool) -> list[int]:
+        if prompt.source not in self._written_answers:
             template = self._data.source.template.of_source(prompt.source)
-            turns = ({"role": "user", "content": "?"}, {"role": "assistant", "content": EXAMPLE})
-            chat = Prompt(prompt.id, "", "", turns=turns)
-            options = template.options(self.tokenizer)
-            with suppress(UserError):  # prompts are plain text
-                text = template.render(chat, self.tokenizer, options, add_generation_prompt=False)
-                (following,) = tokenize([text.rpartition(EXAMPLE)[2]], self.tokenizer)
-        return next((x for x in following if x in end_ids), int(self.tokenizer.eos_token_id))
+            self._written_answers[prompt.source] = WrittenAnswers(template, self.tokenizer)
+        answers = self._written_answers[prompt.source]
+        return answers.encode_verbatim(prompt, text) if is_sampled else answers.encode(prompt, text)
 
 
 def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prompt]) -> list[Any]:

@@ -169,12 +169,12 @@ class Tensors(Declaration):
 
 
 class PerResponse(Tensors):
-    """A number for each response: a tensor [N]."""
+    """A number for each response: a tensor [N]. A hook may also assign a list or an array."""
 
     def at(self, value: Tensor, indices: Sequence[int]) -> Tensor:
         import torch
 
-        return value[torch.tensor(indices, dtype=torch.long)]
+        return torch.as_tensor(value)[torch.tensor(indices, dtype=torch.long)]
 
     def filled(self, sizes: Sizes) -> Tensor:
         import torch
@@ -184,7 +184,7 @@ class PerResponse(Tensors):
     def concatenate(self, values: Sequence[Tensor]) -> Tensor:
         import torch
 
-        return torch.cat([*values])
+        return torch.cat([torch.as_tensor(value) for value in values])
 
     def item(self, value: Tensor, i: int) -> float:
         return value[i].to(self.torch_dtype).item()

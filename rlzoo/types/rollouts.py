@@ -219,6 +219,9 @@ class Rollouts:
     serial_numbers: Annotated[
         Tensor | None, PerResponse("int64", fill=-1, key=None, column=None)
     ] = None
+    # [N] whether the hook has set the reward, which stays when the group is scored again; None if
+    # no part of the reward compares responses
+    has_assigned_reward: Annotated[Tensor | None, PerResponse("bool", column=None)] = None
     # The names in `scores` that the hook has attached
     attached: Annotated[frozenset[str], StepSet()] = frozenset()
     # What the hook has got; see `without_added`

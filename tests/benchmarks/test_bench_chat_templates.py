@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from rlzoo.loop.supervised.targets import TargetEncoder
+from rlzoo.data.targets import TargetEncoder
 from rlzoo_bench.families import chat_templates
 from tests.loop.supervised.chat_models import TEXT, template
 

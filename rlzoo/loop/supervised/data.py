@@ -29,13 +29,13 @@ from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
+from rlzoo.data.targets import AssistantTurns, EndOfTurn, TargetEncoder
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
-from rlzoo.loop.supervised.targets import AssistantTurns, EndOfTurn, TargetEncoder
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes

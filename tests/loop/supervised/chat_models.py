@@ -25,6 +25,19 @@ def template(answer=THOUGHT + TEXT + CALLS, end="<|end|>", opening="", first=ARG
     )
 
 
+LAST_THOUGHT = "{% if loop.last %}" + THOUGHT + "{% endif %}" + TEXT + CALLS
+HABITS = {  # the arguments of `template`, and the token at which a turn ends
+    "appends": ({}, "<|end|>"),
+    "opens the thought": ({"opening": "<think>\n"}, "<|end|>"),
+    "drops earlier thoughts": ({"answer": LAST_THOUGHT}, "<|end|>"),
+    "has a second end token": ({"end": "<|system|>\n"}, "<|system|>"),
+    "closes the chat": ({"end": "<|system|>\n", "last": "<|end|>"}, "<|system|>"),
+    "always opens a turn": ({"last": "<|assistant|>"}, "<|end|>"),
+    "ends at the next header": ({"end": ""}, "<|user|>"),
+    "rewrites the start": ({"first": "{{ messages | length }}{{ tools }}{{ effort }}"}, "<|end|>"),
+}
+STRIPPING = template("{{ m.content.split('</think>')[-1] }}", opening="<think>\n")
+
 tiny_tokenizer = functools.cache(lambda: load_tokenizer("tiny"))
 
 

@@ -12,8 +12,9 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from tests.loop.supervised.chat_models import (
     CALLS,
+    HABITS,
+    STRIPPING,
     TEXT,
-    THOUGHT,
     assistant,
     call,
     data_from,
@@ -24,17 +25,6 @@ from tests.loop.supervised.chat_models import (
     write_rows,
 )
 
-LAST_THOUGHT = "{% if loop.last %}" + THOUGHT + "{% endif %}" + TEXT + CALLS
-HABITS = {  # the arguments of `template`, and the token at which a turn ends
-    "appends": ({}, "<|end|>"),
-    "opens the thought": ({"opening": "<think>\n"}, "<|end|>"),
-    "drops earlier thoughts": ({"answer": LAST_THOUGHT}, "<|end|>"),
-    "has a second end token": ({"end": "<|system|>\n"}, "<|system|>"),
-    "closes the chat": ({"end": "<|system|>\n", "last": "<|end|>"}, "<|system|>"),
-    "always opens a turn": ({"last": "<|assistant|>"}, "<|end|>"),
-    "ends at the next header": ({"end": ""}, "<|user|>"),
-    "rewrites the start": ({"first": "{{ messages | length }}{{ tools }}{{ effort }}"}, "<|end|>"),
-}
 ARGUMENTS = [{}, {"a": 1}, {"a": 1.0}, {"b": "é", "a": 2.5}, {"a": None}, {"a": [1, {"c": True}]}]
 ASK = user("Sum?")
 
@@ -147,7 +137,6 @@ def test_what_a_template_cannot_express_is_refused(tmp_path, source, messages, r
         one_chat(tmp_path, source, *messages, row=row)
 
 
-STRIPPING = template("{{ m.content.split('</think>')[-1] }}", opening="<think>\n")
 TAGGED = assistant("<think>\nHm.</think>7")
 OPENAI = assistant("", tool_calls=[call('{"a": 1}')])
 

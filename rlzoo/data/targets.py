@@ -1,4 +1,4 @@
-"""The tokens that supervised training learns from a chat (docs/sft.md).
+"""The tokens that are trained of a written answer, in `algo=sft` (docs/sft.md) and in RL.
 
 A turn of the assistant is trained as the chat template writes the chat that ends with this turn:
 from the end of the generation prompt to the token that ends the turn. Turns share a sequence as
@@ -7,7 +7,7 @@ long as the template only appends to what it has written.
 
 import re
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from os.path import commonprefix
 from typing import Literal, NamedTuple
@@ -35,14 +35,17 @@ class TrainedText(NamedTuple):
 
 
 class TargetEncoder:
-    """Turns prompts with their solutions into tokens; see `SFTDataModule` for the settings."""
+    """Turns prompts with their solutions into tokens; see `SFTDataModule` for the settings.
+
+    `end_of_turn="stop_token"` is the template's token if the model stops at it, else `eos_token`.
+    """
 
     def __init__(
         self,
         template: PromptTemplate,
         tokenizer: PreTrainedTokenizerBase,
         assistant_turns: AssistantTurns,
-        end_of_turn: EndOfTurn,
+        end_of_turn: EndOfTurn | Literal["stop_token"],
         loss_keys: Sequence[str] = LOSS_KEYS,
     ) -> None:
         self.template = template
@@ -50,6 +53,7 @@ class TargetEncoder:
         self.assistant_turns = assistant_turns
         self.end_of_turn = end_of_turn
         self.loss_keys = loss_keys
+        self.warn: Callable[[str], object] = template.warn_once
         self.options = template.options(tokenizer)
         self.is_plain = self.options.get("chat_template") == PLAIN_TEXT
         self.name = f"The chat template of {tokenizer_name(tokenizer)}"
@@ -92,7 +96,7 @@ class TargetEncoder:
             is_candidate: whether it would have one without these keys.
         """
         for key in sorted(message.keys() & {*LOSS_KEYS} - {*self.loss_keys}):
-            self.template.warn_once(
+            self.warn(
                 f"The messages' key {key!r} has no effect with datamodule.loss_keys="
                 f"{list(self.loss_keys)}. A resumed run keeps the keys that it began with; to"
                 " change them, start a new run_dir with init_from=CHECKPOINT."
@@ -105,12 +109,12 @@ class TargetEncoder:
                     " false for a turn that is not to be trained."
                 )
             if weight and not is_candidate:
-                self.template.warn_once(
+                self.warn(
                     f"Some messages with {key!r} are not trained. Only those of the assistant are:"
                     " the last one, or with datamodule.assistant_turns=all also earlier ones."
                 )
             elif weight not in (0, 1):
-                self.template.warn_once(
+                self.warn(
                     f"Some messages have a {key!r} other than 0 and 1. They are trained as with 1."
                 )
         return is_candidate and all(weights.values())
@@ -160,7 +164,7 @@ class TargetEncoder:
             return text
         else:
             problem = "writes a question differently once its solution follows"
-        self.template.warn_once(
+        self.warn(
             f"{self.name} {problem}. Such solutions are trained as they are, after the prompt."
         )
         marked = with_marker(chat if is_chat else chat[-2:], -1)
@@ -181,7 +185,7 @@ class TargetEncoder:
             difference = "it changes earlier messages"
         else:
             difference = f"a prompt ends in {opening[-40:]!r}"
-        self.template.warn_once(
+        self.warn(
             f"{self.name} writes some chats differently from their prompts: {difference}. They are"
             " trained as whole chats. If the template has a switch such as enable_thinking, set it"
             " in data.template.arguments as the solutions need it."
@@ -200,18 +204,18 @@ class TargetEncoder:
             return stripped + header[1], header[2]
         token = max(filter(stripped.endswith, self.special_tokens), key=len, default="")
         if not token or chat[-1]["content"].rstrip().endswith(token):
-            self.template.warn_once(
+            self.warn(
                 f"{self.name} ends an answer without a special token. Solutions get {self.eos!r}"
                 " after it, so that the policy learns to stop."
             )
             return stripped, self.eos
         if self.end_of_turn == "template":
-            self.template.warn_once(
+            self.warn(
                 f"{self.name} ends an answer with {token!r}, at which the model does not stop."
                 " Solutions end with it, and the saved policy stops there. LoRA may fail to teach a"
                 f" base model this token: datamodule.end_of_turn=eos_token trains {self.eos!r}."
             )
-        return stripped.removesuffix(token), token
+        return stripped.removesuffix(token), token if self.end_of_turn == "template" else self.eos
 
     def next_header(self, prompt: Prompt, chat: list[Message], turn: str) -> re.Match[str] | None:
         """(white space, end token) with which the message after a turn begins, as in GLM."""

@@ -1,0 +1,95 @@
+"""Builds, keeps and closes the rewards that `extend_rollouts` passes to `generator.generate`."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.rewards.declaration import declared
+from rlzoo.rewards.inputs import copy_containers
+from rlzoo.rewards.weighted import WeightedReward, add_rewards
+from rlzoo.utils.cleanup import warn_on_error
+
+
+@dataclass(eq=False)
+class OpenReward:
+    choice: Any  # `reward=`, or an item of that list
+    reward: WeightedReward
+    is_new: bool = True  # whether the current rollout step has built it
+    is_used: bool = True  # whether the current rollout step has called it
+
+    @property
+    def kind(self) -> tuple[str, ...]:
+        """The names of its classes and functions."""
+        return tuple(part.name for part in self.reward.parts.values())
+
+    def is_for(self, choice: Any) -> bool:
+        is_setting = isinstance(choice, str | Mapping)
+        return self.choice is choice or (is_setting and self.choice == choice)
+
+
+class CallRewards:
+    """Keeps each reward until a rollout step uses a new one of its kind instead.
+
+    So a verifier or a model starts once, also if steps pass without it, and objects that the hook
+    creates in every step do not accumulate.
+
+    Args:
+        run_reward: the run closes its parts, also if calls use them.
+    """
+
+    def __init__(self, run_reward: WeightedReward) -> None:
+        self.run_reward = run_reward
+        self.entries: list[OpenReward] = []
+        self.latest: WeightedReward | None = None
+
+    def get(self, choice: Any) -> WeightedReward:
+        """The result of `as_reward`, with the parts that earlier calls have built."""
+        if isinstance(choice, list | tuple):
+            self.latest = add_rewards([*map(self.get, choice)])
+            return self.latest
+        entry = next((x for x in self.entries if x.is_for(choice)), None)
+        if entry is None:
+            entry = OpenReward(copy_containers(choice), as_reward(choice))
+            self.entries.append(entry)
+        entry.is_used = True
+        self.latest = entry.reward
+        return self.latest
+
+    def end_step(self, algo: object) -> None:
+        """Closes the rewards that the step has replaced, unless the algorithm still has them."""
+        new_kinds = {x.kind for x in self.entries if x.is_new}
+        if replaced := [x for x in self.entries if not x.is_used and x.kind in new_kinds]:
+            held = {*map(id, attribute_values(algo))}
+            self.remove([x for x in replaced if id(x.choice) not in held])
+        for entry in self.entries:
+            entry.is_new = False
+            entry.is_used = False
+
+    def close(self) -> None:
+        if self.latest is not None:  # after an error, a thread may still be scoring
+            self.latest.calls.abandon()
+        self.remove(self.entries)
+
+    def remove(self, entries: list[OpenReward]) -> None:
+        """Forgets some rewards, and closes the objects in them that no other reward has."""
+        self.entries = [x for x in self.entries if x not in entries]
+        shared = close_methods([self.run_reward, *(x.reward for x in self.entries)])
+        for close, name in close_methods(x.reward for x in entries).items():
+            if close not in shared:
+                with warn_on_error(f"Closing the reward {name}"):
+                    close()
+
+
+def close_methods(rewards: Iterable[WeightedReward]) -> dict[Callable[[], object], str]:
+    """The `close` of each object in some rewards, with the object's name."""
+    parts = (part for reward in rewards for part in reward.parts.values())
+    return {close: x.name for x in parts if callable(close := declared(x.reward, "close"))}
+
+
+def attribute_values(owner: object) -> Iterator[object]:
+    """The attributes of an object, and the items of those that are lists or dictionaries."""
+    for value in vars(owner).values():
+        yield value
+        if isinstance(value, list | tuple | dict):
+            yield from value.values() if isinstance(value, dict) else value

@@ -1,0 +1,106 @@
+"""The tokens of a text that an algorithm gives as the response to a prompt."""
+
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+
+from transformers import PreTrainedTokenizerBase
+
+from rlzoo.data.chat_templates import EXAMPLE, tokenize, tokenize_plain
+from rlzoo.data.messages import Message
+from rlzoo.data.targets import TargetEncoder
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import end_ids_of
+from rlzoo.types import Prompt
+from rlzoo.utils.warn_once import WarnOnce
+
+log = logging.getLogger(__name__)
+
+
+class WrittenAnswers:
+    """Applies the encoder of supervised training to prompts whose tokens are fixed.
+
+    An answer ends with a token at which the engine stops, also if the chat template has another.
+    """
+
+    def __init__(self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase) -> None:
+        self.tokenizer = tokenizer
+        self.encoder = TargetEncoder(template, tokenizer, "last", "stop_token")
+        self.encoder.warn = log.debug  # its warnings name the settings of supervised training
+        self.end_ids = end_ids_of(tokenizer)
+        self.warn_once = WarnOnce(log)
+
+    def encode(self, prompt: Prompt, text: str) -> list[int]:
+        """A text as the assistant's turn after a prompt; `encode_verbatim` if the chat template
+        cannot append it. The text of `prompt.solution` stands for its message, with thoughts."""
+        if text != prompt.solution:
+            prompt = replace(prompt, completion=None)
+        try:
+            token_ids = self.encode_turn(prompt, self.message(prompt, text))
+        except UserError as error:
+            self.warn_once(
+                "generator.from_responses takes some answers as plain text, without the chat"
+                f" template. {error}",
+                kind="plain text",
+            )
+            token_ids = None
+        return token_ids or self.encode_verbatim(prompt, text)
+
+    def message(self, prompt: Prompt, text: str) -> Message:
+        if not prompt.completion:
+            return {"role": "assistant", "content": text}
+        answers = [message for message in prompt.completion if message["role"] == "assistant"]
+        if len(answers) > 1:
+            self.warn_once(
+                f"The solution of prompt {prompt.id!r} has several turns, but a response is one."
+                " Only the last is given; algo=sft trains on all.",
+                kind="several turns",
+            )
+        return answers[-1]
+
+    def encode_turn(self, prompt: Prompt, message: Message) -> list[int] | None:
+        """The tokens of a message; None if the algorithm has chosen the tokens of the prompt.
+
+        Raises:
+            UserError: the chat template cannot append the message to the prompt.
+        """
+        encoder = self.encoder
+        chat = encoder.template.messages(prompt)
+        opening = encoder.render(prompt, chat)
+        prompt_ids = [*prompt.token_ids]
+        to_ids = tokenize_plain if encoder.is_plain else tokenize
+        if to_ids([opening], self.tokenizer) != [prompt_ids]:
+            return None
+        context, target = encoder.split(prompt, [*chat, message])
+        if context != opening:
+            raise UserError(
+                f"{encoder.name} writes prompt {prompt.id!r} differently once its answer follows."
+                " Write such answers as the policy would continue the prompt, which ends in"
+                f" {opening[-40:]!r}."
+            )
+        text = context + target
+        token_ids, _ = encoder.tokenize(text, [len(context), len(text)])
+        if token_ids[: len(prompt_ids)] == prompt_ids:
+            return token_ids[len(prompt_ids) :]
+        # A token spans prompt and answer, as Qwen's "\n\n" does in an empty thought.
+        return tokenize([target], self.tokenizer)[0]
+
+    def encode_verbatim(self, prompt: Prompt, text: str) -> list[int]:
+        """The tokens of a text that a policy has sampled, with an end token."""
+        if prompt.opens_think:
+            text = text.lstrip().removeprefix("<think>").lstrip()
+        (token_ids,) = tokenize([text], self.tokenizer)
+        has_ended = token_ids and token_ids[-1] in self.end_ids
+        return token_ids if has_ended else [*token_ids, self.end_token]
+
+    @cached_property
+    def end_token(self) -> int:
+        """Of a model's end tokens, the one with which its chat template ends an answer."""
+        chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": EXAMPLE}]
+        following = list[int]()
+        with suppress(UserError):  # the template refuses this chat
+            text = self.encoder.render(Prompt("", "", ""), chat)
+            (following,) = tokenize([text.rpartition(EXAMPLE)[2]], self.tokenizer)
+        return next((x for x in following if x in self.end_ids), int(self.tokenizer.eos_token_id))
