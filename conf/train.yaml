@@ -40,6 +40,7 @@ limits:              # the run stops after the rollout step that reaches one of 
   max_tokens: null     # generated tokens of these responses
   max_seconds: null    # wall time, summed over resumes
   max_updates: null    # optimizer steps, without skipped ones
+  max_own_responses: null  # as max_responses, without those that the algorithm adds; if it adds any, the default of max_responses applies here
 
 hydra:
   run:

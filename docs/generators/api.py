@@ -47,7 +47,7 @@ MEMBERS = {  # the methods and properties that users call or override
     "PolicyAlgorithm": "select shape_rewards compute_advantages policy_loss auxiliary_loss"
     " total_loss policy_scores score_batch add_scores stored_responses check_options build_models"
     " parameter_groups frozen_groups default_optimizer default_scheduler log save_pretrained"
-    " extend_rollouts logprobs reset_reference",
+    " extend_rollouts estimate_added logprobs reset_reference",
     "ResponseGenerator": "generate from_responses new_prompt",
     "RolloutBatch": "given_mask",
     "OPSD": "hints",

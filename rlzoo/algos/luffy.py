@@ -9,6 +9,7 @@ from rlzoo.algos.grpo import GRPO
 from rlzoo.data.solutions import is_bare_answer, with_hashes
 from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
 from rlzoo.learning.microbatching import Aggregation
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Prompt, RolloutBatch, Rollouts
@@ -87,6 +88,10 @@ class LUFFY(GRPO):
                 kind="no solutions",
             )
         return Rollouts.join([rollouts, solutions.at(is_usable)])
+
+    def estimate_added(self) -> AddedResponses:
+        """Solutions are not generated."""
+        return AddedResponses()
 
     def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
         """The most common reason why the solutions of so many prompts do not train, and the fix."""

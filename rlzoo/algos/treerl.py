@@ -7,6 +7,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.learning.advantages import group_advantages
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Rollouts
@@ -69,6 +70,10 @@ class TreeRL(PolicyAlgorithm):
         pairs = zip(chains, branches.masks, strict=True)
         branches.scores[CHAIN] = [torch.where(is_new, 0.0, i + 1.0) for i, is_new in pairs]
         return Rollouts.join([rollouts, branches])
+
+    def estimate_added(self) -> AddedResponses:
+        """A branch continues a response from its middle, on average."""
+        return AddedResponses(self.num_forks * self.num_branches, length=0.5)
 
     def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
         """Returns N x [L] advantages: each token has that of its node."""

@@ -13,6 +13,7 @@ from rlzoo.errors import UserError
 from rlzoo.learning.advantages import group_stats, whiten
 from rlzoo.learning.shaping import kl_penalties
 from rlzoo.learning.traits import Traits, kl_in_reward
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Rollouts
@@ -27,7 +28,7 @@ class VinePPO(PolicyAlgorithm):
     """VinePPO (arXiv:2410.01679): PPO with Monte Carlo values instead of a critic.
 
     A response is split into reasoning steps. The value before a step is the mean reward of new
-    continuations from there, which count towards the run's limits and do not train. The advantage
+    continuations from there, which count towards the run's costs and do not train. The advantage
     of a step is the change in value. The loss is the clipped surrogate.
 
     It departs from the authors' code in four ways: a pattern ends a step, while they have rules for
@@ -90,6 +91,12 @@ class VinePPO(PolicyAlgorithm):
         rollouts.scores[HAS_VALUE] = [x.isfinite().float() for x in values]
         rollouts.scores[VALUES] = [x.nan_to_num(0.0) for x in values]
         return rollouts
+
+    def estimate_added(self) -> AddedResponses:
+        """Assumes that every response has `max_reasoning_steps` steps."""
+        return AddedResponses(
+            self.num_continuations * self.max_reasoning_steps, length=0.5, trains=False
+        )
 
     def _find_states(
         self, rollouts: Rollouts, generator: ResponseGenerator

@@ -32,6 +32,7 @@ from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import needs_reference_model, updates_per_step
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory.fitting import explain
 from rlzoo.memory.forecast import (
@@ -82,10 +83,13 @@ class Work(NamedTuple):
     validations: int
     validated: int  # responses
     ended_by: str | None  # the first limit; None if there is none and this is one epoch
+    added: int = 0  # responses that `extend_rollouts` generates
+    added_mean: float = 0.0  # new tokens of one
 
     @property
     def tokens(self) -> float:
-        return self.mean * (self.responses + self.pilots - self.reused + self.validated)
+        whole_responses = self.responses + self.pilots - self.reused + self.validated
+        return self.mean * whole_responses + self.added_mean * self.added
 
 
 class Plan(NamedTuple):
@@ -96,6 +100,7 @@ class Plan(NamedTuple):
     passes: int = 0  # that end the run, if the size of the data is unknown
     speedups: Sequence[float] = ()  # of a rollout step with partial rollouts, at each mean length
     segment_tokens: int | None = None  # of those partial rollouts
+    added: AddedResponses | None = None  # None if the algorithm has no estimate
 
 
 def plan_run(cfg: DictConfig) -> Plan:
@@ -123,16 +128,18 @@ def plan_run(cfg: DictConfig) -> Plan:
     shares = () if is_supervised(cfg) else MEAN_LENGTHS
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated
-    work = [count_work(cfg, share * longest, validated, updates_per_step(algo)) for share in shares]
-    tokens = None if exceeding_phase(forecast) else segment_tokens_of(cfg)
+    added = algo.estimate_added()
+    updates = updates_per_step(algo)
+    work = [count_work(cfg, share * longest, validated, updates, added) for share in shares]
+    tokens = None if exceeding_phase(forecast) or algo.extends_rollouts else segment_tokens_of(cfg)
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
-        return Plan(forecast, gpu, work, [{} for _ in work], passes, segment_tokens=tokens)
+        return Plan(forecast, gpu, work, [{} for _ in work], passes, (), tokens, added)
     hours_of = partial(phase_hours, cfg, algo, forecast, model, gpu)
     hours = [hours_of(w, cfg.datamodule.partial_rollout_tokens) for w in work]
     speedups = []
     if tokens and "generation" in hours[0]:
         speedups = [step_hours(hours_of(w, None)) / step_hours(hours_of(w, tokens)) for w in work]
-    return Plan(forecast, gpu, work, hours, passes, speedups, tokens)
+    return Plan(forecast, gpu, work, hours, passes, speedups, tokens, added)
 
 
 def step_hours(hours: dict[str, float]) -> float:
@@ -171,7 +178,11 @@ def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
 
 
 def count_work(
-    cfg: DictConfig, mean: float, num_validated: int | None = None, updates: int | None = None
+    cfg: DictConfig,
+    mean: float,
+    num_validated: int | None = None,
+    updates: int | None = None,
+    added: AddedResponses | None = None,
 ) -> Work:
     """The work of a run until its first limit.
 
@@ -179,8 +190,9 @@ def count_work(
         mean: tokens of a response.
         num_validated: questions of the validation set, if they were counted.
         updates: of a rollout step; None reads the settings.
+        added: by the algorithm's `extend_rollouts`.
     """
-    costs, length = expected_length(cfg, mean, updates)
+    costs, length = expected_length(cfg, mean, updates, added)
     steps, ended_by = length or (costs.steps_per_epoch, None)
     plans = math.ceil(steps / costs.steps_per_epoch)
     times, validated = validations(cfg, steps, costs.mean_responses, num_validated)
@@ -195,6 +207,8 @@ def count_work(
         validations=times,
         validated=validated,
         ended_by=ended_by,
+        added=steps * costs.added,
+        added_mean=mean * added.length if added else 0.0,
     )
 
 
@@ -267,13 +281,15 @@ def phase_hours(
     num_engines = servers.split.num_servers if servers else ranks / engine.parallel
     generating = servers.generation_seconds if servers else partial(generation_seconds, forecast)
     if forecast.inputs.step is not None or (servers and servers.fits):
-        for name, times, responses, longest in (
-            ("generation", work.steps, work.responses - work.reused, segment),
-            ("pilots", work.plans, work.pilots, limit),
-            ("validation", work.validations, work.validated, limit),
+        for name, times, responses, mean, longest in (
+            ("generation", work.steps, work.responses - work.reused, work.mean, segment),
+            ("added responses", work.steps, work.added, work.added_mean, limit),
+            ("pilots", work.plans, work.pilots, work.mean, limit),
+            ("validation", work.validations, work.validated, work.mean, limit),
         ):
+            prefix = work.mean - mean
             per_engine = responses / max(1, times) / num_engines
-            at_once = GenerationWork(per_engine, prompt, work.mean, longest)
+            at_once = GenerationWork(per_engine, prompt + prefix, mean, longest)
             seconds[name] = responses and times * generating(at_once, gpu)
         if segment < limit:
             tokens = work.responses * reread_tokens(prompt, work.mean, segment)
@@ -301,6 +317,8 @@ def trainer_flops(
     responses = work.responses
     if isinstance(algo, IterativeDPO):  # a pair for each prompt
         responses = responses * 2 // cfg.datamodule.responses_per_prompt
+    elif (added := algo.estimate_added()) and added.trains:
+        responses += work.added
     models = 2 if setting.critic else 1
     has_teacher = needs_reference_model(algo) or isinstance(algo, OPSD)
     scored_updates = 1 - algo.logprob_passes.unscored_updates(first=False) / updates_per_step(algo)
@@ -358,12 +376,26 @@ def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
     if getattr(target_of(cfg.sampler), "replaces", False):
         rounds = cfg.sampler.max_rounds
         yield f"The sampler may generate up to {rounds} times as many responses in a step."
+    yield from added_notes(plan.added)
     if phase is None:
         yield hours_note(plan)
         if plan.segment_tokens:
             yield plan_note(cfg, plan.segment_tokens, plan.speedups)
         if max_staleness := cfg.datamodule.max_staleness:
             yield f"trial=true measures the waiting that max_staleness={max_staleness} saves."
+
+
+def added_notes(added: AddedResponses | None) -> Iterator[str]:
+    if added is None:
+        yield (
+            "The figures leave out the responses that the algorithm adds in extend_rollouts;"
+            " trial=true measures them."
+        )
+    elif added.number:
+        yield (
+            f"The algorithm adds up to {added.number:g} responses to each of a step, and the"
+            " figures assume that many; trial=true measures them."
+        )
 
 
 def memory_notes(forecast: Forecast) -> Iterator[str]:
@@ -418,6 +450,8 @@ def work_rows(plan: Plan) -> Iterator[list[str]]:
         return
     for name, field in ROWS.items():
         yield [name, *(f"{getattr(work, field):,.0f}" for work in plan.work)]
+    if plan.work[0].added:
+        yield ["added responses, at most", *(f"{work.added:,}" for work in plan.work)]
     tokens = [work.tokens for work in plan.work]
     yield ["tokens generated", *(f"{round(x, 2 - int(math.log10(x))):,.0f}" for x in tokens)]
     for name in plan.hours[0]:

@@ -33,10 +33,11 @@ from rlzoo.cli.staleness_trial import (
     staleness_note,
 )
 from rlzoo.config.assembly.memory import fit_memory
+from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import resolve_data
-from rlzoo.config.assembly.sizes import count_prompts
+from rlzoo.config.assembly.sizes import count_prompts, limit_own_responses
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.placeholders import is_supervised
+from rlzoo.config.placeholders import has_automatic_limit, is_supervised
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.prompt_log import MANY_IMAGE_TOKENS, num_image_tokens
 from rlzoo.data.rollout_files import readable
@@ -46,6 +47,8 @@ from rlzoo.errors import UserError
 from rlzoo.learning.advantages import group_stats
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.early_ends import main_fact
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.progress import format_count
 from rlzoo.loop.launch.training import train
 from rlzoo.loop.rollout import RolloutLoop
@@ -87,12 +90,13 @@ class Signal(NamedTuple):
     image_tokens: float = 0.0  # of a mean prompt whose images may be larger than `SMALL_IMAGE`
 
     @classmethod
-    def of(cls, rollouts: Rollouts) -> "Signal":
-        stats = group_stats(rollouts.rewards, rollouts.group_ids)
+    def of(cls, step: Rollouts) -> "Signal":
+        """Describes the policy's own responses. Added ones count only where they teach."""
+        rollouts = step.without_added()
         return cls(
             responses=len(rollouts),
             prompts=len(rollouts.prompts),
-            teaching=len(rollouts.group_ids[~stats.degenerate].unique()),
+            teaching=count_teaching(rollouts.prompts, step),
             correct=accept_rate(rollouts).get("accept_rate"),
             ended=1 - float(rollouts.truncated.double().mean()),
             tokens=float(rollouts.lengths.double().mean()),
@@ -111,6 +115,26 @@ class Signal(NamedTuple):
         return (self.correct or 0) > 0.5
 
 
+def count_teaching(prompts: list[Prompt], step: Rollouts) -> int:
+    """The prompts whose group has different rewards in a step, or that of a prompt `PARENT/NAME`
+    that the algorithm has made of them."""
+    if not len(step):
+        return 0
+    stats = group_stats(step.rewards, step.group_ids)
+    mixed = {step.prompts[group].id for group in step.group_ids[~stats.degenerate].tolist()}
+    derived = mixed - {prompt.id for prompt in prompts}
+    return sum(x.id in mixed or any(i.startswith(f"{x.id}/") for i in derived) for x in prompts)
+
+
+def measure_added(ledger: Ledger) -> AddedResponses:
+    """What `extend_rollouts` has generated so far, whether it has returned it or not."""
+    counts = ledger.counts
+    if not counts["responses/added"]:
+        return AddedResponses()
+    number = counts["responses/added"] / counts["responses/train"]
+    return AddedResponses(number, counts["tokens/added"] / counts["tokens/train"] / number)
+
+
 def large_image_tokens(prompt: Prompt) -> int:
     """The tokens of a prompt's images, unless the run scales them down already."""
     limit = prompt.images.max_pixels if prompt.images else None
@@ -126,6 +150,7 @@ class Trial(Callback):
         truncates_early: whether responses end at `MAX_TOKENS`, before the run's length limit.
 
     Attributes:
+        added: by the algorithm, in the mean of all steps.
         episode_seconds: of each step, what each episode spent in its tools or its agent.
         gain: of partial rollouts.
         outlook: for `max_staleness`; None if the run cannot have it.
@@ -144,6 +169,7 @@ class Trial(Callback):
         self.is_whole = is_whole
         self.truncates_early = truncates_early
         self.episode_seconds: list[list[float]] = []
+        self.added = AddedResponses()
         self.gain: Gain | None = None
         self.outlook: Outlook | None = None
         self.incentive_watch: IncentiveWatch | None = None
@@ -160,6 +186,7 @@ class Trial(Callback):
         if self.signals:  # later steps only measure the time, and a hundred may fit into it
             run.bars.enabled = False
         self.updates_per_step = updates_per_step(algo)
+        self.added = measure_added(run.ledger)
         spent = run.ledger.spent()
         self.seconds = {name: s - self.before.get(name, 0.0) for name, s in spent.items()}
         if self.incentive_watch is None:
@@ -167,19 +194,20 @@ class Trial(Callback):
             self.incentive_watch = IncentiveWatch(parts, data.tokenizer.decode, step_share=1.0)
         self.incentive_watch.add(rollouts)
         self.episode_seconds.append([x.seconds for x in rollouts.episodes if x is not None])
-        if run.ended_by and self.segment_tokens:
+        if run.ended_by and self.segment_tokens and not algo.extends_rollouts:
             self.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
         if self.signals:  # a later step, without what only the first one has to start
             self.before = spent
             return
         self.signals[YOURS] = signal = Signal.of(rollouts)
-        self.example = example(rollouts, data.tokenizer)
-        is_fixed = any(prompt.turns for prompt in rollouts.prompts) or data.environment
+        own = rollouts.without_added()
+        self.example = example(own, data.tokenizer)
+        is_fixed = any(prompt.turns for prompt in own.prompts) or data.environment
         is_fixed = is_fixed or has_several_templates(data.source.template)
         is_costly = algo.device.type == "cpu" and signal.tokens > SHORT
         is_good = signal.teaches >= LITTLE and not is_costly
         if not (is_good or signal.correct is None or is_fixed):
-            self.try_templates(run, algo, rollouts, data)
+            self.try_templates(run, algo, own, data)
         self.before = run.ledger.spent()
 
     def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
@@ -253,8 +281,13 @@ def try_run(cfg: DictConfig) -> None:
     segment_tokens = segment_tokens_of(whole, sampler)
     trial = Trial(segment_tokens, is_whole and not truncates_early, truncates_early)
     staleness = StalenessCheck(whole, sampler)
-    callbacks = [trial, staleness]
-    train(step, callbacks, check_algorithm=lambda algo: fit_memory(whole, size=size, algo=algo))
+
+    def resolve_whole(algo: Algorithm) -> None:
+        fit_memory(whole, size=size, algo=algo)
+        if has_automatic_limit(cfg) and algo.extends_rollouts:
+            limit_own_responses(whole)
+
+    train(step, [trial, staleness], check_algorithm=resolve_whole)
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # so that the next trial may replace this one
@@ -329,7 +362,9 @@ def report(cfg: DictConfig, trial: Trial) -> Iterator[str]:
         f"A policy learns from prompts whose responses have different rewards: {signal.teaching}"
         f" of {signal.prompts} here."
     )
-    steps = count_work(cfg, signal.tokens, updates=trial.updates_per_step).steps
+    if number := trial.added.number:
+        yield f"For each of these responses, the algorithm generates {number:.3g} more."
+    steps = count_work(cfg, signal.tokens, None, trial.updates_per_step, trial.added).steps
     length = format_count(steps, "rollout step")
     yield f"The run has {length} and takes {duration(hours)} on this machine."
     if trial.truncates_early and signal.ended < 1:
@@ -358,7 +393,7 @@ def rows(signals: Mapping[str, Signal]) -> Iterator[list[str]]:
 
 def run_work(cfg: DictConfig, trial: Trial) -> Work:
     mean = trial.signals[YOURS].tokens
-    return count_work(cfg, mean, count_prompts(cfg).validated, trial.updates_per_step)
+    return count_work(cfg, mean, count_prompts(cfg).validated, trial.updates_per_step, trial.added)
 
 
 def run_hours(cfg: DictConfig, trial: Trial) -> float:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.errors import UserError
-from rlzoo.logs.limits import Limits, StepCosts, run_length, step_costs
+from rlzoo.logs.limits import AddedResponses, Limits, StepCosts, run_length, step_costs
 from rlzoo.models.defaults import declared_defaults, default_lr, model_defaults
 from rlzoo.utils.cluster import job_name, run_name
 from rlzoo.utils.values import LearningRate
@@ -74,7 +74,7 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     seconds = OmegaConf.select(_root_, "limits.max_seconds")
     if isinstance(seconds, int | float):
         most = min(most, max(8, int(most * seconds / 3600)))
-    max_responses = number("limits.max_responses")
+    max_responses = number("limits.max_own_responses") or number("limits.max_responses")
     max_updates = number("limits.max_updates")
     per_step = (number("algo.updates") or 1) * (number("algo.passes") or 1)
     length = run_length(Limits(max_updates=max_updates), StepCosts(step, per_step))
@@ -90,7 +90,7 @@ def is_supervised(cfg: DictConfig) -> bool:
 
 
 def expected_length(
-    cfg: DictConfig, tokens: float, updates: int | None = None
+    cfg: DictConfig, tokens: float, updates: int | None = None, added: AddedResponses | None = None
 ) -> tuple[StepCosts, tuple[int, str] | None]:
     """The costs of a run that generates responses, and its `run_length`.
 
@@ -98,11 +98,12 @@ def expected_length(
         tokens: of a mean response.
         updates: the algorithm's `updates_per_step`; None reads the settings, which lack the
             defaults of a user's class.
+        added: by the algorithm's `extend_rollouts`.
     """
     data = cfg.datamodule
     updates = updates or cfg.algo.updates * cfg.algo.passes
     costs = step_costs(cfg.get("sampler"), data, updates, data.prompts_per_epoch)
-    costs = costs._replace(tokens=tokens)
+    costs = costs._replace(tokens=tokens).with_added(added or AddedResponses())
     return costs, run_length(Limits(**cfg.limits), costs, cfg.trainer.get("max_epochs"))
 
 
@@ -132,6 +133,11 @@ def automatic_sizes(cfg: DictConfig) -> list[str]:
 def written_passes(node: DictConfig | None) -> str | None:
     """N, if `limits` or `sizes` has `max_responses: ${passes:N}`."""
     return placeholder_arguments(node, "passes").get("max_responses")
+
+
+def has_automatic_limit(cfg: DictConfig) -> bool:
+    """Whether `limits.max_responses` is the model's default, or a number of passes."""
+    return "max_responses" in default_sizes(cfg.limits) or written_passes(cfg.limits) is not None
 
 
 def automatic_passes(cfg: DictConfig) -> int:

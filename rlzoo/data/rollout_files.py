@@ -224,8 +224,8 @@ def verdict_names(rollouts: Rollouts) -> list[str | None]:
 
 
 def readable(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, list[Any]]:
-    """The first few rollouts as columns for people."""
-    indices = range(min(NUM_READABLE, len(rollouts)))
+    """The first few responses of the policy as columns for people."""
+    indices = (~rollouts.is_given).nonzero()[:NUM_READABLE, 0].tolist()
     prompts = [rollouts.prompts[int(rollouts.group_ids[i])] for i in indices]
     advantages = rollouts.advantages
     verdicts = verdict_names(rollouts)

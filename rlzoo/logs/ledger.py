@@ -147,6 +147,11 @@ class Ledger:
         return sum(self.counts[f"responses/{stream}"] for stream in PAID)
 
     @property
+    def own_responses(self) -> int:
+        """`responses` without those of `extend_rollouts`."""
+        return self.responses - self.counts["responses/added"]
+
+    @property
     def tokens(self) -> int:
         return sum(self.counts[f"tokens/{stream}"] for stream in PAID)
 
@@ -172,7 +177,8 @@ class Ledger:
     def totals(self, steps: int) -> Spent:
         """What counts towards the limits, after so many rollout steps."""
         pilots = self.counts["responses/pilot"]
-        return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds)
+        added = self.counts["responses/added"]
+        return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds, added)
 
     def time_share(self, phase: str) -> float:
         """Share of the time so far that went into a phase, or all phases of a stream ("pilot")."""

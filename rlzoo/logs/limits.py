@@ -22,6 +22,15 @@ class Limits:
     max_tokens: AtLeast1 | None = None  # generated tokens of these responses
     max_seconds: Positive | None = None  # wall time, summed over resumes
     max_updates: AtLeast1 | None = None  # optimizer steps
+    max_own_responses: AtLeast1 | None = None  # as `max_responses`, without those that are added
+
+
+class AddedResponses(NamedTuple):
+    """What an algorithm's `extend_rollouts` generates for each response of a rollout step."""
+
+    number: float = 0.0
+    length: float = 1.0  # the new tokens of one, as a share of those of a whole response
+    trains: bool = True
 
 
 class StepCosts(NamedTuple):
@@ -33,11 +42,18 @@ class StepCosts(NamedTuple):
     steps_per_epoch: int = 1
     tokens: float = 0  # of a mean response; 0 if unknown
     reused: int = 0  # of the pilots, which are among the responses of the epoch's steps
+    added: int = 0  # responses that `extend_rollouts` generates beside `responses`
 
     @property
     def mean_responses(self) -> float:
-        """Generated responses of a rollout step, with its share of the pilots."""
+        """The own responses of a rollout step, with its share of the pilots."""
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
+
+    def with_added(self, added: AddedResponses) -> "StepCosts":
+        """The costs with added responses, which count towards the mean length too."""
+        number = round(added.number * self.responses)
+        share = number / (self.mean_responses + number)
+        return self._replace(added=number, tokens=self.tokens * (1 - share * (1 - added.length)))
 
 
 class Spent(NamedTuple):
@@ -49,6 +65,7 @@ class Spent(NamedTuple):
     tokens: int = 0
     updates: int = 0
     seconds: float = 0.0
+    added: int = 0  # of the responses
 
 
 def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
@@ -88,9 +105,12 @@ def run_length(
 
     def responses(steps: int) -> int:
         epochs = math.ceil(steps / costs.steps_per_epoch) - epochs_begun
-        in_steps = (steps - done.steps) * costs.responses
+        in_steps = (steps - done.steps) * (costs.responses + costs.added)
         reused = (steps - done.steps) * costs.reused // costs.steps_per_epoch
         return done.responses + in_steps + epochs * costs.pilots - reused
+
+    def own_responses(steps: int) -> int:
+        return responses(steps) - done.added - (steps - done.steps) * costs.added
 
     def tokens(steps: int) -> float:
         return done.tokens + costs.tokens * (responses(steps) - done.responses)
@@ -102,6 +122,7 @@ def run_length(
         "limits.max_responses": (limits.max_responses, responses),
         "limits.max_tokens": (limits.max_tokens, tokens),
         "limits.max_updates": (limits.max_updates, updates),
+        "limits.max_own_responses": (limits.max_own_responses, own_responses),
         "trainer.max_epochs": (max_epochs, lambda steps: steps // costs.steps_per_epoch),
     }
     ends = [

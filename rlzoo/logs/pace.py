@@ -55,6 +55,7 @@ class Pace:
             return  # budgets divide a fixed sum unevenly over the steps until the next pilots
         self.measured_until = now
         self.costs = self.costs._replace(
-            responses=round((spent.responses - spent.pilots) / spent.steps),
+            responses=round((spent.responses - spent.pilots - spent.added) / spent.steps),
+            added=round(spent.added / spent.steps),
             updates=round(spent.updates / spent.steps) or self.costs.updates,
         )

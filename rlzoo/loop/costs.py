@@ -29,8 +29,10 @@ def describe_costs(
     extra_pilots = costs.pilots - costs.reused
     length = run_length(limits, costs)
     notes = []
-    if is_extended:
+    if is_extended and (limits.max_responses or limits.max_tokens):
         notes.append("The algorithm may generate more, which counts towards the limits too.")
+    elif is_extended:
+        notes.append("The algorithm may generate more in each step; trial=true measures how much.")
     if validation:
         interval = validation.interval(data, extra_pilots)
         is_reached = interval > 0 and (length is None or interval < length[0])

@@ -139,6 +139,7 @@ def is_within_limits(loop: Loop) -> bool:
     longest = max(loop.data.params.max_response_tokens, run.generator.mean_length())
     expected = (
         (run.limits.max_responses, ledger.responses + responses),
+        (run.limits.max_own_responses, ledger.own_responses + responses),
         (run.limits.max_tokens, ledger.tokens + responses * longest),
         (run.limits.max_updates, ledger.updates + loop.data.steps_ahead * loop.updates_per_step),
     )

@@ -67,7 +67,7 @@ class ResponseGenerator:
         max_tokens: int | None = None,
         reward: Any = None,
     ) -> Rollouts:
-        """Generates and scores responses. They count towards the run's limits, trained or not.
+        """Generates and scores responses. They count towards `max_responses`, trained or not.
 
         Args:
             prompts: P prompts, or none. A prompt that repeats gets other seeds.

@@ -42,6 +42,7 @@ from rlzoo.learning.optimization import WeightedMeans
 from rlzoo.learning.selection import Selection
 from rlzoo.learning.shaping import kl_penalties, limited_lengths, plus_minus_one
 from rlzoo.learning.traits import kl_in_reward, needs_reference_model
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.loggers import AVG
 from rlzoo.models.fast_paths import choose_fast_paths
 from rlzoo.models.logprobs import response_scores
@@ -300,6 +301,11 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
     def extends_rollouts(self) -> bool:
         """Whether the class overrides `extend_rollouts`."""
         return type(self).extend_rollouts is not PolicyAlgorithm.extend_rollouts
+
+    def estimate_added(self) -> AddedResponses | None:
+        """Returns, for `plan=`, the most that `extend_rollouts` generates for each response of a
+        step, as `rlzoo.logs.limits.AddedResponses`; None if that is not known."""
+        return None if self.extends_rollouts else AddedResponses()
 
     def stored_responses(self, rollouts: Rollouts) -> Sequence[StoredResponse]:
         """Returns earlier responses to train on again (experience replay). The default is none.

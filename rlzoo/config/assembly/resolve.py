@@ -20,8 +20,14 @@ from rlzoo.config.assembly.parts import build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import make_config
-from rlzoo.config.assembly.sizes import find_data_size, resolve_num_validated, resolve_sizes
+from rlzoo.config.assembly.sizes import (
+    find_data_size,
+    limit_own_responses,
+    resolve_num_validated,
+    resolve_sizes,
+)
 from rlzoo.config.assembly.templates import choose_template
+from rlzoo.config.placeholders import has_automatic_limit
 from rlzoo.config.settings import Settings, freeze
 from rlzoo.data.sizes import DataSize
 from rlzoo.memory.forecast import Forecast
@@ -61,6 +67,7 @@ def resolve(
     if assumptions is None and (split := configured_split(cfg.get("engine"))):
         hardware = given.hardware or configured_hardware(cfg)
         split.check(hardware.devices if hardware.on_gpu else 0, hardware.num_nodes)
+    is_limit_automatic = has_automatic_limit(cfg)
     model, size = resolve_data(cfg, given, resumed, assumptions)
     algo = given.algo
     policy = None
@@ -68,6 +75,8 @@ def resolve(
         policy = build_policy_factory(cfg)
         pad_token_id = build_tokenizer(cfg, given).pad_token_id if assumptions is None else None
         algo = build_algorithm(cfg, policy, pad_token_id)
+    if is_limit_automatic and algo.extends_rollouts:
+        limit_own_responses(cfg, resumed)
     if assumptions is None:
         forecast = fit_memory(cfg, given, size, algo, resumed)
     else:

@@ -116,7 +116,10 @@ def resolve_sizes(
         is_default = written_passes(cfg.limits) is None
         limit = None
         if resumed and is_default:
-            limit = (resumed.get("limits") or {}).get("max_responses")
+            limits = resumed.get("limits") or {}
+            limit = limits.get("max_responses")
+            if own_limit := limits.get("max_own_responses"):
+                cfg.limits.max_own_responses = own_limit
         elif size is not None:
             limit = passes * size.prompts * cfg.datamodule.responses_per_prompt
             changed["limits.max_responses"] = limit
@@ -125,6 +128,26 @@ def resolve_sizes(
     if changed and is_first():
         texts = (f"{name}={value}" for name, value in changed.items())
         log.info(f"Set to fit the data and the model: {', '.join(texts)}.")
+
+
+def limit_own_responses(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
+    """Turns an automatic `limits.max_responses` into `limits.max_own_responses`, so that an
+    algorithm with `extend_rollouts` makes as many rollout steps as one without.
+
+    Args:
+        resumed: the configuration in the checkpoint. A run that has had this limit keeps it.
+    """
+    limit = cfg.limits.max_responses
+    before = (resumed or {}).get("limits") or {}
+    if limit is None or limit == before.get("max_responses"):
+        return
+    own_limit = cfg.limits.get("max_own_responses") or limit
+    cfg.limits = {**cfg.limits, "max_responses": None, "max_own_responses": own_limit}
+    if is_first():
+        log.info(
+            f"The algorithm adds responses, so limits.max_own_responses={own_limit} takes the place"
+            " of limits.max_responses."
+        )
 
 
 def find_sampler(cfg: Settings, given: Given) -> object:
