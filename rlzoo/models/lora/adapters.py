@@ -160,14 +160,37 @@ def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | No
         )
 
 
+class GradientPass:
+    """Knows whether a policy is in a pass with gradient. Its layers cannot tell: reentrant
+    checkpointing runs them without gradient first, and again with it in the backward pass."""
+
+    def __init__(self, policy: PreTrainedModel) -> None:
+        self.is_running = False
+        for module in policy.modules():
+            if isinstance(module, PreTrainedModel):  # a pass may begin at the backbone
+                module.register_forward_pre_hook(self.begin)
+                module.register_forward_hook(self.end, always_call=True)
+
+    def begin(self, *_: object) -> None:
+        self.is_running = torch.is_grad_enabled()
+
+    def end(self, *_: object) -> None:
+        self.is_running = False
+
+
 class TrainingDropout(nn.Dropout):
     """Dropout that is only active in passes with gradient.
 
     Scoring passes must compute the policy that generated the rollouts.
     """
 
+    def __init__(self, p: float, gradient_pass: GradientPass) -> None:
+        super().__init__(p)
+        self.gradient_pass = gradient_pass
+
     def forward(self, x: Tensor) -> Tensor:
-        return super().forward(x) if torch.is_grad_enabled() else x
+        is_active = torch.is_grad_enabled() or self.gradient_pass.is_running
+        return super().forward(x) if is_active else x
 
 
 def add_lora(policy: PreTrainedModel, lora: object) -> None:
@@ -234,8 +257,10 @@ def prepare_adapters(policy: PreTrainedModel, settings: dict[str, Any]) -> None:
         layer.lora_B.float().requires_grad_(True)
         if not is_expert_adapter(layer):
             layer.forward = partial(adapted_forward, layer, ADAPTER)
-        if settings["dropout"] > 0:
-            layer.lora_dropout[ADAPTER] = TrainingDropout(settings["dropout"])
+    if settings["dropout"] > 0:
+        gradient_pass = GradientPass(policy)
+        for layer in lora_layers(policy):
+            layer.lora_dropout[ADAPTER] = TrainingDropout(settings["dropout"], gradient_pass)
     vars(policy)["lora"] = settings
     vars(policy)["save_pretrained"] = partial(save_merged, policy)
 

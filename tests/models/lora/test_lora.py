@@ -1,5 +1,6 @@
 """LoRA: only adapters train, everyone else sees an ordinary model with the weights they make."""
 
+import copy
 import functools
 import importlib
 import itertools
@@ -192,6 +193,28 @@ def test_dropout_acts_on_passes_with_gradient_alone(folder):
     with torch.no_grad():
         assert torch.equal(policy(tokens).logits, policy(tokens).logits)
     assert not torch.equal(policy(tokens).logits, policy(tokens).logits)
+
+
+@pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # when it scores
+@pytest.mark.parametrize("entry", ["policy", "backbone", "copy"])
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_recomputed_pass_has_the_dropout_of_the_first(folder, reentrant, entry):
+    policy = stirred(factory(folder, lora={"r": 4, "dropout": 0.5})()).train()
+    policy = copy.deepcopy(policy) if entry == "copy" else policy
+    model = policy.base_model if entry == "backbone" else policy
+    tokens = torch.tensor([[3, 4, 5, 6]])
+
+    def gradients():
+        torch.manual_seed(0)
+        policy.zero_grad()
+        model(tokens, use_cache=False)[0].sin().sum().backward()
+        return [weight.grad for weight in policy.parameters() if weight.requires_grad]
+
+    expected = gradients()
+    policy.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    torch.testing.assert_close(gradients(), expected)
+    with torch.no_grad():
+        assert torch.equal(model(tokens)[0], model(tokens)[0])
 
 
 def test_adapters_are_made_without_initializing_all_gpus(folder, monkeypatch):
