@@ -1,7 +1,11 @@
 """The state of a run before a rollout step, from which it repeats the step after an error."""
 
 from collections import Counter
+from collections.abc import Collection
 from copy import copy, deepcopy
+from itertools import chain
+from numbers import Number
+from typing import Any
 
 from rlzoo.callbacks.state import Run
 from rlzoo.logs.ledger import PAID
@@ -19,7 +23,7 @@ class StepStart:
     """
 
     def __init__(self, run: Run, data: RolloutDataModule) -> None:
-        self.data_state = deepcopy(data.state_dict())
+        self.data_state = copy_state(data.state_dict())
         self.generator_state = run.generator.state_dict()
         self.counts = run.ledger.counts.copy()
         self.steps = [step.copy() for step in run.queue.steps]
@@ -39,6 +43,32 @@ class StepStart:
         run.queue.steps = self.steps
         run.pilots = self.pilots
         run.partial = self.partial
+
+
+def copy_state(state: dict[str, Any]) -> dict[str, Any]:
+    """`deepcopy` that is quick for a sampler's tables, which have an entry for every prompt."""
+    copies: dict[int, Any] = {}  # by the id of the original, as `deepcopy` looks them up
+    visited = set()
+    pending: list[Any] = [state]  # dicts and lists
+    while pending:
+        table = pending.pop()
+        if id(table) in visited:
+            continue
+        visited.add(id(table))
+        values = table.values() if isinstance(table, dict) else table
+        if are_immutable(values):
+            copies[id(table)] = table.copy()
+        elif isinstance(table, dict):
+            pending.extend(value for value in values if type(value) in (dict, list))
+    return deepcopy(state, copies)
+
+
+def are_immutable(values: Collection[Any]) -> bool:
+    """Whether all are numbers, texts or None, or all are tuples of such values."""
+    types = set(map(type, values))
+    if types == {tuple}:
+        types = set(map(type, chain.from_iterable(values)))
+    return all(issubclass(kind, (Number, str, type(None))) for kind in types)
 
 
 def generated_tokens(counts: Counter[str]) -> int:
