@@ -24,6 +24,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.machine import available_cores
 from rlzoo.rewards.concurrency import POLL_SECONDS, raise_if_abandoned
 from rlzoo.rewards.worker import MAX_SLOWDOWN, NO_LIMITS
+from rlzoo.utils.signals import stop_signals_blocked
 
 Task = tuple[Any, ...]  # arguments of the grader's function `grade`
 _BATCH = 16  # tasks in a message, which costs about as much as the shortest task
@@ -104,7 +105,7 @@ class WorkerServer:
         # With -P and -m, neither the working directory nor rewards/ is on sys.path, whose math.py
         # would hide Python's own, and the main program is not imported again.
         command = [sys.executable, "-P", "-m", "rlzoo.rewards.worker"]
-        with remote:
+        with remote, stop_signals_blocked():  # a killed worker would lose its task
             self._process = subprocess.Popen(
                 [*command, str(remote.fileno()), str(memory_mb), grader],
                 pass_fds=[remote.fileno()],

@@ -15,7 +15,7 @@ import psutil
 
 from rlzoo.engines.auto import missing_build_tools
 from rlzoo.engines.base import ServerError
-from rlzoo.engines.servers import supervisor
+from rlzoo.engines.servers import supervisor, vllm_main
 from rlzoo.engines.servers.command import LOCALHOST, ServerSettings, inherited_variables
 from rlzoo.engines.servers.http import Replicas
 from rlzoo.engines.vllm.base import VLLMBase
@@ -51,7 +51,7 @@ class LocalServer:
         with self.log_file.open("ab") as log:
             self.log_start = log.tell()
             self.process = subprocess.Popen(
-                [*script, *command],
+                [*script, *vllm_main.keep_signal_mask(command)],
                 env=variables,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -139,7 +139,7 @@ def stop_servers(servers: Sequence[LocalServer], owner: int) -> None:
     if os.getpid() != owner:  # a fork of the owner ends
         return
     for server in servers:
-        server.process.terminate()
+        server.process.send_signal(supervisor.STOP_REQUEST)
     for server in servers:
         has_cleaned_up = server.process.wait() >= 0
         if not has_cleaned_up and not psutil.pid_exists(server.process.pid):  # ids are used again

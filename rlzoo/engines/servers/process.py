@@ -37,6 +37,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.policy import without_lora
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.signals import STOP_SIGNALS
 from rlzoo.utils.values import AtLeast1, Precision, Threads
 
 CHECKSUM = "checksum"  # a message that asks for the checksum of the weights
@@ -211,7 +212,7 @@ def run_engine(
         interruption: in shared memory; see `FollowUps.is_interrupted`.
         weights: in shared memory, in the order of `engine.weights`.
     """
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
+    for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)  # the trainer handles them
     if num_threads is not None:
         torch.set_num_threads(num_threads)

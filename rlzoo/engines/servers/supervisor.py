@@ -20,6 +20,9 @@ from pathlib import Path
 
 import psutil
 
+# These may reach all processes of a job, and the run needs its servers to finish the step.
+JOB_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+STOP_REQUEST = signal.SIGALRM  # the owner sends it to end the server
 POLL_SECONDS = 0.1
 TRACKER_SECONDS = 5.0  # in which Python's resource tracker removes what its processes have left
 KILL_SECONDS = 60.0  # in which a killed process gives back its GPU
@@ -30,10 +33,9 @@ SHARED_MEMORY = re.compile(r" (/dev/shm/(?:psm_|nccl-|[^/\n]*cpushm)[^/\n]*)$", 
 def supervise(owner: int, pattern: str, command: list[str]) -> int:
     """Returns the server's exit code as a shell reports it."""
     stop_requests = []
-    signal.signal(signal.SIGTERM, lambda number, _: stop_requests.append(number))
-    # SLURM warns all processes of a job, and the run needs its servers to finish the step.
-    for warning in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
-        signal.signal(warning, signal.SIG_IGN)
+    signal.signal(STOP_REQUEST, lambda number, _: stop_requests.append(number))
+    # The server inherits the mask. It would replace SIG_IGN by its own handlers.
+    signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     with tempfile.TemporaryDirectory(prefix="") as sockets:  # whose paths have at most 107 bytes
         server = subprocess.Popen(command, env={"VLLM_RPC_BASE_PATH": sockets, **os.environ})
         while server.poll() is None and os.getppid() == owner and not stop_requests:

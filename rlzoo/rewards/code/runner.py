@@ -36,6 +36,7 @@ from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE
 from rlzoo.rewards.code.scripts import run_script
 from rlzoo.rewards.worker import MAX_SLOWDOWN
+from rlzoo.utils.signals import STOP_SIGNALS
 
 ERROR_CHARS = 200
 PASSED = "passed"  # the result of a test script that finds no fault
@@ -186,6 +187,7 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
     status = 1
     try:
         os.setsid()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # `Process.terminate` needs one
         for number, file in enumerate(files):  # files have higher numbers
             os.dup2(file, number)
         os.closerange(len(files), isolation.MAX_FILES * 64)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.runner import ERROR_CHARS, UNRUNNABLE, Outcome
 from rlzoo.rewards.worker import MAX_SLOWDOWN
+from rlzoo.utils.signals import STOP_SIGNALS, take_stop_signals
 
 # Libraries start a thread for each core when they are imported, more than a program may have.
 THREADS = ("OPENBLAS", "OMP", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON")
@@ -148,7 +149,16 @@ def time_error(number: int, seconds: float, total_seconds: float, limits: Limits
 
 
 def run(program: str, test: Test, limits: Limits) -> Outcome:
-    """Runs a program in the sandbox of this worker."""
+    """Runs a program in the sandbox of this worker; once more if a signal to all processes of the
+    job may have ended it or one of its children."""
+    outcome = run_once(program, test, limits)
+    is_killed = any(outcome.error == number.name for number in STOP_SIGNALS)
+    if take_stop_signals() or is_killed:  # the program may get the signal before this worker
+        return run_once(program, test, limits)
+    return outcome
+
+
+def run_once(program: str, test: Test, limits: Limits) -> Outcome:
     if not sandboxes:
         sandboxes.append(Sandbox(limits))
     outcome = sandboxes[0].run(program, test)

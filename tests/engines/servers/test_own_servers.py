@@ -27,6 +27,7 @@ from rlzoo.utils.server_split import ServerSplit
 from rlzoo_bench.helpers import _mock_server
 from tests.engines.servers.running_servers import make, requests
 from tests.helpers import warm
+from tests.helpers.signals import signal_tree
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import by_parity
 
@@ -195,7 +196,7 @@ def test_no_process_or_shared_memory_is_left(victim, tmp_path):
         leader, pid, memory = owner.stdout.readline().split()
         assert Path("/dev/shm", memory).exists()
         pids = {"owner": owner.pid, "supervisor": int(leader), "server": int(pid)}
-        os.kill(pids[victim], signal.SIGTERM if victim == "supervisor" else signal.SIGKILL)
+        os.kill(pids[victim], supervisor.STOP_REQUEST if victim == "supervisor" else signal.SIGKILL)
         owner.communicate(timeout=60)  # each of the processes holds the pipe
     assert not Path("/dev/shm", memory).exists()
     assert weights.exists() == (victim != "owner")  # other servers may still read them
@@ -246,11 +247,24 @@ def test_serve_refuses_a_taken_port_and_an_open_host(tmp_path, monkeypatch):
         serve.serve(engine, "0.0.0.0", 0)
 
 
+class SignalsServers(lightning.Callback):
+    """Sends SIGTERM to all processes of the servers, and two steps later to the run."""
+
+    def on_boundary(self, run, algo):
+        if run.progress.step == 1:
+            signal_tree(run.engine.local.servers[0].process.pid, signal.SIGTERM)
+        if run.progress.step == 3:
+            signal.raise_signal(signal.SIGTERM)
+
+
 @pytest.mark.slow
 @pytest.mark.vllm
-def test_run_trains_with_a_real_server(tmp_path):
+def test_real_server_trains_and_outlives_sigterm(tmp_path):
     servers = ("engine=vllm_server", "engine.servers=1", "max_staleness=2")
-    warm.passed(tmp_path, *servers, "sampler=gvm", "max_responses=160")
+    callback = f"+callbacks.own._target_={__name__}.SignalsServers"
+    outcome = warm.run(tmp_path, *servers, callback, "sampler=gvm", "max_responses=320")
+    assert outcome.code == 143 and "stops early" not in outcome.output, outcome.output
+    assert (tmp_path / "checkpoints" / "step_000003.ckpt").exists()
     assert rlzoo.load(tmp_path).metrics["logprob_gap/mean"].dropna().iloc[0] < 0.05
     assert "Application startup complete" in (tmp_path / "vllm.server0.log").read_text()
     assert not supervisors()
