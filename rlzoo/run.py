@@ -156,7 +156,8 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
             raise Preempted(Signals(min(received)).name)  # in the last step: nothing is to follow
     except Preempted as signal_:
         if is_first():
-            print(f"rlzoo: {signal_}: saved. {go_on(cfg)}", file=sys.stderr)
+            state = "saved." if last_checkpoint(cfg).exists() else "no checkpoint is saved."
+            print(f"rlzoo: {signal_}: {state} {go_on(cfg)}", file=sys.stderr)
         sys.exit(INTERRUPTED if str(signal_) == "SIGINT" else PREEMPTED)
     except (KeyboardInterrupt, SystemExit):  # Lightning turns Ctrl-C into the second
         if is_first():
@@ -208,8 +209,12 @@ def inside(error: OSError, cfg: DictConfig) -> bool:
     return error.filename is not None and folder in Path(str(error.filename)).absolute().parents
 
 
+def last_checkpoint(cfg: DictConfig) -> Path:
+    return Path(cfg.run_dir) / "checkpoints" / "last.ckpt"
+
+
 def saved_state(cfg: DictConfig) -> str:
-    checkpoint = Path(cfg.run_dir) / "checkpoints" / "last.ckpt"
+    checkpoint = last_checkpoint(cfg)
     if checkpoint.exists():
         return f"The last checkpoint is {checkpoint}."
     return "No rollout step was finished, so a resumed run starts anew."

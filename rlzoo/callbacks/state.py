@@ -11,6 +11,7 @@ from rlzoo.engines.base import runs_in_own_process
 from rlzoo.errors import UserError
 from rlzoo.logs.pace import RunProgress
 from rlzoo.memory.offload import NoOffload
+from rlzoo.rewards.calling import close
 from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.rollouts.pilot_buffer import PilotBuffer
 from rlzoo.rollouts.queue import RolloutQueue
@@ -153,10 +154,8 @@ class Run:
     def close(self) -> None:
         """Stops the engine and the worker processes of reward and tools."""
         if self._generator is not None:
-            self._generator.reward.close()
-            self._generator.engine.close()
-            if self._generator.environment is not None:
-                self._generator.environment.close()
+            for part in (self.generator.reward, self.engine, self.generator.environment):
+                close(part)
 
     @property
     def engine_name(self) -> str | None:

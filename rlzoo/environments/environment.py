@@ -9,6 +9,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.data.environment import OnResponse
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request, SamplingParams
+from rlzoo.environments.abandoned import AbandonedInstances
 from rlzoo.environments.chat import RESULT, ToolFormat
 from rlzoo.environments.episodes import Episodes
 from rlzoo.environments.failures import check_failures
@@ -41,6 +42,10 @@ class Environment(ToolRunner):
     def pool(self) -> PriorityPool:
         """The threads in which tools reply, for the episodes of all rollout steps."""
         return PriorityPool(self.threads, "rlzoo-episode")
+
+    @cached_property
+    def abandoned(self) -> AbandonedInstances:
+        return AbandonedInstances(self.threads, self.seconds)
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -81,7 +86,11 @@ class Environment(ToolRunner):
         """See `Episodes`."""
         stop = () if params.stop is None else params.stop.strings
         limit = params.max_response_tokens
-        return Episodes(self, self.pool, prompts, requests, limit, on_response, stop, notify)
+        self.abandoned.close()
+        self.abandoned.is_deferring = True
+        return Episodes(
+            self, self.pool, self.abandoned, prompts, requests, limit, on_response, stop, notify
+        )
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
         """Raises a UserError if the environment failed for too many responses. Warns if the turn
@@ -108,12 +117,15 @@ class Environment(ToolRunner):
             )
 
     def close(self) -> None:
-        """Ends processes that tools need."""
+        """Closes the instances of unfinished episodes, and ends processes that tools need."""
+        self.abandoned.is_deferring = False
+        self.abandoned.close()
 
     def observe(self, prompt: Prompt) -> str | None:
         """The text that `reset` adds to the question; calls `reset` if it is not yet known."""
         if prompt.observation is not None:
             return prompt.observation
+        self.abandoned.close()
         try:
             instance, observation = self.start(prompt)
         except EnvironmentFailure as error:

@@ -11,6 +11,7 @@ from typing import Literal, Self
 
 from rlzoo.data.environment import OnResponse
 from rlzoo.engines.base import Request, Response
+from rlzoo.environments.abandoned import AbandonedInstances
 from rlzoo.environments.conversation import Conversation, GameConversation
 from rlzoo.environments.priority import PriorityPool, episode_priorities
 from rlzoo.environments.record import EpisodeRecord, write_records
@@ -26,6 +27,7 @@ class Episodes:
 
     environment: ToolRunner
     pool: PriorityPool
+    abandoned: AbandonedInstances
     prompts: Sequence[Prompt]  # of each request
     requests: Sequence[Request]
     max_tokens: int  # of each episode
@@ -66,20 +68,28 @@ class Episodes:
         return self
 
     def __exit__(self, error_type: object, *exception: object) -> None:
-        """After an error or a stop, closes all instances, also those in which a tool still runs:
+        """After an error or a stop, abandons all instances, also those in which a tool still runs:
         the process may end before it returns."""
         if error_type is None:
             return
         running = {key: reply for key, reply in self.replies.items() if not reply.cancel()}
-        starting = dict[Future[Request | None], EpisodeRecord]()  # whose `reset` may be running
+        started: list[Callable[[], None]] = []
+        starting: list[Callable[[], None]] = []  # their `reset` may wait for the others to close
         for key, record in [*self.records.items()]:
             if key in running and record.instance is None and self.environment.target is not None:
-                starting[running[key]] = record
-            else:
-                self._abandon(record)
-        wait(starting, timeout=RESET_SECONDS)
-        for reply, record in starting.items():
+                starting.append(partial(self._abandon_after, running[key], record))
+            elif record.instance is not None:
+                started.append(partial(self._abandon, record))
+        self.abandoned.add(started + starting)
+
+    def _abandon_after(self, reply: Future[Request | None], record: EpisodeRecord) -> None:
+        """Releases an instance whose `reset` was running at the stop."""
+        if record.instance is None:
+            wait([reply], timeout=RESET_SECONDS)
+        if record.instance is None:
             reply.add_done_callback(partial(self._abandon, record))
+        else:
+            self._abandon(record)
 
     def _abandon(self, record: EpisodeRecord, *_: object) -> None:
         self._release(record, failed=True)

@@ -98,5 +98,6 @@ class PythonInterpreter(Environment):
         return report
 
     def close(self) -> None:
+        super().close()
         for pool in [*self.pools.queue]:
             pool.close()

@@ -7,6 +7,9 @@ The rule is the same for every error. The run saves if
 
 The checkpoint is the one that the run would have saved after that step, so a resume repeats the
 step that has failed. KeyboardInterrupt, which a second Ctrl-C raises, ends the run at once.
+
+A signal may be the cause of an error, since it may have ended a service too. So after a signal, a
+run that has lost no update ends as a preempted one. Nothing is closed before the save.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ from lightning.pytorch.callbacks import WeightAveraging
 from torch import nn
 
 from rlzoo.callbacks.checkpoint import Checkpoint
+from rlzoo.callbacks.preemption import Preempted
 from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.errors import UserError, one_line
 from rlzoo.loop.hook_checks import overrides
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.models.gather import not_finite
-from rlzoo.utils.attendance import attendance
 from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
 
 log = logging.getLogger(__name__)
@@ -49,6 +52,7 @@ class Loop(Protocol):
     @property
     def data(self) -> DataPosition: ...
     def abandon_step(self) -> None: ...
+    def drop_spoiled_rewards(self) -> None: ...
 
 
 class ValidationStage(Enum):
@@ -72,14 +76,25 @@ class ErrorExit:
 
     Attributes:
         unsaved: the step whose weights the algorithm has; None during updates and once it is saved.
+        is_saved: whether no update has begun since the last checkpoint or the start.
     """
 
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
         self.unsaved: TrainedStep | None = None
+        self.is_saved = True
         self.validation_stage = ValidationStage.NONE
         self._saving: TrainedStep | None = None
         self._is_ranked = False  # whether the step has competed for the best weights
+
+    @property
+    def may_be_preempted(self) -> bool:
+        """Whether the run has saved all that it would save after a signal."""
+        return self.is_saved or self.loop.checkpoint is None
+
+    def mark_updating(self) -> None:
+        self.unsaved = None
+        self.is_saved = False
 
     def mark_trained(self, trainer: Trainer) -> None:
         progress = deepcopy(trainer.fit_loop.state_dict())
@@ -97,31 +112,32 @@ class ErrorExit:
         self._is_ranked = True
         if checkpoint.saved_at == saved_at:
             self.unsaved = step
+        else:
+            self.is_saved = True
 
-    @contextmanager
-    def guard(self, trainer: Trainer) -> Iterator[None]:
-        """Handles an error of the block. Lightning calls no `on_exception` in spawned ranks."""
-        try:
-            yield
-        except Exception as error:
-            self.handle(error, trainer)
-            raise
+    def handle(self, error: BaseException, trainer: Trainer) -> str | None:
+        """Gives up the step that has failed, and saves the last one if the rule allows it.
 
-    def handle(self, error: BaseException, trainer: Trainer) -> None:
-        """Gives up the step that has failed, and saves the last one if the rule allows it."""
+        Returns:
+            The signal that a rank has received, if all ranks can end as a preempted run.
+        """
+        run = self.loop.run
         checkpoint = self.loop.checkpoint
-        step = self.unsaved
+        step = self.unsaved if checkpoint else None
         self.unsaved = None
-        try:
-            self.loop.abandon_step()
-            if step is None or checkpoint is None or isinstance(error, KeyboardInterrupt):
-                return
-            if agree_on_error(error):
-                self._try_to_save(step, checkpoint, trainer)
-            else:
+        self.loop.abandon_step()
+        if isinstance(error, KeyboardInterrupt | Preempted):
+            return None
+        if step is None and not (run.received_signal and self.may_be_preempted):
+            return None
+        if not agree_on_error(error):
+            if step is not None:
                 log.warning(f"Rollout step {step.rollout_step} is not saved: not all ranks can.")
-        finally:
-            attendance.leave()
+            return None
+        run.received_signal = run.signal_of_any_rank()
+        if step is not None and checkpoint is not None:
+            self._try_to_save(step, checkpoint, trainer)
+        return run.received_signal if self.may_be_preempted else None
 
     def _try_to_save(self, step: TrainedStep, checkpoint: Checkpoint, trainer: Trainer) -> None:
         self._saving = step
@@ -151,9 +167,11 @@ class ErrorExit:
         data.rollout_step = step.rollout_step
         if self._is_ranked or run.last_row.get("rollout_step") != step.rollout_step:
             run.last_row = {}  # so that no score counts twice, or for other weights
+        self.loop.drop_spoiled_rewards()
         checkpoint.save_if_due(run, data, trainer, preempted=True)
         wait_until_saved(trainer)
-        if trainer.is_global_zero:
+        self.is_saved = True
+        if trainer.is_global_zero and run.received_signal is None:
             log.warning(
                 f"An error ends the run. It is saved after rollout step {step.rollout_step}: fix"
                 f" the cause, then resume with ckpt_path={checkpoint.folder / 'last.ckpt'}."

@@ -1,6 +1,5 @@
 """Calls a reward function with a time limit, checks what it returns, and holds its scores."""
 
-import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -14,19 +13,18 @@ import torch
 from torch import Tensor
 
 from rlzoo.declarations import Effect
-from rlzoo.errors import UserError, describe_raised, one_line
+from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
 from rlzoo.rewards.declaration import declared, read_declaration
 from rlzoo.rewards.frameworks import adapt
 from rlzoo.rewards.inspection import accepted, is_model
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.types import Prompt
+from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.values import Positive
 
 MAX_TIMEOUTS = 3  # calls of a part that never returned, after which it is not called again
 LOADED_CLASSIFIER = "rlzoo.rewards.classifier.LoadedClassifier"  # its module imports transformers
-
-log = logging.getLogger(__name__)
 
 
 class CallTimeout(Exception):
@@ -238,10 +236,7 @@ class ScoreTable:
 
 
 def close(instance: Any) -> None:
-    """Closes an environment that has a method for it. An exception is only logged, since the
-    episode has ended."""
+    """Closes an object that has a method for it. An exception is only logged."""
     if callable(method := getattr(instance, "close", None)):
-        try:
+        with warn_on_error(f"{type(instance).__name__}.close"):
             wait_for(method())
-        except Exception as error:
-            log.warning(f"{type(instance).__name__}.close raised {describe_raised(error)}.")

@@ -28,6 +28,7 @@ from rlzoo.rewards.threads import Alarm, replacements
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
+from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
 from rlzoo.utils.targets import Node, build, target_of
@@ -490,7 +491,8 @@ class WeightedReward:
         self.calls.abandon()
         for part in self.parts.values():
             if callable(close := declared(part.reward, "close")):
-                close()
+                with warn_on_error(f"Closing the reward {part.name}"):
+                    close()
         replacements.restore()
 
 

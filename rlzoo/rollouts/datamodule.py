@@ -50,10 +50,12 @@ from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import check_epoch
 from rlzoo.memory.forecast import Forecast
 from rlzoo.models.loading import check_length, check_prompts, limits_of
+from rlzoo.rewards.calling import close
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
 from rlzoo.samplers.base import Sampler, Uniform
 from rlzoo.types import Prompt, Rollouts, Update
+from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import ClassSignature
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, shuffled
@@ -427,11 +429,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     def teardown(self, stage: str) -> None:
         """Stops the engine and the worker processes of reward and tools."""
         for part in (self.reward, self.engine, self.environment):
-            if part is not None:
-                part.close()
+            close(part)
 
     def on_exception(self, exception: BaseException) -> None:
-        self.teardown("fit")
+        with warn_on_error(f"{type(self).__name__}.teardown"):
+            self.teardown("fit")
 
     # Resume
 

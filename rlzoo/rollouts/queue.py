@@ -104,6 +104,12 @@ class QueuedStep:
         order = group_ids.argsort(stable=True).tolist()
         return join_rollouts(parts, prompts, group_ids).at(order)
 
+    def drop_groups(self) -> None:
+        """Lets all groups start again."""
+        self.reopen()
+        self.finished = []
+        self.unparsed_references = []
+
     def drop_failed_groups(self, reward: WeightedReward) -> None:
         """Lets the groups start again in which an environment or a reward has failed. Else the
         outage that has ended a run would end its resume too."""
@@ -112,9 +118,7 @@ class QueuedStep:
         rollouts = self.merged()
         if rollouts.token_ages is None:  # such a step resumes exactly, unless it cannot train
             if reward.reason_to_stop(rollouts):
-                self.reopen()
-                self.finished = []
-                self.unparsed_references = []
+                self.drop_groups()
             return
         has_failed = rollouts.verdicts == Verdict.UNVERIFIABLE
         for column in rollouts.parts.keys() & map(failure_column, rollouts.failed):

@@ -22,6 +22,7 @@ class Data:
     """Three rollout steps of two updates."""
 
     rollout_step = 0
+    environment = None
     updates_per_step = 2
     prompts_per_epoch, sampler = 4, Uniform()
     responses_per_prompt = 2

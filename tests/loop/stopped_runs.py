@@ -2,11 +2,14 @@
 
 import os
 import signal
+import subprocess
+import time
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
 import pandas as pd
+import psutil
 import pytest
 import torch
 from lightning import Callback, Trainer
@@ -46,6 +49,10 @@ VALIDATION_HOOKS = (
     "validation_end",
 )
 ERRORS = {"bug": KeyError, "server": ServerError, "exit": SystemExit, "outage": ConnectionError}
+ERRORS["service"] = ServerError
+# SIGTERM reaches only the run, also its children, or also a service that the run needs.
+SIGNALS = ("signal", "job", "service")
+ON_ALL_RANKS = ("outage", "service")
 
 
 class Case(NamedTuple):
@@ -72,15 +79,28 @@ class Fault(Callback):
         rank, size = world()
         if case is None or point != case.point or self.num_trained < case.after:
             return
-        if case.cause != "outage" and (self.has_struck or rank < size - 1):
+        if case.cause not in ON_ALL_RANKS and (self.has_struck or rank < size - 1):
             return
+        if case.cause in SIGNALS and not self.has_struck:
+            os.kill(os.getpid(), signal.SIGTERM)
         self.has_struck = True
         if case.cause == "signal":
-            os.kill(os.getpid(), signal.SIGTERM)
+            return
+        if case.cause == "job":
+            self.kill_children()
         elif case.cause == "request":
             self.trainer.should_stop = True
         else:
             raise ERRORS[case.cause]("planted")
+
+    def kill_children(self):
+        """The signal reaches the children too, and the reward has lost its process."""
+        sentinel = self.trainer.lightning_module.loop.child_watch.sentinel
+        with subprocess.Popen(["sleep", "60"]) as grader:
+            sentinel.terminate()
+            while psutil.Process(sentinel.pid).status() != psutil.STATUS_ZOMBIE:
+                time.sleep(0.001)
+            grader.terminate()
 
     def before(self, owner, method, point):
         original = getattr(owner, method)
@@ -184,6 +204,8 @@ class FailsOnLastRank(Uniform):
 def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
     def varied(completions, **_):
         fault.passes("reward")
+        if case.cause == "job" and fault.has_struck:
+            return [0.0] * len(completions)
         return [1 + sum(map(ord, str(text))) % 7 / 7 for text in completions]
 
     varied.gives_verdicts = False
@@ -230,7 +252,7 @@ def stop_and_resume(case: Case, folder: Path, references: Path):
     if case.cause == "request":
         fit(folder, case, fault)
     else:
-        expected = Preempted if case.cause == "signal" else (UserError, ERRORS[case.cause])
+        expected = Preempted if case.cause in SIGNALS else (UserError, ERRORS[case.cause])
         with pytest.raises(expected, match=r"planted|SIGTERM|no score"):
             fit(folder, case, fault)
     last = folder / "checkpoints" / "last.ckpt"
@@ -245,6 +267,8 @@ def stop_and_resume(case: Case, folder: Path, references: Path):
     assert responses.prompt_id.tolist() == trained(reference).prompt_id.tolist()
     assert (responses.reward >= 1).all()
     rows = [row for row in read_rows(folder / "metrics.csv") if row.get("responses/train")]
+    if case.cause != "outage":  # which leaves a validation without scores
+        assert all(float(row.get("val/reward") or 1) >= 1 for row in rows)
     counts = [float(row["responses/train"]) for row in rows]
     assert counts == [STEP_SIZE * (step + 1) for step in range(NUM_STEPS)]
     if case.mode not in ("stale", "ahead"):

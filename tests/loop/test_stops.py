@@ -40,7 +40,8 @@ POINTS = (*IN_EVERY_STEP, *BETWEEN_EPOCHS, *IN_ALLOCATION)
 STOPS = [
     *product(["bug"], POINTS),
     *product(["signal", "request"], [*POINTS, "update"]),
-    *product(["server"], ["sync", "pilots", "generation", "validation"]),
+    *product(["server", "service"], ["sync", "pilots", "generation", "validation"]),
+    *product(["job"], ["pilots", "generation", "validation", "update"]),
     *product(["exit"], ["budgets", "epoch_end"]),
     ("outage", "reward"),
 ]
@@ -51,9 +52,12 @@ def cases():
         yield Case(*stop, mode, strategy)
     for mode in ("on_policy", "stale", "partial", "ahead"):  # within an epoch
         yield Case("outage", "reward", mode, after=1)
+        yield Case("job", "reward", mode, after=1)
         yield from (Case("bug", point, mode, after=1) for point in IN_EVERY_STEP)
     for point, mode in product([*BETWEEN_EPOCHS, "boundary"], ["averaged", "lightning"]):
         yield Case("bug", point, mode)
+    for cause in ("job", "service"):
+        yield Case(cause, "validation", "lightning")
     for strategy in ("auto", "ddp"):
         yield Case("bug", "own_batch_end", strategy=strategy, after=1)
         yield Case("bug", "own_epoch_end", strategy=strategy)
@@ -75,6 +79,9 @@ def references(tmp_path_factory):
     "signal-generation-stale-auto-2",
     "bug-generation-stale-ddp-2",
     "bug-own_batch_end-on_policy-ddp-1",
+    "job-validation-on_policy-auto-2",
+    "job-generation-stale-ddp-2",
+    "service-generation-on_policy-auto-2",
     shares=128,
 )
 @pytest.mark.parametrize("case", [*cases()], ids=str)

@@ -410,7 +410,8 @@ def test_an_error_of_the_engine_reaches_the_main_thread(own_process, error):
     assert not queue.generator.environment.open_episodes
 
 
-def test_a_stop_closes_instances_whose_tool_still_runs():
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_stop_closes_instances_whose_tool_still_runs(goes_on):
     calling = []
     may_reply = threading.Event()
 
@@ -434,6 +435,11 @@ def test_a_stop_closes_instances_whose_tool_still_runs():
     with queue_of(VersionEngine(), 1, Calling(Sandbox, max_turns=2, describe=False)) as queue:
         add_step(queue, 0)
         queue.wait(queue.steps, lambda: len(calling) == 6)
+        queue.stop()
+        assert not any(instance.is_closed for instance in calling), "the run saves first"
+        if goes_on:  # further episodes may need the sandboxes
+            queue.start(queue.steps[0], is_due=True)
+            assert all(instance.is_closed for instance in calling)
     assert [instance.is_closed for instance in calling] == [True] * 6
     may_reply.set()
 
