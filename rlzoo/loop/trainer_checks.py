@@ -241,9 +241,15 @@ def check_monitors(trainer: Trainer) -> None:
 
 def check_saves(callback: Callback, updates: int) -> None:
     """Raises a UserError if Lightning's ModelCheckpoint would save between the updates of a rollout
-    step: a resume would leave the others out."""
+    step: a resume would leave the others out. Warns if only an error would make it do so."""
     if not isinstance(callback, callbacks.ModelCheckpoint):
         return
+    if callback.save_on_exception:
+        log.warning(
+            "ModelCheckpoint(save_on_exception=True) may save within a rollout step, and a resume"
+            " from that file would leave out the rest of the step. rlzoo.callbacks.Checkpoint"
+            " saves the last whole step after an error."
+        )
     every = callback._every_n_train_steps
     if callback._train_time_interval is not None:
         setting = "train_time_interval"
