@@ -58,7 +58,7 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
             try:
                 with open_dict(cfg):
                     del cfg["hydra"]
-                    set_values(cfg, values)
+                    set_values(cfg, join_new_mappings(cfg, values, settings))
                 yield cfg
             finally:
                 hydra.cfg = previous
@@ -89,6 +89,19 @@ def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, An
     chosen = [name for name, value in values.items() if is_choice(name, value)]
     choices = [f"{name.replace('.', '/')}={text(values[name])}" for name in chosen]
     return choices, {name: value for name, value in values.items() if name not in chosen}
+
+
+def join_new_mappings(
+    cfg: DictConfig, values: dict[str, Any], settings: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Undoes `split_settings` for a mapping that is a new key of a node, such as the argument of a
+    user's class."""
+    for name, value in settings.items():
+        if isinstance(value, Mapping) and "." in name and full_name(cfg, name) is None:
+            parts = dict(leaves({name: value}, whole="_target_"))
+            if name.rpartition(".")[0] in cfg and parts.keys() <= values.keys():
+                values = {key: x for key, x in values.items() if key not in parts} | {name: value}
+    return values
 
 
 def next_name() -> str:
