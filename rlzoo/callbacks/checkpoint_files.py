@@ -10,44 +10,90 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
-from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
+from lightning.pytorch.plugins.io import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from torch.distributed.checkpoint.api import CheckpointException
 
 from rlzoo.errors import UserError, atomic_write, write_error
+from rlzoo.models.checkpoints import UNFINISHED
+from rlzoo.models.serialization.nested import Converter, KeyPath
 
 TORCH_WRITES = re.compile(r"unexpected pos \d+|failed writing|file write failed")  # of torch.save
 RESUME = "Then resume with ckpt_path=auto."
 
 
-class DirectIO(TorchCheckpointIO):
-    """Writes a checkpoint directly to its path. Lightning's own class first makes a copy of the
-    whole checkpoint in memory and another one in $TMPDIR."""
+class RunCheckpointIO(CheckpointIO):
+    """Writes the unfinished checkpoints of a run, and leaves all else to the Trainer's own plugin.
+
+    Args:
+        plugin: what the Trainer uses without rlzoo's `Checkpoint`.
+        folder: of the run's checkpoints.
+        publish: gets the path of a checkpoint that is complete, in the thread that wrote it.
+    """
+
+    def __init__(
+        self,
+        plugin: CheckpointIO,
+        folder: Path,
+        publish: Callable[[Path], None],
+        asynchronous: bool,
+    ) -> None:
+        self.plugin: CheckpointIO = plugin.plugin if isinstance(plugin, RunCheckpointIO) else plugin
+        self.folder = folder
+        self.asynchronous = asynchronous
+        writer = PublishingIO(self.plugin, publish)
+        self.writer = AsyncCheckpointIO(writer) if asynchronous else writer
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: Any, storage_options: Any | None = None
     ) -> None:
-        Path(path).parent.mkdir(parents=True, exist_ok=True)  # of Lightning's ModelCheckpoint
-        with removed_on_error(Path(path)):
-            write_state(checkpoint, Path(path))
+        if Path(path).parent != self.folder or not UNFINISHED.fullmatch(Path(path).name):
+            self.plugin.save_checkpoint(checkpoint, path, storage_options=storage_options)
+            return
+        if self.asynchronous:  # Lightning copies only the tensors for its thread
+            checkpoint = Converter(copy_if_array)(checkpoint)
+        self.writer.save_checkpoint(checkpoint, path)
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        return self.plugin.load_checkpoint(*args, **kwargs)
+
+    def remove_checkpoint(self, path: Any) -> None:
+        self.plugin.remove_checkpoint(path)
+
+    def teardown(self) -> None:
+        try:
+            self.writer.teardown()
+        finally:
+            self.plugin.teardown()
 
 
-class PublishingIO(DirectIO):
-    """Calls `publish` after a checkpoint was written, in the thread that wrote it."""
+def copy_if_array(value: Any, path: KeyPath) -> Any:
+    return np.copy(value, subok=True) if isinstance(value, np.ndarray) else value
 
-    publish: Callable[[Path], None]
+
+class PublishingIO(TorchCheckpointIO):
+    """Writes a checkpoint and publishes it.
+
+    A user's plugin writes the file. Lightning's default does not, since it first makes a copy of
+    the whole checkpoint in memory and another one in $TMPDIR.
+    """
+
+    def __init__(self, plugin: CheckpointIO, publish: Callable[[Path], None]) -> None:
+        if isinstance(plugin, AsyncCheckpointIO):  # it would return before the file is complete
+            plugin = plugin.checkpoint_io or TorchCheckpointIO()
+        self.plugin = plugin
+        self.publish = publish
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: Any, storage_options: Any | None = None
     ) -> None:
-        super().save_checkpoint(checkpoint, path, storage_options)
         with removed_on_error(Path(path)):
+            if type(self.plugin) is TorchCheckpointIO:
+                write_state(checkpoint, Path(path))
+            else:
+                self.plugin.save_checkpoint(checkpoint, path, storage_options=storage_options)
             self.publish(Path(path))
-
-
-def asynchronous_io() -> AsyncCheckpointIO:
-    """Lightning's plugin that saves in a thread; `Checkpoint` sets its `publish`."""
-    return AsyncCheckpointIO(PublishingIO())
 
 
 def write_state(state: dict[str, Any], path: Path) -> None:
@@ -130,6 +176,17 @@ def existing_folder(folder: Path) -> Path:
 def list_files(folder: Path, pattern: re.Pattern[str]) -> list[Path]:
     """Files and folders whose full name matches; none if the folder does not exist."""
     return [path for path in folder.glob("*") if pattern.fullmatch(path.name)]
+
+
+def replace_checkpoint(partial: Path, target: Path) -> None:
+    """Renames a file or a folder. If it is missing, the target stays as it is."""
+    try:
+        os.replace(partial, target)
+    except OSError as error:
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EISDIR, errno.ENOTDIR):
+            raise
+        remove(target)  # only a file is replaced atomically
+        os.replace(partial, target)
 
 
 def replace_link(link: Path, name: str) -> None:

@@ -76,6 +76,7 @@ def write(
                 f"{checkpoint} names no model, and is in no run directory whose config.yaml does."
                 " Name the model that was trained: --model DIRECTORY."
             )
+        check_base_model(checkpoint, path, trust, is_given=model is not None)
         policy = described_model(path, trust, origin.get("images", False))
         if files:
             policy.name_or_path = name or ""  # where the base of adapters may be
@@ -88,6 +89,19 @@ def write(
     with suppress(UserError):  # of a Trainer without rlzoo's data
         step = data_state(state)["rollout_step"]
         write_card(out, run.settings, summary_at(checkpoint.parent.parent, step))
+
+
+def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_given: bool) -> None:
+    """Raises a UserError in the terms of `rlzoo export` if the model that was trained is gone."""
+    try:
+        load_config(path, trust_remote_code, key="--model")
+    except UserError as error:
+        if is_given:
+            raise
+        raise UserError(
+            f"{checkpoint} needs the model that was trained, {path}. If it has moved, name its new"
+            f" place: rlzoo export {checkpoint} DIRECTORY --model MODEL. ({error})"
+        ) from error
 
 
 def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> Origin:

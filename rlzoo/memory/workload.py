@@ -80,8 +80,15 @@ def trainer_hardware(trainer: Trainer) -> Hardware:
         precision=str(trainer.precision),
         sharding=sharding(type(strategy), zero.get("stage", 0)),
         offload="offload_optimizer" in zero,
-        saves_asynchronously=isinstance(strategy.checkpoint_io, AsyncCheckpointIO),
+        saves_asynchronously=saves_asynchronously(trainer),
     )
+
+
+def saves_asynchronously(trainer: Trainer) -> bool:
+    """Whether Lightning's plugin or rlzoo's `Checkpoint`, which wraps it, saves in a thread."""
+    io = trainer.strategy.checkpoint_io
+    by_callback = any(getattr(x, "asynchronous", False) for x in trainer.checkpoint_callbacks)
+    return by_callback or isinstance(getattr(io, "plugin", io), AsyncCheckpointIO)
 
 
 def sharding(strategy: object, stage: int) -> Sharding:

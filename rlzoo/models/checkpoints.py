@@ -1,14 +1,14 @@
 """Reads checkpoints: a file, or the sharded folder of DeepSpeed or FSDP.
 
-Reading a checkpoint runs no code from it: all of it is read with torch's `weights_only`, or with an
+Reading a checkpoint runs no code from it: all of it is read with `load_safely`, or with an
 unpickler that only allows the classes below.
 """
 
 import io
 import pickle
 import re
+import zipfile
 from contextlib import redirect_stdout
-from enum import Enum, EnumType
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +17,11 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
 from rlzoo.compatibility import find_data_state, upgrade_checkpoint
-from rlzoo.errors import UserError, import_optional
+from rlzoo.errors import UserError, first_line, import_optional
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
+from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
+from rlzoo.models.serialization.stand_ins import enum_member
 
 FORMAT = 2  # of a checkpoint with all weights
 ADAPTER_FORMAT = 3  # of one without the frozen weights; see `rlzoo.models.lora.frozen_weights`
@@ -30,6 +32,10 @@ WEIGHTS_ALONE = "weights_alone"  # key of a checkpoint without optimizer state
 QUANTIZATION = "quantization"  # key of a checkpoint in 4 bits: its `type` and `was_conv1d`
 DEEPSPEED_TAG = "checkpoint"  # Lightning's name for the folder of DeepSpeed's shards
 FSDP_META = "meta.pt"  # Lightning's name for the state that FSDP does not shard
+JOIN_SHARDS = (
+    "If the machines have separate disks, put the shards together before a resume: copy the"
+    " checkpoints/ of every machine into that of all others, for example with rsync -a."
+)
 _DCP = "torch.distributed.checkpoint"
 FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none of it runs code
     "pathlib": ("PosixPath",),
@@ -72,6 +78,9 @@ def read_state(path: Path) -> dict[str, Any]:
     """The state that is not sharded: counters and the callbacks' states; weights too in a file.
 
     It has today's keys, whichever version wrote it.
+
+    Raises:
+        UserError: it cannot be read; the message has the cause.
     """
     state = read_stored_state(path)
     upgrade_checkpoint(state)
@@ -79,39 +88,53 @@ def read_state(path: Path) -> dict[str, Any]:
 
 
 def read_stored_state(path: Path) -> dict[str, Any]:
-    kind = checkpoint_format(path)
-    if kind == "deepspeed":
-        shards = sorted((path / DEEPSPEED_TAG).glob("*.pt"))
-        # DeepSpeed itself later reads all shards without `weights_only`, so check all of them.
-        states = [state for state in map(load_safely, shards) if "module" in state]
-        return states[0]  # only rank 0 has the loggers' state
-    if kind == "fsdp":
-        check_shards(path)
-    return load_safely(path if kind == "file" else path / FSDP_META)
-
-
-def load_safely(path: Path) -> dict[str, Any]:
-    """`torch.load` with `weights_only`, which also accepts the constants in DeepSpeed's shards."""
+    read = {"file": read_file, "deepspeed": read_deepspeed, "fsdp": read_fsdp}[
+        checkpoint_format(path)
+    ]
     try:
-        from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
-        from deepspeed.runtime.zero.config import ZeroStageEnum
-        from deepspeed.utils.tensor_fragment import fragment_address
+        return read(path)
+    except UserError:
+        raise
+    except Exception as error:  # torch raises many kinds for a damaged file
+        cause = first_line(error).partition(". ")[0].rstrip(".")
+        raise UserError(
+            f"The checkpoint {path} cannot be read ({type(error).__name__}: {cause})."
+        ) from error
 
-        allowed: list[Any] = [LossScaler, DynamicLossScaler, ZeroStageEnum, fragment_address]
-        allowed.append((enum_member, "builtins.getattr"))
-    except ImportError:
-        allowed = []
-    with torch.serialization.safe_globals(allowed):
-        state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+
+def read_file(path: Path) -> dict[str, Any]:
+    with path.open("rb") as stream:
+        if not zipfile.is_zipfile(stream):
+            raise UserError(
+                f"{path} is damaged or no checkpoint: its {path.stat().st_size:,} bytes are not a"
+                " whole zip archive, as torch.save writes it."
+            )
+    state = load_safely(path, mmap=True)
+    if not isinstance(state, dict):
+        raise UserError(f"{path} is no checkpoint: it holds a {type(state).__name__}.")
     return state
 
 
-def enum_member(kind: object, name: str) -> Enum:
-    """In place of `getattr`, by which early releases of Python 3.11 pickle a member of an enum."""
-    if not isinstance(kind, EnumType) or name not in kind.__members__:
-        raise pickle.UnpicklingError(f"getattr({kind!r}, {name!r}) is no member of an enum")
-    member: Enum = kind.__members__[name]
-    return member
+def read_deepspeed(path: Path) -> dict[str, Any]:
+    import_optional("deepspeed", "deepspeed", str(path))
+    shards = sorted((path / DEEPSPEED_TAG).glob("*.pt"))
+    states = [state for state in map(read_file, shards) if "module" in state]
+    if not states:
+        raise missing_shards(path, "the state of rank 0")
+    num_ranks = states[0]["dp_world_size"]
+    num_missing = num_ranks - sum(shard.name.endswith("optim_states.pt") for shard in shards)
+    if states[0]["optimizer"] is None and num_missing > 0:  # without ZeRO, it is not sharded
+        raise missing_shards(path, f"the shards of {num_missing} of its {num_ranks} ranks")
+    return states[0]  # only rank 0 has the loggers' state
+
+
+def read_fsdp(path: Path) -> dict[str, Any]:
+    check_shards(path)
+    return read_file(path / FSDP_META)
+
+
+def missing_shards(path: Path, missing: str) -> UserError:
+    return UserError(f"The checkpoint {path} is incomplete: it lacks {missing}. {JOIN_SHARDS}")
 
 
 class MetadataUnpickler(pickle.Unpickler):
@@ -124,23 +147,26 @@ class MetadataUnpickler(pickle.Unpickler):
             return enum_member
         if name in FSDP_CLASSES.get(module, ()):
             return super().find_class(module, name)
-        raise pickle.UnpicklingError(f"{module}.{name} is not allowed in FSDP's .metadata")
+        raise RefusedObject(f"{module}.{name} is not allowed in FSDP's .metadata.")
 
 
 def check_shards(path: Path) -> None:
     """Reads everything in an FSDP folder that torch would read without `weights_only`.
 
     Raises:
-        pickle.UnpicklingError: it contains code.
+        UserError: it contains code, or a shard is missing.
     """
     for file in path.glob("*.metadata"):
         with file.open("rb") as stream:
             metadata = MetadataUnpickler(stream).load()
+        for name in sorted({storage.relative_path for storage in metadata.storage_data.values()}):
+            if not (path / name).exists():
+                raise missing_shards(path, f"the shard {name}")
         for index, storage in metadata.storage_data.items():
             if isinstance(metadata.state_dict_metadata[index.fqn], BytesStorageMetadata):
                 with (path / storage.relative_path).open("rb") as shard:
                     shard.seek(storage.offset)
-                    torch.load(io.BytesIO(shard.read(storage.length)), weights_only=True)
+                    load_safely(io.BytesIO(shard.read(storage.length)))
 
 
 def data_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -192,15 +218,16 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
     kind = checkpoint_format(path)
     if kind == "deepspeed":
         zero = import_optional("deepspeed.utils.zero_to_fp32", "deepspeed", str(path))
-        read_state(path)  # raises if the shards contain code
-        with redirect_stdout(io.StringIO()):  # it prints its progress
+        read_state(path)  # raises if the shards are incomplete
+        with libraries_load_safely(is_strict=True), redirect_stdout(io.StringIO()):  # it prints
             full = zero.get_fp32_state_dict_from_zero_checkpoint(str(path), tag=DEEPSPEED_TAG)
         return {name: tensor.clone() for name, tensor in full.items()}
     state = read_state(path)
     if kind == "fsdp":
         from lightning.fabric.utilities.load import _load_distributed_checkpoint
 
-        state = _load_distributed_checkpoint(path)
+        with libraries_load_safely(is_strict=True):
+            state = _load_distributed_checkpoint(path)
     weights: dict[str, Tensor] = state["state_dict"]
     return weights
 

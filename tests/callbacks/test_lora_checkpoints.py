@@ -88,6 +88,10 @@ def test_directory_takes_a_setting_and_is_verified(tmp_path):
         full_weights(run.path / LAST)
     export(run.path / LAST, tmp_path / "exported", copy_of_tiny(tmp_path / "moved"))
     assert_same_policy(tmp_path / "exported", run.policy_path)
+    for model in (None, str(tmp_path / "mistyped")):
+        with pytest.raises(UserError, match="--model") as raised:
+            export(run.path / LAST, tmp_path / "again", model)
+        assert "model.path" not in str(raised.value)
 
 
 def test_setting_without_adapters_is_refused(tmp_path):

@@ -18,17 +18,17 @@ from lightning.pytorch.plugins.io import TorchCheckpointIO
 from torch.distributed.checkpoint.api import CheckpointException
 
 from rlzoo.callbacks import Checkpoint
-from rlzoo.callbacks.checkpoint_files import asynchronous_io, removed_on_error, replace_link
+from rlzoo.callbacks.checkpoint_files import removed_on_error, replace_link
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import (
     MetadataUnpickler,
     checkpoint_format,
-    load_safely,
     read_state,
     training_setup,
 )
 from rlzoo.models.policy import load_policy
 from rlzoo.models.saving import save_policy
+from rlzoo.models.serialization.loading import load_safely
 from rlzoo.models.tokenizer import load_tokenizer
 
 
@@ -229,9 +229,7 @@ STATE = {"weights": torch.zeros(300_000)}  # 1.2 MB
 @contextmanager
 def checkpoint_io(folder: Path, asynchronous: bool) -> Iterator[TorchCheckpointIO]:
     """What a run's strategy writes checkpoints with."""
-    trainer = Trainer(
-        accelerator="cpu", logger=False, plugins=[asynchronous_io()] if asynchronous else []
-    )
+    trainer = Trainer(accelerator="cpu", logger=False)
     checkpoint = Checkpoint(str(folder), asynchronous=asynchronous)
     checkpoint.setup(trainer, None, "fit")
     checkpoint.folder.mkdir()

@@ -7,6 +7,8 @@ from lightning import LightningModule
 from lightning.fabric.utilities.data import AttributeDict
 
 from rlzoo.algos.base import arguments
+from rlzoo.models.serialization.nested import with_attribute_access
+from rlzoo.models.serialization.saving import holds_settings
 from rlzoo.utils.values import LearningRate, described
 
 
@@ -20,10 +22,12 @@ class HyperparameterRecord:
     Attributes:
         implied: the names that the constructors supply themselves, so that `load_from_checkpoint`
             must not pass them.
+        from_settings: the arguments whose mappings the constructor may read by attribute.
     """
 
     def __init__(self, algo: LightningModule, given: dict[str, Any]) -> None:
         self.algo = algo
+        self.from_settings = {name for name, value in given.items() if holds_settings(value)}
         defaults = arguments.own_defaults(type(algo))
         values = arguments.plain_arguments(arguments.running_arguments(algo) | defaults | given)
         algo.save_hyperparameters(values)
@@ -46,6 +50,8 @@ class HyperparameterRecord:
     def for_checkpoint(self) -> dict[str, Any]:
         """The arguments with which `load_from_checkpoint` constructs the same algorithm."""
         values = arguments.plain_arguments(self.algo.hparams)
+        for name in self.from_settings & values.keys():
+            values[name] = with_attribute_access(values[name])
         return {name: value for name, value in values.items() if name not in self.implied}
 
 

@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from transformers import PreTrainedModel, PreTrainedTokenizerBase, get_constant_schedule_with_warmup
 
 from rlzoo.algos.base import arguments, pretrained
+from rlzoo.algos.base.checkpointing import wrap_checkpointing
 from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
@@ -55,6 +56,8 @@ from rlzoo.models.quantization import (
     quantization_of,
     replaces_conv1d,
 )
+from rlzoo.models.serialization.loading import loading_safely
+from rlzoo.models.serialization.saving import SavedValues, use_plain_lists
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature, converting
@@ -150,6 +153,7 @@ class PolicyModule(lightning.LightningModule):
         self.scheduler_factory = scheduler
         self.update_watch = UpdateWatch(max_skipped_updates)
         self.ledger = Ledger()
+        self.saved_values = SavedValues()
         self.loop: TrainingLoop | None = None  # see `configure_callbacks`
         self.frozen = FrozenModels()  # by name, such as "ref"
         self.is_built = False
@@ -206,6 +210,9 @@ class PolicyModule(lightning.LightningModule):
         data = getattr(self._trainer, "datamodule", None)
         return for_loggers(super().hparams_initial, {} if data is None else data.hparams_initial)
 
+    if not TYPE_CHECKING:  # editors keep Lightning's signature
+        load_from_checkpoint = loading_safely(lightning.LightningModule)
+
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = self.hparams_record.for_checkpoint()
         checkpoint[ORIGIN] = self.policy_origin
@@ -257,6 +264,7 @@ class PolicyModule(lightning.LightningModule):
                 " generate with transformers or vLLM."
             )
         self._may_build_early = not self.is_built
+        wrap_checkpointing(self.trainer, self.saved_values)
         data = vars(self.trainer).get("datamodule")
         if not isinstance(data, LoopData):  # a program with a loop of its own
             return []
@@ -409,6 +417,7 @@ class PolicyModule(lightning.LightningModule):
             {"optimizer": self.optimizer_factory, "scheduler": self.scheduler_factory}
         )
         optimizer = self.optimizer_factory(self.parameter_groups())
+        use_plain_lists(optimizer)
         if self.scheduler_factory is None:
             return {"optimizer": optimizer}
         if self.traits.has_group_schedules:

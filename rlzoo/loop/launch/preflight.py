@@ -1,5 +1,6 @@
 """Checks the optimizer, its schedule and unused settings of a run, before it loads a model."""
 
+import inspect
 import logging
 import warnings
 from typing import Any
@@ -102,6 +103,8 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
                 return None, {key: "needs _partial_: true; it is built when the parameters exist."}
             reason = first_line(error.__cause__ or error)
             return None, {key: f"cannot be built with {describe_settings(node)}: {reason}"}
+        if isinstance(made, torch.optim.SparseAdam) and is_known(str(cfg.algo.get("_target_"))):
+            return None, {key: "is SparseAdam, which needs sparse gradients. Use Adam."}
     return made, {}
 
 
@@ -134,6 +137,11 @@ def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None
     if updates is None or schedule is None:
         return
     settings = describe_settings(cfg.algo.scheduler)
+    if "metrics" in inspect.signature(schedule.step).parameters:
+        raise UserError(
+            f"algo.scheduler ({settings}) follows a metric, but a run advances its schedule by"
+            " updates. Choose another one, or return it with a monitor from configure_optimizers."
+        )
     try:
         rates = learning_rates(schedule, min(updates, MAX_UPDATES))
     except ValueError as error:

@@ -128,6 +128,16 @@ def reason(error: OSError) -> str:
     return f"({error.filename or ''}: {error.strerror or error})".replace("(: ", "(")
 
 
+def locate_checkpoint(ckpt_path: str, run_dir: Path) -> Path:
+    """Where `find_checkpoint` looks for the checkpoint, which may be missing."""
+    if ckpt_path not in ("last", "auto"):
+        path = Path(ckpt_path).expanduser()
+        return path / "checkpoints" / "last.ckpt" if (path / "checkpoints").is_dir() else path
+    last = run_dir / "checkpoints" / "last.ckpt"
+    others = [] if last.exists() else saved_checkpoints(last.parent)
+    return others[-1] if others else last
+
+
 def find_checkpoint(
     ckpt_path: str | None, run_dir: Path
 ) -> tuple[Path | None, dict[str, Any] | None]:
@@ -148,21 +158,18 @@ def find_checkpoint(
     if ckpt_path is None:
         return None, None
     named = ckpt_path in ("last", "auto")
-    path = run_dir if named else Path(ckpt_path).expanduser()
-    if named or (path / "checkpoints").is_dir():
-        path = path / "checkpoints" / "last.ckpt"
+    path = locate_checkpoint(ckpt_path, run_dir)
+    if named and path.name != "last.ckpt":
+        last = path.with_name("last.ckpt")
+        log.warning("There is no %s: using %s, the latest one.", last, path.name)
     if named and not path.exists():
-        others = saved_checkpoints(path.parent)
-        if others:
-            log.warning("There is no %s: using %s, the latest one.", path, others[-1].name)
-            path = others[-1]
-        elif path.is_symlink():
+        if path.is_symlink():
             raise UserError(
                 f"{path} points to {os.readlink(path)}, which is missing, and there is no other"
                 f" checkpoint. Restore it, or choose a new run_dir. (To start anew here, remove"
                 f" {path}.)"
             )
-        elif ckpt_path == "auto" or any((run_dir / name).exists() for name in (*FILES, *FOLDERS)):
+        if ckpt_path == "auto" or any((run_dir / name).exists() for name in (*FILES, *FOLDERS)):
             return None, None
     if not path.exists():
         raise UserError(
@@ -193,13 +200,15 @@ def resumable_state(path: Path) -> dict[str, Any]:
 
     try:
         state = read_state(path)
-        state["loops"], state["callbacks"]
-    except Exception as error:  # torch raises many kinds for a damaged file
+    except UserError as error:
         others = [other for other in saved_checkpoints(path.parent) if other != path.resolve()]
         fix = f"Resume another one: ckpt_path={others[-1]}." if others else "There is no other one."
+        raise UserError(f"{error} {fix}") from error
+    if missing := [key for key in ("loops", "callbacks") if key not in state]:
         raise UserError(
-            f"The checkpoint {path} is damaged or no checkpoint ({type(error).__name__}). {fix}"
-        ) from error
+            f"{path} is no checkpoint of a whole training: it has no {' and no '.join(missing)}."
+            " If it holds the weights of a run, load them with init_from=CHECKPOINT."
+        )
     return state
 
 

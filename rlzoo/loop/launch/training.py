@@ -20,7 +20,6 @@ from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.callbacks.checkpoint import Checkpoint, Restore
-from rlzoo.callbacks.checkpoint_files import asynchronous_io
 from rlzoo.callbacks.export import Export
 from rlzoo.callbacks.limits import StopAtLimits
 from rlzoo.callbacks.state import Run
@@ -51,6 +50,7 @@ from rlzoo.logs.ledger import Ledger, Limits, Peaks
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.status import RunStatus, write_status
 from rlzoo.loop.engine_checks import NoLogprobCheck
+from rlzoo.loop.launch.nodes import same_checkpoint_on_all_nodes
 from rlzoo.loop.launch.overview import describe_run, log_memory
 from rlzoo.loop.launch.preflight import (
     check_optimizer,
@@ -64,7 +64,6 @@ from rlzoo.loop.launch.resume import (
     nothing_left,
     reached_limits,
     saved_record,
-    strategy_kind,
 )
 from rlzoo.loop.launch.run_dir import claim, describe, find_checkpoint, make, run_inputs
 from rlzoo.loop.launch.summary import has_ended, summarize, write_report_page
@@ -114,7 +113,8 @@ def train(
             set_up_process(cfg)
             use_own_gpu(cfg)
             try:
-                train_in(run_dir, cfg, callbacks, check_algorithm)
+                with same_checkpoint_on_all_nodes(cfg):
+                    train_in(run_dir, cfg, callbacks, check_algorithm)
             finally:
                 if is_first() and cfg.report:
                     write_report_page(run_dir, cfg)
@@ -343,13 +343,10 @@ def build_trainer(
         else instantiate(node)
         for node in nodes
     ]
-    plugins = cluster_plugins()
-    if OmegaConf.select(cfg, "callbacks.checkpoint.asynchronous") and strategy_kind(cfg) == "file":
-        plugins.append(asynchronous_io())
     components = {
         "callbacks": callbacks,
         "logger": loggers,
-        "plugins": plugins,
+        "plugins": cluster_plugins(),
         # Otherwise Lightning adds its own, or refuses those of `callbacks`.
         "enable_checkpointing": any(isinstance(x, LightningCheckpoint) for x in callbacks),
         "enable_progress_bar": any(isinstance(x, ProgressBar) for x in callbacks),

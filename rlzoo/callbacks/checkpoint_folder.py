@@ -1,0 +1,67 @@
+"""Tests at the start of a run who shares the folder of its checkpoints."""
+
+import logging
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+
+from lightning import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+from rlzoo.models.checkpoint_agreement import gather_until_equal
+from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED
+from rlzoo.utils.ranks import all_gather, sharing_errors, world
+
+log = logging.getLogger(__name__)
+
+
+def find_separate_ranks(folder: Path) -> list[int]:
+    """The ranks that do not see a file which rank 0 writes to the folder; collective."""
+    is_first = world()[0] == 0
+    name = f".shared-{secrets.token_hex(8)}"
+    with sharing_errors():
+        if is_first:
+            folder.mkdir(parents=True, exist_ok=True)
+            (folder / name).touch()
+    marker = folder / all_gather(name)[0]
+    try:
+        views = gather_until_equal(lambda: str(is_visible(marker)), all_gather)
+    finally:
+        if is_first:
+            marker.unlink()
+            with suppress(OSError):  # it has checkpoints
+                folder.rmdir()
+    return [rank for rank, view in enumerate(views) if view != views[0]]
+
+
+def is_visible(file: Path) -> bool:
+    for folder in (file.parent.parent, file.parent):
+        with suppress(OSError):
+            os.listdir(folder)  # NFS then forgets the names that it has cached as missing
+    return file.exists()
+
+
+def warn_of_separate_ranks(run_dir: Path, ranks: list[int]) -> None:
+    log.warning(
+        f"run_dir={run_dir} is not shared: rank(s) {', '.join(map(str, ranks))} do not see the"
+        " files of rank 0. Each machine will hold only its own shards of a checkpoint, from which"
+        f" nothing can resume or export. Use a run_dir on a shared file system. {JOIN_SHARDS}"
+    )
+
+
+def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
+    """Warns of a ModelCheckpoint that writes to the folder under the name of a file of rlzoo."""
+    for callback in trainer.checkpoint_callbacks:
+        if not isinstance(callback, ModelCheckpoint):
+            continue
+        if Path(callback.dirpath or "").resolve() != folder.resolve():
+            continue
+        patterns = [None, callback.CHECKPOINT_NAME_LAST] if callback.save_last else [None]
+        for pattern in patterns:
+            name = Path(callback.format_checkpoint_name({}, pattern)).name
+            if name in ("last.ckpt", "best.ckpt") or SAVED.fullmatch(name) or BEST.fullmatch(name):
+                log.warning(
+                    f"ModelCheckpoint and rlzoo's Checkpoint both write {folder / name}, and will"
+                    " replace each other's files. Give ModelCheckpoint another dirpath."
+                )

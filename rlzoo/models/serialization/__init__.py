@@ -1,0 +1,1 @@
+"""The values in a checkpoint: `saving` checks that `loading` can read them without running code."""

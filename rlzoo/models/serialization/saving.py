@@ -1,0 +1,134 @@
+"""Turns the settings in a checkpoint into plain values, and finds what the reader would refuse."""
+
+import io
+import itertools
+import logging
+import pickle
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from lightning.fabric.utilities.data import AttributeDict
+from torch import Tensor
+from torch.optim import Optimizer
+
+from rlzoo.models.serialization.loading import ALLOW_CLASS, load_safely
+from rlzoo.models.serialization.nested import (
+    ATTRIBUTE_DICTS,
+    CONTAINERS,
+    DICTS,
+    SCALARS,
+    Converter,
+    KeyPath,
+)
+from rlzoo.models.serialization.stand_ins import DTYPE_KINDS
+
+log = logging.getLogger(__name__)
+
+MAX_KEYS = 5  # that a warning names for one class
+
+
+def is_config(value: Any) -> bool:
+    """Whether a value is a list or a mapping of OmegaConf, which a program need not import."""
+    omegaconf = sys.modules.get("omegaconf")
+    return omegaconf is not None and isinstance(value, omegaconf.Container)
+
+
+def holds_settings(value: Any) -> bool:
+    return is_config(value) or type(value) is AttributeDict
+
+
+def plain_config(config: Any) -> Any:
+    """The values that the running program sees in a list or a mapping of OmegaConf."""
+    omegaconf = sys.modules["omegaconf"]
+    try:
+        return omegaconf.OmegaConf.to_container(config, resolve=True)
+    except omegaconf.errors.OmegaConfBaseException:  # an unused reference must not fail a save
+        return omegaconf.OmegaConf.to_container(config, resolve=False)
+
+
+def use_plain_lists(optimizer: Optimizer) -> None:
+    """Replaces OmegaConf's lists among an optimizer's options, which DeepSpeed saves itself."""
+    for options in (optimizer.defaults, *optimizer.param_groups):
+        for name, value in options.items():
+            if is_config(value) and isinstance(plain := plain_config(value), list):
+                options[name] = plain
+
+
+class SavedValues:
+    """Prepares the checkpoints of a run, and warns once of each class that could not be read."""
+
+    def __init__(self) -> None:
+        self.reported: set[type] = set()
+
+    def prepare(self, checkpoint: dict[str, Any], warns: bool = True) -> dict[str, Any]:
+        """The checkpoint to write. The given one, and the state that it refers to, stay as is."""
+        attribute_dicts: list[KeyPath] = []
+        objects: dict[type, list[tuple[KeyPath, Any]]] = defaultdict(list)
+
+        def convert(value: Any, path: KeyPath) -> Any:
+            if holds_settings(value):
+                plain = plain_config(value) if is_config(value) else dict(value)
+                attribute_dicts.append(path)
+                return converter(plain, path)
+            for item in value if type(value) in DICTS else [value]:  # keys can be objects too
+                if needs_trial(item, is_key=item is not value):
+                    objects[type(item)].append((path, item))
+            return value
+
+        converter = Converter(convert)
+        prepared: dict[str, Any] = converter(checkpoint)
+        converter.visited.clear()  # its cycle with `convert` would keep the tensors in memory
+        while objects:
+            kind, values = objects.popitem()
+            if warns and kind not in self.reported:
+                self.warn_if_refused(kind, values)
+        return prepared | {ATTRIBUTE_DICTS: attribute_dicts} if attribute_dicts else prepared
+
+    def warn_if_refused(self, kind: type, values: list[tuple[KeyPath, Any]]) -> None:
+        if is_readable([value for _, value in values]):
+            return
+        self.reported.add(kind)
+        keys = dict.fromkeys(itertools.islice(refused_keys(values), MAX_KEYS))
+        log.warning(
+            f"The {kind.__qualname__} in {', '.join(keys)} is saved, but resumes and exports will"
+            " refuse the checkpoint, since reading it could run code. Save it as tensors, numbers,"
+            f" text, lists and dicts, or {ALLOW_CLASS}."
+        )
+
+
+def needs_trial(value: Any, is_key: bool) -> bool:
+    """Whether only a trial shows that a value can be read. `Converter` does not look into keys."""
+    if type(value) in CONTAINERS:
+        return is_key
+    if type(value) is np.ndarray or isinstance(value, np.generic):
+        return value.dtype.kind not in DTYPE_KINDS
+    return type(value) not in SCALARS and not isinstance(value, Tensor)
+
+
+def refused_keys(values: list[tuple[KeyPath, Any]]) -> Iterator[str]:
+    for path, value in values:
+        if not is_readable(value):
+            yield "checkpoint" + "".join(f"[{key!r}]" for key in path)
+
+
+class PicklerWithoutTensors(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        return (torch.Tensor, ()) if isinstance(value, Tensor) else NotImplemented
+
+
+def is_readable(value: Any) -> bool:
+    """Saves a value to memory, with empty tensors in place of its own, and tries to read it."""
+    file = io.BytesIO()
+    pickle_module = SimpleNamespace(__name__="pickle", Pickler=PicklerWithoutTensors)
+    try:
+        torch.save(value, file, pickle_module)
+        file.seek(0)
+        load_safely(file)
+    except Exception:  # the object's own methods for pickling may raise anything
+        return False
+    return True

@@ -1,0 +1,129 @@
+"""What the reader builds where a checkpoint names a class of OmegaConf or NumPy.
+
+The real classes are not safe to unpickle. OmegaConf calls functions for the `${...}` in a text, and
+NumPy can take bytes for pointers to objects. The stand-ins only hold the pickled data.
+"""
+
+import pickle
+import sys
+from collections import OrderedDict, defaultdict
+from enum import Enum, EnumType
+from functools import partial
+from pathlib import PosixPath
+from typing import Any
+
+import numpy as np
+from lightning.fabric.utilities.data import AttributeDict
+
+DTYPE_KINDS = "biufcSU"  # booleans, numbers and text
+BUILTINS = (bool, int, float, str, bytes, list, tuple, dict)
+NODE_KINDS = ("Any", "String", "Integer", "Float", "Boolean", "Bytes", "Path")
+MAPPING_CLASS = "mapping_class"
+
+
+class Pickled:
+    """Holds the arguments and the state with which a pickle would build an object."""
+
+    state: Any = None
+
+    def __init__(self, *arguments: Any) -> None:
+        self.arguments = arguments
+
+    def __setstate__(self, state: Any) -> None:
+        self.state = state
+
+    def restore(self) -> Any:
+        raise pickle.UnpicklingError("an internal object of OmegaConf or NumPy stands alone")
+
+
+class ConfigValue(Pickled):
+    def restore(self) -> Any:
+        return self.state["_val"]
+
+
+class ConfigContainer(Pickled):
+    def restore(self) -> Any:
+        content = self.state["_content"]
+        return AttributeDict(content) if isinstance(content, dict) else content
+
+
+class Dtype(Pickled):
+    def restore(self) -> Any:
+        dtype = np.dtype(str(self.arguments[0]))
+        if dtype.kind not in DTYPE_KINDS:
+            raise pickle.UnpicklingError(f"NumPy's dtype {dtype} is not allowed")
+        ordered = dtype.newbyteorder(self.state[1])
+        return dtype if ordered.isnative else ordered
+
+
+class Array(Pickled):
+    def restore(self) -> Any:
+        _, shape, dtype, is_fortran, data = self.state
+        values = np.frombuffer(dtype=Dtype.restore(dtype), buffer=bytearray(data))
+        return values.reshape(shape, order="F" if is_fortran else "C")
+
+
+def numpy_scalar(dtype: Dtype, data: bytes) -> Any:
+    return np.ndarray((), Dtype.restore(dtype), buffer=data)[()]
+
+
+def marked_mapping(build: partial[Any]) -> OrderedDict[Any, Any]:
+    """Collects the items for a subclass of dict, since torch fills only the ones that it knows."""
+    mapping: OrderedDict[Any, Any] = OrderedDict()
+    vars(mapping)[MAPPING_CLASS] = build
+    return mapping
+
+
+def restore_mapping(value: Any) -> Any:
+    """The mapping that a `marked_mapping` stands for; any other value as it is."""
+    build = vars(value).get(MAPPING_CLASS) if type(value) is OrderedDict else None
+    return build(value) if isinstance(build, partial) else value
+
+
+def default_dict(factory: Any = None) -> OrderedDict[Any, Any]:
+    """OmegaConf's cache is a defaultdict."""
+    return marked_mapping(partial(defaultdict, factory))
+
+
+class PickledAttributeDict:
+    def __new__(cls) -> Any:
+        return marked_mapping(partial(AttributeDict))
+
+
+def enum_member(kind: object, name: str) -> Enum:
+    """In place of `getattr`, by which early releases of Python 3.11 pickle a member of an enum."""
+    if not isinstance(kind, EnumType) or name not in kind.__members__:
+        raise pickle.UnpicklingError(f"getattr({kind!r}, {name!r}) is no member of an enum")
+    member: Enum = kind.__members__[name]
+    return member
+
+
+STAND_INS: dict[str, Any] = {
+    "builtins.getattr": enum_member,
+    "collections.defaultdict": default_dict,
+    "lightning.fabric.utilities.data.AttributeDict": PickledAttributeDict,
+    "numpy.dtype": Dtype,
+    "numpy.ndarray": Pickled,
+    "numpy._core.multiarray._reconstruct": Array,
+    "numpy._core.multiarray.scalar": numpy_scalar,
+    "omegaconf.dictconfig.DictConfig": ConfigContainer,
+    "omegaconf.listconfig.ListConfig": ConfigContainer,
+    "omegaconf.base.ContainerMetadata": Pickled,
+    "omegaconf.base.Metadata": Pickled,
+    "rlzoo.config.default_values.DefaultValue": ConfigValue,
+    **{f"omegaconf.nodes.{kind}Node": ConfigValue for kind in NODE_KINDS},
+    **{f"typing.{name}": Pickled for name in ("Any", "Dict", "List")},
+}
+
+
+def allowed_globals() -> list[Any]:
+    """What a checkpoint may name beyond torch's defaults, as `add_safe_globals` takes it."""
+    allowed: list[Any] = [*BUILTINS, PosixPath]
+    allowed += [(stand_in, name) for name, stand_in in STAND_INS.items()]
+    if sys.modules.get("deepspeed"):  # its import takes seconds, and only its shards need it
+        from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
+        from deepspeed.runtime.zero.config import ZeroStageEnum
+        from deepspeed.utils.tensor_fragment import fragment_address
+
+        allowed += [LossScaler, DynamicLossScaler, ZeroStageEnum, fragment_address]
+    return allowed
