@@ -27,7 +27,7 @@ from tests.compatibility.releases import LOADER, RELEASED, TESTS
 
 CONF = TESTS.parent / "conf"
 # Versions whose settings and commands are recorded too.
-COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b", "f6038186", "93b21e86", "77276bc7")
+COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b", "f6038186", "93b21e86", "77276bc7", "2b4baf28")
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # --- names --------------------------------------------------------------------------------------
@@ -35,7 +35,8 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 MEMBERS = {  # documented attributes and methods
     "rlzoo.algos.PolicyAlgorithm": "select shape_rewards compute_advantages policy_loss"
     " auxiliary_loss policy_scores score_batch build_models parameter_groups check_options"
-    " scores credit_scores uses_advantages smallest_group",
+    " scores credit_scores uses_advantages smallest_group extend_rollouts logprobs"
+    " reset_reference",
     "rlzoo.algos": "GRPO GSPO CISPO RLOO RAFT RAFTPlusPlus Reinforce ReinforceRej PPO SFT"
     " ReinforcePPBaseline IterativeDPO",
     "rlzoo.allocators.Allocator": "choose allocate observe done keep weigh bounds estimates"
@@ -253,7 +254,7 @@ def called(commit: str) -> Iterator[tuple[str, str]]:
     """Name and arguments of each documented command."""
     for line in RELEASED[commit]["commands"]:
         name, _, arguments = re.sub("^(python -m )?rlzoo[. ]", "", line).partition(" ")
-        yield name, arguments
+        yield name, arguments.removesuffix(" &")
 
 
 def with_new_words(commands: Iterable[tuple[str, str]], word: str) -> Iterator[tuple[str, str]]:
@@ -280,6 +281,8 @@ def bundles(commit: str) -> Iterator[tuple[str, str]]:
             shared = {key.partition(".")[0] for key in given} & {
                 k.partition(".")[0] for k in others
             }
+            if {"engine.servers", "engine.addresses"} <= {*given, *others}:
+                continue  # they exclude each other
             if name == other and all(given.get(key) == others.get(key) for key in shared):
                 others |= given
                 break
@@ -293,6 +296,10 @@ BUNDLES = [
     *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("d7a761c8")),
     *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("93b21e86")),
     *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("77276bc7")),
+    *(
+        pytest.param(command, marks=pytest.mark.slow)
+        for command in sorted({*bundles("2b4baf28")} - {*bundles("77276bc7")})
+    ),
 ]
 
 

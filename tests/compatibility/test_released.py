@@ -117,9 +117,13 @@ RECORDED = (  # the command in tests/fixtures/README.md
 )
 COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min", "budget/max")
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
+VARIANTS = {  # runs with further settings
+    "format_9_lora": ("lora={r:2}",),
+    "format_9_radam": ("algo.optimizer._target_=torch.optim.RAdam", "~algo.optimizer.fused"),
+}
 
 
-@pytest.fixture(scope="module", params=[f"format_{number}" for number in range(1, 9)])
+@pytest.fixture(scope="module", params=[*(f"format_{n}" for n in range(1, 10)), *VARIANTS])
 def released(request, tmp_path_factory) -> Path:
     """A run directory of a released version."""
     run_dir = tmp_path_factory.mktemp("released") / request.param
@@ -149,7 +153,8 @@ def columns(path: Path) -> set[str]:
 def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     run_dir = tmp_path / "run"
     shutil.copytree(released, run_dir, symlinks=True)
-    warm.passed(run_dir, *RECORDED, "limits.max_responses=110", "ckpt_path=last", small=False)
+    settings = (*RECORDED, *VARIANTS.get(released.name, ()))
+    warm.passed(run_dir, *settings, "limits.max_responses=110", "ckpt_path=last", small=False)
     expected, resumed = rows(FIXTURES / f"{released.name}.csv"), rows(run_dir / "metrics.csv")
     assert len(resumed) == len(expected) >= 6
     for now, then in zip(resumed, expected, strict=True):
@@ -208,6 +213,15 @@ def test_rollouts_and_weights_of_a_released_run_train_another(released, tmp_path
     replay = [f"replay={released / 'rollouts'}", f"init_from={weights}"]
     warm.passed(tmp_path / "run", *RECORDED[:-2], *replay, "sampler=uniform", small=False)
     assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] == num_updates
+
+
+@pytest.mark.slow
+def test_lightning_reads_the_released_checkpoint_of_radam(tmp_path):
+    fill(FIXTURES / "format_9_radam", tmp_path / "run")
+    file = tmp_path / "run" / "checkpoints" / "last.ckpt"
+    unsafe = torch.serialization.get_unsafe_globals_in_checkpoint(file)
+    assert "omegaconf.listconfig.ListConfig" in unsafe
+    assert GRPO.load_from_checkpoint(file, optimizer=None, scheduler=None).updates == 2
 
 
 # --- checkpoints of a plain Trainer -------------------------------------------------------------

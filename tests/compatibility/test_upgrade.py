@@ -27,7 +27,7 @@ from rlzoo.rollouts.saved import restore_rollouts
 from rlzoo.types import Prompt
 from tests.helpers.released import FIXTURES
 
-FORMATS = [f"format_{number}" for number in range(1, 9)]
+FORMATS = [f"format_{number}" for number in range(1, 10)]
 
 
 def recorded_state(version):

@@ -18,6 +18,7 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from rlzoo.models.loading import model_directory
+from rlzoo.models.lora.frozen_weights import FROZEN_WEIGHTS
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 LARGE = 64  # elements
@@ -50,14 +51,14 @@ def convert(run_dir: Path, change: Callable[[str, Tensor], Tensor]) -> None:
     """
 
     def walk(node: Any, name: str = "") -> Any:
-        if isinstance(node, Tensor) and node.numel() > LARGE:
+        if isinstance(node, Tensor) and node.numel() > LARGE and name != FROZEN_WEIGHTS:
             return change(name, node)
         if isinstance(node, dict):
             return type(node)((key, walk(value, str(key))) for key, value in node.items())
         return [walk(value) for value in node] if isinstance(node, list) else node
 
     for path in (run_dir / "checkpoints").glob("*_*.ckpt"):
-        state = torch.load(path, weights_only=True)
+        state = torch.load(path, weights_only=False)  # OmegaConf's objects must stay
         for part in ("state_dict", "optimizer_states"):
             state |= {part: walk(state[part])} if part in state else {}
         torch.save(state, path)
