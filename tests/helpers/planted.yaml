@@ -481,6 +481,9 @@
 # rlzoo/rollouts
 - [a resumed run chooses its prompts anew, RolloutDataModule.load_state_dict, "state['shard']", "state['shard'] | {'plan': -1}", tests/samplers/test_samplers.py]
 - [extension repeats the seeds of a call, ResponseGenerator._complete, len(self.history), "0", tests/loop/extension/test_generator.py]
+- ["hook: an assigned reward equal to the score is lost", score_joined_groups, "is_assigned | (rollouts.rewards != first_rewards)", "rollouts.rewards != first_rewards", tests/loop/extension/test_hook_rewards.py]
+- ["hook: a trial counts given responses", Signal.of, step.without_added(), step, tests/loop/extension/test_added_costs.py]
+- ["hook: added responses use up max_own_responses", Ledger.own_responses, "self.counts['responses/added']", "0", tests/loop/extension/test_added_costs.py]
 - [responses stand in the order of the ranks that drew them, merge_ranks, "sorted(range(len(keys)), key=keys.__getitem__)", "list(range(len(keys)))", tests/rollouts/test_rank_draws.py]
 - [a resume forgets how long responses were, RolloutGenerator.load_state_dict, "dict(state['lengths'])", "{}", tests/data/test_lengths.py]
 - [an engine's further values of tokens reach no rollouts, RolloutGenerator.scored_rollouts, "collect_per_token([response.per_token for response in responses], sizes)", "{}", tests/rollouts/test_fields.py -k pilots]
