@@ -14,7 +14,7 @@ from rlzoo.samplers import Uniform
 from rlzoo.types import Rollouts
 from tests.environments.agents.scripted import TOKENIZER
 from tests.helpers.recorded import recorded_rollouts
-from tests.helpers.zoo import build, each_kind, gradient, prepared
+from tests.helpers.zoo import KINDS, NAMES, build, gradient, prepared
 from tests.loop.extension.counting import END, LIMIT, A, B, extended, group_size, length
 
 
@@ -210,7 +210,9 @@ def test_prefix_without_a_continuation_is_in_no_mean(aggregation):
     assert beside.divisor == alone.divisor
 
 
-@each_kind
+@pytest.mark.slow
+@pytest.mark.sweep(*KINDS)
+@pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("ended", [[0], [1, 3, 5], range(8)], ids=["one", "some", "all"])
 def test_responses_without_a_generated_token_have_no_gradient(name, ended):
     algo = build(name)

@@ -46,6 +46,7 @@ COPIES = [
 ]
 
 
+@pytest.mark.quick("2.0-item", "2.0-view", "2.0-list", "2.0-sum")
 @pytest.mark.parametrize("way", ASSIGN_FIRST | ASSIGN_BOTH)
 @pytest.mark.parametrize("value", [0.0, 2.0])  # 2 is the score before the groups are joined
 def test_assigned_reward_stays(way, value):

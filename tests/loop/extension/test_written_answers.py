@@ -49,6 +49,7 @@ def given(tokenizer, prompt, response, logprobs=None, **changes):
     return tokenizer.decode(steps.step(hook).responses[0])
 
 
+@pytest.mark.quick("False-opens the thought", "True-strips thoughts")
 @pytest.mark.parametrize("name", TEMPLATES)
 @pytest.mark.parametrize("is_chat", [False, True])
 def test_given_tokens_are_those_of_sft(tmp_path, name, is_chat):
@@ -132,6 +133,7 @@ def trained_by_luffy(folder, rows, reward=all_correct, tokenizer=None, **options
 WRAPPERS = ["@", "$@$", "\\boxed{@}", "#### @", "<answer>@</answer>", "The answer is **@**."]
 
 
+@pytest.mark.quick("1200")
 @pytest.mark.parametrize(
     "answer, spelling", [("1200", "1,200"), ("12", "12.0"), ("\\frac{1}{2}",) * 2, ("B", "(B)")]
 )
