@@ -4,7 +4,7 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import lightning
 import numpy as np
@@ -50,6 +50,7 @@ from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import check_epoch
 from rlzoo.memory.forecast import Forecast
 from rlzoo.models.loading import check_length, check_prompts, limits_of
+from rlzoo.models.serialization.loading import loading_safely
 from rlzoo.rewards.calling import close
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
@@ -436,6 +437,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             self.teardown("fit")
 
     # Resume
+
+    if not TYPE_CHECKING:  # editors keep Lightning's signature
+        load_from_checkpoint = loading_safely(lightning.LightningDataModule)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the position in the data, the budgets and the sampler's state, for a checkpoint.

@@ -39,6 +39,12 @@ SMALL = (  # two rollout steps of 16 responses, from 8 prompts of 2
     "algo.updates=2",
     "reward.parts.accuracy.num_workers=1",
 )
+TOY = (  # SMALL with responses of four tokens, and a reward that needs no verifier
+    *(setting for setting in SMALL if not setting.startswith("reward.")),
+    "reward=tests.helpers.toy_runs.varied",
+    "datamodule.max_response_tokens=4",
+    "datamodule.temperature=2",
+)
 ROOT = Path(__file__).parents[2]
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 

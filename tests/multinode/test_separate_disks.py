@@ -18,7 +18,7 @@ from rlzoo.models.checkpoint_agreement import describe_checkpoint, require_same_
 from rlzoo.utils.ranks import all_gather
 from tests.helpers import forked
 from tests.helpers.toy_runs import LAST, assert_same_policy, varied
-from tests.loop.launch.test_resume_optimizers import TOY
+from tests.helpers.warm import TOY
 from tests.multinode.hosts import Program, environment, finish
 
 

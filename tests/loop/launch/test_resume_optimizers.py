@@ -44,9 +44,6 @@ ARGUMENTS = {  # for those that take them; every list of the settings is an obje
     },
 }
 DEFAULT_KEYS = {"optimizer": ("betas", "weight_decay", "fused"), "scheduler": ("num_warmup_steps",)}
-TOY = [x for x in warm.SMALL if not x.startswith("reward.")]
-TOY += ["reward=tests.helpers.toy_runs.varied", "datamodule.max_response_tokens=4"]
-TOY += ["datamodule.temperature=2"]
 
 
 def overrides(part, target):
@@ -60,7 +57,7 @@ def overrides(part, target):
 
 
 def assert_resumes_or_is_refused(name, settings, folder):
-    settings = [*TOY, *settings]
+    settings = [*warm.TOY, *settings]
     if name in REFUSED:
         assert REFUSED[name] in warm.refused(folder, *settings, small=False)
         assert not [*folder.glob("rollouts/*")]

@@ -84,6 +84,9 @@ def resume_in_trainer(rank, strategy, writer, folder):
         export(folder / "first.ckpt", folder / "first")
     export(folder / "second.ckpt", folder / "resumed")
     assert_same_policy(folder / "whole", folder / "resumed")
+    if strategy == "file":
+        data = rlzoo.RolloutDataModule.load_from_checkpoint(folder / "first.ckpt", reward=varied)
+        assert data.max_response_tokens == 4
     trusting = fit(strategy, 2, ckpt_path=folder / "refused.ckpt", weights_only=False)
     assert list(trusting.lightning_module.own["queue"]) == [1]
     with pytest.raises(UserError, match="holds a collections.deque"):
