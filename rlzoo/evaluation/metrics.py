@@ -56,7 +56,7 @@ def suite_metrics(
             "by": {column: group_metrics(responses, column) for column in by},
         }
     scores = question_scores(grades)
-    if any(answer is not None for answers in responses.answers for answer in answers):
+    if has_recorded_answers(responses):
         scores[f"majority_at_{k}"] = majority_scores(responses, verify)
     values = {
         "std_of_one_response": std_over_runs(grades),
@@ -73,6 +73,13 @@ def suite_metrics(
         **{name: None if value != value else value for name, value in values.items()},  # no NaN
         "by": {column: group_metrics(responses, column) for column in by},
     }
+
+
+def has_recorded_answers(responses: SuiteResponses) -> bool:
+    """Whether the answers can vote. A correct response without one shows that the reward of its
+    question records none, as in a mixture with a user's function."""
+    is_recorded = torch.tensor([[x is not None for x in answers] for answers in responses.answers])
+    return bool(is_recorded.any() and is_recorded[responses.grades == 1].all())
 
 
 def group_metrics(responses: SuiteResponses, column: str) -> dict[str, dict[str, Any]]:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from rlzoo.evaluation.metrics import majority_scores
+from rlzoo.evaluation.metrics import majority_scores, suite_metrics
 from rlzoo.evaluation.responses import SuiteResponses
 from rlzoo.evaluation.statistics import (
     Difference,
@@ -194,3 +194,12 @@ def test_the_margin_of_a_mean_over_seeds_is_students():
     mean, margin = mean_and_margin([1.0, 2.0, 3.0])
     assert mean == 2 and margin == pytest.approx(4.302653 / math.sqrt(3), rel=1e-6)
     assert math.isnan(mean_and_margin([5.0])[1])
+
+
+@pytest.mark.parametrize("answer", ["7", None])
+def test_majority_needs_the_answers_of_all_rewards(answer):
+    ones = torch.ones(2, 2, dtype=torch.int8)
+    responses = SuiteResponses(
+        ["a", "b"], [{}, {}], ones, ones, 0 * ones, [["7"] * 2, [answer] * 2]
+    )
+    assert ("majority_at_2" in suite_metrics(responses, lambda *_: [])) == bool(answer)

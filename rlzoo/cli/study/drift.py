@@ -58,8 +58,8 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
 
     Those of the final policy are means over the tokens of a response to each of 256 validation
     prompts. The KL divergence is the mean log-ratio of the sampled tokens (k1). Those after earlier
-    steps are estimated from all training rollouts of the next step; their entropy is the mean of
-    -log pi. Steps without a rollout file, as all of a supervised run, have no values.
+    steps are estimated from the policy's own responses in the next step; their entropy is the mean
+    of -log pi. Steps without a rollout file, as all of a supervised run, have no values.
     """
     transformers.utils.logging.disable_progress_bar()
     run = StoredRun.of_directory(run_dir)
@@ -79,7 +79,7 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
         file = run_dir / "rollouts" / f"step_{step:06d}.parquet"
         if not file.exists():  # see `rollouts_every`; a branch lacks those of its trunk
             continue
-        rows = read_rollouts(file, step, model=config.model.path).rows()
+        rows = read_rollouts(file, step, model=config.model.path).without_added().rows()
         if not rows:  # with partial rollouts, no group may have ended
             continue
         before, _, after = score_rows(initial, rows, config)

@@ -3,11 +3,8 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from statistics import fmean, median
 from typing import Literal, NamedTuple
-
-import pyarrow.parquet as pq
 
 from rlzoo.evaluation.report.incentives import Z_95, explain, find_conflict
 from rlzoo.evaluation.report.runs import Run, damage, numbered_files
@@ -18,6 +15,7 @@ from rlzoo.evaluation.report.staleness_gain import (
     measured_steps,
     run_has_server,
 )
+from rlzoo.evaluation.report.steps import ANSWER_COLUMNS, column_values, lacks_answer, read_own
 from rlzoo.learning.auto_lr import (
     PolicyChange,
     clamp,
@@ -81,13 +79,9 @@ def last_early_ends(run: Run) -> EarlyEnds | None:
     files = numbered_files(run.folder / "rollouts")
     if not files:
         return None
-    file = pq.ParquetFile(files[-1][1])
-    failures, aborts = (
-        file.read([name])[name].to_pylist()
-        if name in file.schema_arrow.names
-        else [None] * file.metadata.num_rows
-        for name in ("environment_error", "aborted_by")
-    )
+    table = read_own(files[-1][1], "verdict", "environment_error", "aborted_by")
+    failures = column_values(table, "environment_error")
+    aborts = column_values(table, "aborted_by")
     return count_early_ends(failures, aborts)
 
 
@@ -174,9 +168,12 @@ def few_correct(run: Run) -> Iterator[Finding]:
     accuracy = recent_mean(run, "accept_rate", default=1.0)
     if accuracy >= 0.01 or never_ends(run):
         return
-    verdicts, num_unanswered = last_verdicts(run.folder / "rollouts")
-    total = max(1, sum(verdicts.values()))
-    if num_unanswered > total / 2:
+    verdicts, num_unanswered = last_verdicts(run)
+    total = verdicts.total()
+    if not total:
+        evidence = "The last responses are not stored"
+        fix = "Read some with trial=true: the questions may be too hard, or the format wrong."
+    elif num_unanswered > total / 2:
         evidence = f"{num_unanswered / total:.0%} of the last responses have no answer"
         fix = (
             "Ask for an answer in data/template, raise datamodule.max_response_tokens, or read"
@@ -192,13 +189,14 @@ def few_correct(run: Run) -> Iterator[Finding]:
     yield Finding("bad", title, f"{evidence}; {accuracy:.1%} are correct.", fix)
 
 
-def last_verdicts(folder: Path) -> tuple[Counter[str], int]:
-    """Verdicts of the last stored rollout step, and the number of responses without an answer."""
-    files = numbered_files(folder)
-    if not files:
-        return Counter(), 0
-    table = pq.read_table(files[-1][1], columns=["verdict", "answer_read"])
-    return Counter(table["verdict"].to_pylist()), table["answer_read"].null_count
+def last_verdicts(run: Run) -> tuple[Counter[str], int]:
+    """Verdicts on the policy's own responses in the last stored rollout step that has any, and the
+    number of those without an answer."""
+    for _, path in reversed(numbered_files(run.folder / "rollouts")):
+        table = read_own(path, *ANSWER_COLUMNS)
+        if verdicts := Counter(table["verdict"].drop_null().to_pylist()):
+            return verdicts, int(lacks_answer(table, run.config).sum())
+    return Counter(), 0
 
 
 def response_problems(run: Run) -> Iterator[Finding]:

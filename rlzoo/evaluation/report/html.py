@@ -32,9 +32,9 @@ from rlzoo.evaluation.report.runs import (
     differing_settings,
     numbered_files,
     rank_seconds,
-    read_groups,
     read_run,
 )
+from rlzoo.evaluation.report.steps import read_groups, read_own
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.status import read_status
@@ -247,7 +247,7 @@ def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[floa
 def accuracy_data(
     steps: Sequence[tuple[int, Path]], allocations: Sequence[pyarrow.Table]
 ) -> dict[str, Any]:
-    """Responses of each step by the accuracy of their prompt, and predicted accuracies."""
+    """Generated responses of each step by their prompt's accuracy, and predicted accuracies."""
     estimates = {  # pass rate by prompt, by the first rollout step of an allocation
         allocation["rollout_step"][0].as_py(): dict(
             zip(
@@ -264,7 +264,7 @@ def accuracy_data(
     for i, (step, path) in enumerate(steps):
         predicted = estimates.get(max((s for s in estimates if s <= step), default=-1), {})
         for group in read_groups(path):
-            responses[accuracy_bin(group.num_correct, group.size), i] += group.size
+            responses[accuracy_bin(group.num_correct, group.size), i] += group.num_generated
             if group.prompt_id in predicted:
                 pairs.append((predicted[group.prompt_id], group.num_correct / group.size))
     return {
@@ -275,7 +275,7 @@ def accuracy_data(
 
 def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
     """Responses of each step in the four quarters of all rewards of the run, the lowest first.
-    Those without a score are left out."""
+    Added ones and those without a score are left out."""
     steps = [scored_rewards(path) for path in paths]
     if not any(map(len, steps)):
         return {}
@@ -288,7 +288,7 @@ def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
 
 
 def scored_rewards(path: Path) -> NDArray[np.float64]:
-    table = pq.read_table(path, columns=["reward", "verdict"])
+    table = read_own(path, "reward", "verdict")
     pairs = zip(table["reward"].to_pylist(), table["verdict"].to_pylist(), strict=True)
     return np.array([reward for reward, verdict in pairs if verdict != "unverifiable"], float)
 

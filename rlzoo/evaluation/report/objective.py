@@ -1,7 +1,7 @@
 """The weight of a prompt in a run, as a function of its accuracy, estimated from rollouts.
 
 docs/formulas.md 9.5 defines it: the expected gradient of a prompt is omega(p) times the gradient of
-its accuracy p, whatever the budgets.
+its accuracy p, whatever the budgets. Responses that `extend_rollouts` has added are left out.
 """
 
 import math
@@ -18,7 +18,8 @@ from torch.distributions import Binomial
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.plots import BLUE, GREY, ORANGE
-from rlzoo.evaluation.report.runs import numbered_files, read_groups
+from rlzoo.evaluation.report.runs import numbered_files
+from rlzoo.evaluation.report.steps import read_groups
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
@@ -110,7 +111,7 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
         elif "advantage" in pq.read_schema(path).names:
-            for prompt_id, num_correct, size, *advantages in groups:
+            for prompt_id, num_correct, size, _, *advantages in groups:
                 pilot_correct, num_pilots = pilots.get(prompt_id, (0, 0))
                 num_wrong = size - num_correct + num_pilots - pilot_correct
                 key = (num_correct + pilot_correct, num_wrong, *advantages)

@@ -16,6 +16,7 @@ import torch
 from rlzoo.data.rollout_files import GAP, GENERATED, answer_spans
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.runs import Run, numbered_files
+from rlzoo.evaluation.report.steps import lacks_answer, origins
 from rlzoo.logs.scores import is_agent_column, scored_mean
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.failures import failure_column
@@ -27,8 +28,9 @@ MAX_TOKENS = 600_000  # also those that the policy has read
 COLUMNS = (
     *("prompt_id", "response", "reward", "verdict", "answer_read", "advantage", "length"),
     *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
+    *("origin", "lacks_answer"),
 )
-VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means")
+VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
 MAX_PREVIEWS = 200  # prompts whose images a page shows
 PART = "reward/"  # before the name of a part, in its column
 ROUNDING = 1e-5  # of a reward in float32
@@ -63,6 +65,7 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     rows = list[Row]()
     for step, path in steps:
         table = pq.read_table(path)
+        table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run.config)))
         ids = table["prompt_id"].to_pylist()
         is_shown = [crc32(id_.encode()) / 2**32 < share for id_ in ids]
         table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))  # a step can be empty
@@ -112,7 +115,7 @@ class ResponseReader:
     def rows(self, table: pyarrow.Table, step: int) -> list[Row]:
         """The responses of a rollout step or a validation."""
         groups = defaultdict[str, list[Row]](list)
-        stored_rows = table.to_pylist()
+        stored_rows = table.append_column("origin", pyarrow.array(origins(table))).to_pylist()
         for stored in stored_rows:
             groups[stored["prompt_id"]].append(stored)
         means = {prompt_id: group_means(group) for prompt_id, group in groups.items()}
@@ -150,12 +153,13 @@ class ResponseReader:
 
 
 def group_means(group: Sequence[Row]) -> dict[str, float | None]:
-    """The mean of each column of rewards over the responses that have a score in it."""
-    is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in group])
+    """The mean of each column of rewards over the policy's own responses with a score in it."""
+    own = [row for row in group if row["origin"] == "own"]
+    is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in own], bool)
     means = {}
     for column in group[0]:
         if column == "reward" or column.startswith(PART):
-            scores = np.array([row[column] for row in group], float)
+            scores = np.array([row[column] for row in own], float)
             is_unscored = is_unverifiable if column == "reward" else np.isnan(scores)
             means[column] = rounded(scored_mean(scores, is_unscored))
     return means

@@ -72,38 +72,6 @@ def _damage(path: Path, modified: int) -> str:
     return ""
 
 
-class Group(NamedTuple):
-    """The responses to a prompt in one rollout step, or its pilots."""
-
-    prompt_id: str
-    num_correct: int
-    size: int
-    correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
-    wrong_advantage: float  # and of all others
-
-
-def read_groups(path: Path) -> list[Group]:
-    """The groups of one file of rollouts, without pilots that are in a step's file too."""
-    names = ("prompt_id", "verdict", "advantage", "reused")
-    columns = [name for name in names if name in pq.read_schema(path).names]
-    table = pq.read_table(path, columns=columns)
-    if "reused" in columns:
-        table = table.filter(~table["reused"].to_numpy())
-    ids = table["prompt_id"].combine_chunks().dictionary_encode()
-    group = ids.indices.to_numpy()
-    correct = np.array(table["verdict"].to_pylist()) == "right"
-    advantages = table["advantage"].to_numpy() if "advantage" in columns else 0.0 * group
-    count = len(ids.dictionary)
-    sums = (
-        np.bincount(group, weights=correct, minlength=count).astype(int),
-        np.bincount(group, minlength=count),
-        np.bincount(group, weights=advantages * correct, minlength=count),
-        np.bincount(group, weights=advantages * ~correct, minlength=count),
-    )
-    rows = zip(ids.dictionary.to_pylist(), *(column.tolist() for column in sums), strict=True)
-    return [Group(*row) for row in rows]
-
-
 class Fork(NamedTuple):
     """Where a branch leaves its trunk, whose rows of metrics.csv it has up to there."""
 

@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
 from rlzoo.rewards.incentives.sample import (
@@ -22,8 +23,9 @@ from rlzoo.rewards.incentives.sample import (
 )
 
 MAX_STEPS = 32  # files that are read
+ADDED = "added"  # the column of `Rollouts.is_added`
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
-OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by")
+OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by", ADDED)
 PART = "reward/"  # begins the column of a part
 DROP_TRUNCATED = b"drop_truncated"  # in the metadata of a file: `Rollouts.drop_truncated` as JSON
 
@@ -39,6 +41,13 @@ def step_files(run_dir: Path) -> dict[int, Path]:
     paths = (run_dir / "rollouts").glob("step_*.parquet")
     matches = ((re.fullmatch(r"step_(\d+)", path.stem), path) for path in paths)
     return dict(sorted((int(match[1]) + 1, path) for match, path in matches if match))
+
+
+def own_mask(table: pyarrow.Table) -> NDArray[np.bool_]:
+    """[N] True on the policy's own responses: those that `extend_rollouts` has not added."""
+    if ADDED not in table.column_names:
+        return np.ones(len(table), bool)
+    return ~np.array(table[ADDED].to_pylist(), bool)
 
 
 def spread(count: int) -> list[int]:
@@ -85,6 +94,7 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
         drops_truncated = json.loads(metadata[DROP_TRUNCATED])
     parts = [name for name in names if name.startswith(PART)]
     is_counted = np.array([x != "unverifiable" for x in table["verdict"].to_pylist()], bool)
+    is_counted &= own_mask(table)
     is_counted &= ~has_failed({name: table[name].to_numpy() for name in parts}, len(table))
     if "aborted_by" in names:  # its reward is the lowest of the step, whatever it says
         is_counted &= table["aborted_by"].is_null().to_numpy()

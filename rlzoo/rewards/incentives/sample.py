@@ -40,7 +40,7 @@ class Response(NamedTuple):
     turns: int = 1  # calls of the policy
 
 
-Group = Sequence[Response]  # at least two responses to a prompt, of one rollout step
+Group = Sequence[Response]  # at least two own responses to a prompt, of one rollout step
 
 
 def without_end_token(text: str) -> str:
@@ -87,6 +87,7 @@ def sample_rollouts(
     """Some groups of a rollout step; see `choose_groups`."""
     parts = {name: values.numpy() for name, values in rollouts.parts.items()}
     is_counted = ~rollouts.excluded.numpy() & ~has_failed(parts, len(rollouts))
+    is_counted &= ~rollouts.is_added.numpy()
     is_counted &= np.array([x is None or not x.is_aborted for x in rollouts.episodes], bool)
     group_ids = rollouts.group_ids.numpy()
     advantages = rollouts.rewards if rollouts.advantages is None else rollouts.advantages

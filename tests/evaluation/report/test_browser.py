@@ -256,6 +256,21 @@ def test_branch_shows_its_trunk_and_its_fork(trunk_and_branch, browser, complain
     assert complaints == []
 
 
+def test_added_responses_are_marked_and_not_counted(browser, complaints, tmp_path):
+    is_added = torch.tensor([False, True, True])
+    given = [torch.tensor([x]) for x in (False, False, True)]
+    fields = {"added_mask": is_added, "verdicts": is_added.char(), "rewards": is_added.float()}
+    run = write_episodes(tmp_path / "run", [[Call(0, "", "1")]] * 3, given_tokens=given, **fields)
+    page = opened(browser, html.write([run], tmp_path / "report.html").as_uri(), complaints)
+    page.click("#tab-Rollouts")
+    assert "· 0% of 1 correct · mean reward 0 · 2 added" in page.inner_text(".list")
+    own, added, written = page.locator(".responses article").all_inner_texts()
+    assert "added" not in own and "added by" in added and "given" in written
+    page.fill("[aria-label='Search']", "1")
+    assert "1 of 1 response match" in page.inner_text(".matches")
+    assert complaints == []
+
+
 @pytest.mark.parametrize("width", [1280, 390])
 def test_episode_is_shown_as_its_calls(browser, complaints, tmp_path, width):
     calls = [Call(0, "", "12", 0.5, HOSTILE), Call(1, "<b>7", "88"), Call(0, "7 + 7", "34", -1.0)]

@@ -1,12 +1,13 @@
-// One response: its card, and its text or the calls of its episode. The data comes from rlzoo/report/responses.py.
+// One response: its card, and its text or the calls of its episode. The data comes from ../responses.py.
 
 "use strict";
 
 const LONG_READING = 400; // characters; what a call read is folded if it has more
+const ORIGINS = { added: "added by the algorithm", given: "given, not generated" };
 
 const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 const isUnscored = (row) => row.verdict === "unverifiable";
-const readsAnswers = ({ rows }) => rows.some((row) => row.answer_read != null); // a user's function extracts none
+const isOwn = (row) => row.origin === "own"; // only these count in accuracies and means
 const rewardText = (row) => (isUnscored(row) && !row.advantage ? "no reward" : `reward ${row.reward}`);
 
 /** Short facts after a title. A line breaks between them. */
@@ -18,9 +19,9 @@ const factList = (facts) => facts.filter(Boolean).flatMap((fact) => [element("sp
  */
 function responseCard(row, view, { rank = "", isMatch = true } = {}) {
   const { hasVerdicts } = view, reward = rewardText(row) + rank;
-  const answer = row.answer_read == null ? hasVerdicts && readsAnswers(view.rollouts) && "no answer" : `answer “${visible(row.answer_read)}”`;
+  const answer = row.answer_read == null ? row.lacks_answer && "no answer" : `answer “${visible(row.answer_read)}”`;
   const facts = [
-    answer, hasVerdicts && reward, row.advantage != null && `advantage ${row.advantage}`,
+    ORIGINS[row.origin], answer, hasVerdicts && reward, row.advantage != null && `advantage ${row.advantage}`,
     row.calls && counted(row.calls.length, "call"), `${counted(row.length, "token")}${row.truncated ? ", truncated" : ""}`,
   ];
   return element("article", { class: isMatch ? "card" : "card other" },

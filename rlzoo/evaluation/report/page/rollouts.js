@@ -12,8 +12,10 @@ const VERDICT_FILTERS = {
 };
 const TOKEN_COLORS = { "no colors": null, "color by log-prob": "sampler_logprobs", "color by ratio of trainer to engine": "logprob_gap" };
 
-const accuracy = (group) => group.filter((row) => row.verdict === "correct").length / group.length;
+/** The share of the policy's own responses that are correct; null if there are none. */
+const accuracy = (rows) => (rows.some(isOwn) ? mean(rows.filter(isOwn).map((row) => Number(row.verdict === "correct"))) : null);
 const groupMean = (group, column = "reward") => group[0].group_means[column]; // null if no response has a score
+const groupKey = (row) => `${row.step} ${row.prompt_id}`;
 const longest = (group) => Math.max(...group.map((row) => row.length));
 
 function groupBy(items, key) {
@@ -25,8 +27,8 @@ function groupBy(items, key) {
   return [...groups.values()];
 }
 
-/** The responses of a group that have a reward, the lowest first. */
-const byReward = (group) => group.filter((row) => !isUnscored(row)).sort((a, b) => a.reward - b.reward);
+/** The policy's own responses in a group that have a reward, the lowest first. */
+const byReward = (group) => group.filter((row) => isOwn(row) && !isUnscored(row)).sort((a, b) => a.reward - b.reward);
 
 /** By name, a number for each group by which the list is sorted, the highest first and null last. */
 function groupOrders(rows, hasVerdicts) {
@@ -34,7 +36,7 @@ function groupOrders(rows, hasVerdicts) {
   const parts = new Set(rows.flatMap((row) => row.parts.map((part) => part.name)));
   return new Map([
     ["by step", () => 0], ["longest first", longest],
-    ...(hasVerdicts ? [["fewest correct first", (group) => -accuracy(group)], ["most correct first", accuracy]] : []),
+    ...(hasVerdicts ? [["fewest correct first", (group) => negated(accuracy(group))], ["most correct first", accuracy]] : []),
     ["lowest reward first", (group) => negated(groupMean(group))], ["highest reward first", (group) => groupMean(group)],
     ...[...parts].map((name) => [`highest ${name} score first`, (group) => groupMean(group, `reward/${name}`)]),
   ]);
@@ -55,9 +57,9 @@ function rollouts() {
   const change = element("div", { class: "card change" });
   const summary = element("p", { class: "soft", role: "status" }), entries = element("div", { class: "list card" }), details = element("div");
   const matchNote = element("span");
-  const matchChart = element("div", { class: "matches" }, chart("Responses that match", () => matchCurve(run.rows, charted), { note: matchNote }));
-  let run, fork, hasVerdicts, orders, groups, pattern, matches, selected;
-  let found, charted; // sets of responses: all that the filters find, and those of them that are not found by what they read
+  const matchChart = element("div", { class: "matches" }, chart("Responses that match", () => matchCurve(ownRows, charted), { note: matchNote }));
+  let run, fork, hasVerdicts, orders, groups, ownRows, ownGroups, pattern, matches, selected;
+  let found, charted; // sets of responses: all that the filters find, and the policy's own among them that match in what it wrote
 
   function openRun() {
     ({ rollouts: run, has_verdicts: hasVerdicts, fork } = data.runs[runMenu.selectedIndex]);
@@ -65,14 +67,19 @@ function rollouts() {
     verdict.selectedIndex = 0;
     orders = groupOrders(run.rows, hasVerdicts);
     order.replaceChildren(...options([...orders.keys()]));
-    groups = groupBy(run.rows, (row) => `${row.step} ${row.prompt_id}`);
+    groups = groupBy(run.rows, groupKey);
+    ownRows = run.rows.filter(isOwn);
+    ownGroups = groupBy(ownRows, groupKey);
     list();
     showChange(changes(), 0);
   }
   const meanText = (group) => (groupMean(group) == null ? "no reward" : `mean reward ${groupMean(group)}`);
   const range = (group) => (groupMean(group) == null ? "" : ` (${byReward(group)[0].reward} to ${byReward(group).at(-1).reward})`);
-  const summarize = (group) => `step ${group[0].step} · ${hasVerdicts
-    ? `${percent(accuracy(group))} of ${group.length} correct · ${meanText(group)}` : meanText(group) + range(group)}`;
+  function summarize(group) {
+    const numOwn = group.filter(isOwn).length, numAdded = group.length - numOwn;
+    const scores = hasVerdicts ? `${percent(accuracy(group))} of ${numOwn} correct · ${meanText(group)}` : meanText(group) + range(group);
+    return [`step ${group[0].step}`, numOwn && scores, numAdded && `${numAdded} added`].filter(Boolean).join(" · ");
+  }
   const hasBounds = () => low.value !== "" || high.value !== "";
   const hasReward = (row) => !isUnscored(row) && (low.value === "" || row.reward >= +low.value) && (high.value === "" || row.reward <= +high.value);
 
@@ -86,11 +93,12 @@ function rollouts() {
       return error.message;
     }
     const rows = run.rows.filter((row) => VERDICT_FILTERS[verdict.value](row) && (!hasBounds() || hasReward(row)));
-    charted = new Set(rows.filter((row) => !pattern || wroteMatch(row, pattern)));
-    found = new Set(rows.filter((row) => charted.has(row) || readMatch(row, run.prompts[row.prompt_id], pattern)));
+    const written = new Set(rows.filter((row) => !pattern || wroteMatch(row, pattern)));
+    charted = new Set([...written].filter(isOwn));
+    found = new Set(rows.filter((row) => written.has(row) || readMatch(row, run.prompts[row.prompt_id], pattern)));
     matchChart.hidden = !charted.size || !(pattern || verdict.selectedIndex || hasBounds());
-    const numRead = found.size - charted.size;
-    matchNote.textContent = describeMatches(run.rows, charted, hasVerdicts && !verdict.selectedIndex)
+    const numRead = found.size - written.size;
+    matchNote.textContent = describeMatches(ownRows, charted, hasVerdicts && !verdict.selectedIndex)
       + (numRead ? ` The list also has ${counted(numRead, "response")} with a match only in what the policy read.` : "");
     return null;
   }
@@ -115,7 +123,7 @@ function rollouts() {
   /** The first and the last responses to the same prompt: of validations, those with the largest change of the reward
    * first; without them, of steps that sampled the prompt, the longest training between them first. */
   function changes() {
-    const isValidation = run.validated.length > 0, all = isValidation ? groupBy(run.validated, (row) => `${row.step} ${row.prompt_id}`) : groups;
+    const isValidation = run.validated.length > 0, all = isValidation ? groupBy(run.validated, groupKey) : ownGroups;
     const visits = groupBy(all, ([row]) => row.prompt_id).filter((visits) => visits.length > 1);
     const rewardChange = (first, last) => (isUnscored(first) || isUnscored(last) ? 0 : Math.abs(last.reward - first.reward));
     const change = ([[first], [last]]) => (isValidation ? rewardChange(first, last) : last.step - first.step);
@@ -124,8 +132,8 @@ function rollouts() {
 
   /** Shows what training changed: a typical response of the first and of the last step with a prompt. */
   function showChange(pairs, index) {
-    const pair = pairs[index] || [groups[0], groups.at(-1)], isSame = pairs.length > 0, isValidation = run.validated.length > 0;
-    change.hidden = !groups.length || pair[0][0].step === pair[1][0].step;
+    const pair = pairs[index] || [ownGroups[0], ownGroups.at(-1)], isSame = pairs.length > 0, isValidation = run.validated.length > 0;
+    change.hidden = !ownGroups.length || pair[0][0].step === pair[1][0].step;
     if (change.hidden) return;
     const question = (group) => element("p", { class: "text soft" }, visible(run.prompts[group[0].prompt_id].question));
     const next = element("button", { type: "button", onclick: () => showChange(pairs, (index + 1) % pairs.length) }, "next prompt");
@@ -149,7 +157,7 @@ function rollouts() {
     [...entries.children].forEach((button, i) => button.setAttribute("aria-pressed", matches[i] === group));
     const id = group[0].prompt_id, prompt = run.prompts[id];
     const visits = groups.filter((other) => other[0].prompt_id === id);
-    const visitScore = (visit) => (hasVerdicts ? percent(accuracy(visit)) : groupMean(visit) ?? "–");
+    const visitScore = (visit) => (hasVerdicts && visit.some(isOwn) ? percent(accuracy(visit)) : groupMean(visit) ?? "–");
     const scored = byReward(group), worst = scored[0], best = scored.at(-1);
     const ranks = new Map(best?.reward > worst?.reward ? [[best, " (highest)"], [worst, " (lowest)"]] : []);
     const ordered = [...new Set([...ranks.keys(), ...scored.reverse(), ...group])].sort((a, b) => found.has(b) - found.has(a));

@@ -1,0 +1,108 @@
+"""Reads the file of a rollout step: who wrote each response, and how the policy fared.
+
+Accuracies count the policy's own responses, and costs count all that it generated.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow
+import pyarrow.parquet as pq
+from numpy.typing import NDArray
+
+from rlzoo.data.rollout_files import GRADER, REUSED, SOURCE
+from rlzoo.logs.part_settings import SOURCE_KEY, part_settings
+from rlzoo.rewards.incentives.files import ADDED, own_mask
+
+GIVEN_TOKENS = "given_tokens"
+ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # that `lacks_answer` reads
+VERIFIERS = (".MathReward", ".MajorityVote")  # the ends of their `_target_`
+
+
+class Group(NamedTuple):
+    """The policy's own responses to a prompt in one rollout step, or its pilots."""
+
+    prompt_id: str
+    num_correct: int
+    size: int
+    num_generated: int  # with those that the policy generated for `extend_rollouts`
+    correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
+    wrong_advantage: float  # and of all others
+
+
+def read_columns(path: Path, *names: str) -> pyarrow.Table:
+    """Those of some columns that a file has."""
+    present = pq.read_schema(path).names
+    return pq.read_table(path, columns=[name for name in names if name in present])
+
+
+def read_own(path: Path, *names: str) -> pyarrow.Table:
+    """The same, of the policy's own responses."""
+    table = read_columns(path, *names, ADDED)
+    return table.filter(own_mask(table))
+
+
+def column_values(table: pyarrow.Table, name: str) -> list[Any]:
+    """[N] the cells of a column; all are None if the table lacks it."""
+    return table[name].to_pylist() if name in table.column_names else [None] * len(table)
+
+
+def origins(table: pyarrow.Table) -> NDArray[np.str_]:
+    """[N] "own"; "added" if the policy generated a response for `extend_rollouts`; else "given"."""
+    names = np.where(own_mask(table), "own", "added")
+    if GIVEN_TOKENS in table.column_names:
+        is_given = [cell.is_valid and cell.values.true_count > 0 for cell in table[GIVEN_TOKENS]]
+        names[np.array(is_given, bool)] = "given"
+    return names
+
+
+def read_groups(path: Path) -> list[Group]:
+    """The groups of a file that have an accuracy, without pilots that are in a step's file too."""
+    table = read_columns(path, "prompt_id", "verdict", "advantage", REUSED, ADDED, GIVEN_TOKENS)
+    table = table.filter(table["verdict"].is_valid())
+    if REUSED in table.column_names:
+        table = table.filter(~table[REUSED].to_numpy())
+    ids = table["prompt_id"].combine_chunks().dictionary_encode()
+    is_own = own_mask(table)
+    correct = np.array([verdict == "right" for verdict in table["verdict"].to_pylist()], bool)
+    advantages = table["advantage"].to_numpy() if "advantage" in table.column_names else 0.0
+
+    def group_sums(values: NDArray[Any]) -> NDArray[Any]:
+        return np.bincount(ids.indices.to_numpy(), weights=values, minlength=len(ids.dictionary))
+
+    sums = (
+        group_sums(is_own & correct).astype(int),
+        group_sums(is_own).astype(int),
+        group_sums(origins(table) != "given").astype(int),
+        group_sums(advantages * (is_own & correct)),
+        group_sums(advantages * (is_own & ~correct)),
+    )
+    rows = zip(ids.dictionary.to_pylist(), *(column.tolist() for column in sums), strict=True)
+    return [group for group in map(Group._make, rows) if group.size]
+
+
+def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.bool_]:
+    """[N] True on wrong responses in which the reward looked for an answer and found none.
+
+    Most rewards record no answers. One does if it is the math verifier, or if it has recorded any.
+
+    Args:
+        config: the settings of the run by dotted key.
+    """
+    verdicts, answers, sources, graders = (column_values(table, x) for x in ANSWER_COLUMNS)
+    rewards = [*zip(sources, graders, strict=True)]  # each pair may have its own reward
+    recording = {reward for reward, answer in zip(rewards, answers, strict=True) if answer}
+    if verifies_all_sources(config):
+        recording |= {(source, None) for source in sources}
+    rows = zip(verdicts, answers, rewards, strict=True)
+    return np.array(
+        [verdict == "wrong" and not answer and x in recording for verdict, answer, x in rows], bool
+    )
+
+
+def verifies_all_sources(config: Mapping[str, Any]) -> bool:
+    """Whether a run has one reward, of which the math verifier is a part."""
+    targets = (str(config.get(f"{part.key}._target_")) for part in part_settings(config).values())
+    return any(x.endswith(VERIFIERS) for x in targets) and not any(map(SOURCE_KEY.match, config))
