@@ -2,9 +2,10 @@ r"""Finds the final answer in a response.
 
 Only the text after the thoughts counts, and in it the last `<answer>` element. The answer is the
 last `\boxed{...}`, or several that belong together, unless the last line states another. Without a
-box it is the text after the last "the answer is", "answer:" or `####`; else the last line, or the
-last number or formula in it. An opening tag of thoughts that is part of the prompt is not seen
-here, so thoughts that are cut off after it are read as ordinary text (see `reward.truncated`).
+box it is the text after the last "the answer is", "answer:" or `####`, or a JSON field "answer";
+else the last line, or the last number or formula in it. An opening tag of thoughts that is part of
+the prompt is not seen here, so thoughts that are cut off after it are read as ordinary text (see
+`reward.truncated`).
 
 Responses come from models and may be hostile, so no pattern here takes quadratic time.
 """
@@ -345,6 +346,19 @@ def _translate_between(text: str) -> str:
 
 # Answers without a box
 
+# Regular expressions without groups
+NEGATION = r"(?:\b(?:not|no|never|neither|nor|none|cannot)\b|n['’]t\b)"
+CORRECT = r"\b(?:correct|right|true|best)\b"
+INCORRECT = (
+    rf"(?:\b(?:incorrect|wrong|false)\b"
+    rf"|(?:\b(?:is|ca))?{NEGATION}(?: be)?(?: the)? (?:{CORRECT}|answer\b))"
+)
+
+_FIELD = re.compile(  # of a JSON object or a Python dict
+    r"""["'](?:(?:final|correct)[_ ]?)?answer["']\s{0,9}:\s{0,9}"""
+    r"""(?:"((?:[^"\\\n]|\\.){1,500})"|'([^'\n]{1,500})'|(\[[^\[\]{}]{1,500}\]|[-\w.+/]+))""",
+    re.IGNORECASE,
+)
 _STATED = re.compile(
     r"\b(?:answers?|ans)\b(?:\s{1,9}(?:to|for|in|of)\b[^.\n:$\\=]{0,80}?)?[\s*_]{0,9}"
     r"(?:(?:\b(?:is|are)\b|\b(?:would|must|should|will) be\b|[:=：])[\s*_]{0,9}[:：]?|\n)[*_]{0,3}"
@@ -361,6 +375,9 @@ _STATED_ABROAD = re.compile(
     r"|(?:故|应|所以|[,，] ?)选(?= ?\$?(?:\\mathrm\{)?[A-J](?![A-Za-z]))|[【\[]答案[】\]][:：]?"
 )
 _SECOND_GUESS = re.compile(r"\bor +(?:the )?(?:final )?$", re.IGNORECASE)  # before a statement
+_DISOWNED = re.compile(  # before a statement: "wrong answer: 5", "I doubt if the answer is 5"
+    rf"(?:\b(?:wrong|incorrect)|(?:\bif|{NEGATION} (?:think|believe)) the) \Z", re.IGNORECASE
+)
 _FILLER = re.compile(
     r"(?:(?:therefore|thus|hence|then|simply|just|now|approximately|about|roughly|exactly|indeed"
     r"|equal to|given by|option|choice|the)\b[,:]?\s*)+",
@@ -388,6 +405,7 @@ PROSE = re.compile(  # a word that is neither a function nor a product of variab
 _MATH = re.compile(  # each character matches in one way only, or a failure takes exponential time
     r"(?:[^A-Za-z\\]|\\(?:[A-Za-z]+|.)|\bsqrt\b|(?<![A-Za-z\\])[A-Za-z]{1,2}(?![A-Za-z]))+"
 )
+_HAS_NUMBER = re.compile(r"\d|^\$.|^\\[(\[]|[√π¼-¾⅐-⅞]")
 _PERCENT = re.compile(r"per ?cent|pct|%", re.IGNORECASE)
 # The number that ends `3*4=12 12-5=7 7`; three digits may belong to the number before: 10 000.
 _AFTER_EQUATION = re.compile(r"=[^=]*\d\s+(-?(?!\d{3}\b)\d+(?:\.\d+)?)$")
@@ -403,6 +421,26 @@ _SAME_UNIT = re.compile(  # `3 apples or 7 apples`, unlike `2 hours or 120 minut
     r" ?,? +(?=or +\S{1,20} \1)"
 )
 _OPERATORS = frozenset("+-*/^=<>×÷·−±≈≤≥")
+_REWRITES = (  # of numbers in a sentence
+    (re.compile(r"(?<=\d) and (?:a|one)[ -]half\b"), " 1/2"),
+    (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),  # a list has no unit
+    (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
+    (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
+    (re.compile(r"\bnegative (?=\d)"), "-"),
+)
+_OPERATOR_COMMANDS = (r"\times", r"\cdot", r"\div", r"\pm", r"\over")
+_FRACTION = r"(?:\d{1,9} ?[/⁄] ?\d|\\[dt]?frac|[¼-¾⅐-⅞])"
+_SPACE_IN_VALUE = re.compile(  # `3 1/2`, `2 \sqrt{3}`, `3 x 10^5`, `2 : 3`
+    r"(?<=[\d})π])[^\S\n]{1,3}"
+    rf"(?:(?:\$|\\\()?(?:{_FRACTION}|\\?(?:sqrt|pi\b)|[√π])|[x:] \d)|(?<=[\d}})] [x:]) \d"
+)
+# The words before a number that make it a part of another value, or deny it
+_BINDS_NUMBER = re.compile(
+    r"(?:(?<!\S)(?:[\d./]+ (?:plus|minus|times|over|out of|(?:divided|multiplied) by)"
+    r"|(?<!from )\d+ to|(?:square|cube) root of)"
+    rf"|\w*(?!no ){NEGATION}(?: be| equal(?: to)?)?)\s+\Z"
+)
+_CALLED_INCORRECT = re.compile(rf"(?: [a-z]+)? (?:is |(?=isn)){INCORRECT}(?:[.,]|$)")
 
 
 class Statement(NamedTuple):
@@ -428,16 +466,31 @@ def stated_answer(section: str) -> Statement | None:
 
 
 def explicit_statement(text: str) -> Statement | None:
-    """The text after the last "the answer is", "answer:" or `####`."""
-    markers = [*_STATED.finditer(text), *_STATED_ABROAD.finditer(text)]
+    """The text after the last "the answer is", "answer:" or `####`, or the field `answer` of an
+    object. The other fields of that object state nothing."""
+    markers = sorted([*_STATED.finditer(text), *_STATED_ABROAD.finditer(text)], key=re.Match.end)
+    markers = [x for x in markers if not _DISOWNED.search(text, max(0, x.start() - 40), x.start())]
+    fields = [*_FIELD.finditer(text)]
+    if fields and (not markers or markers[-1].start() < text.rfind("}")):
+        return _read_statement(_field_value(fields[-1]))
     if not markers:
         return None
-    markers.sort(key=re.Match.end)
     marker = markers[-1]
     before = text[max(0, marker.start() - 20) : marker.start()]
     if len(markers) > 1 and _SECOND_GUESS.search(in_english(before)):
         marker = markers[-2]
-    rest = _without_currency(text[marker.end() :][:MAX_CHARS].lstrip())
+    return _read_statement(text[marker.end() :])
+
+
+def _field_value(field: re.Match[str]) -> str:
+    """The value without quotes and escapes. A parser of JSON would fail on most of LaTeX."""
+    value = re.sub(r"[\"']", "", field[3]) if field[3] else field[1] or field[2]
+    return re.sub(r'\\([\\"/])', r"\1", value)
+
+
+def _read_statement(text: str) -> Statement | None:
+    """The answer with which a text begins."""
+    rest = _without_currency(text[:MAX_CHARS].lstrip())
     phrase = _cut(_cut(rest, _SENTENCE_END), _CLAUSE)
     if filler := _FILLER.match(phrase):
         phrase = phrase[filler.end() :]
@@ -477,23 +530,33 @@ def _find_expression(text: str, last: bool) -> str | None:
     text = _GROUPED.sub(lambda grouped: "".join(grouped[0].split()), text)
     if counts := _find_counts(text, last):
         return counts
-    tokens = _WORDS_AND_FORMULAS.findall(text)
-    has_number = [bool(re.search(r"\d|^\$.|^\\[(\[]|[√π]", t)) and _is_math(t) for t in tokens]
+    for pattern, replacement in _REWRITES:
+        text = pattern.sub(replacement, text)
+    matches = [*_WORDS_AND_FORMULAS.finditer(text)]
+    tokens = [match[0] for match in matches]
+    has_number = [bool(_HAS_NUMBER.search(t)) and _is_math(t) for t in tokens]
     if not any(has_number) or not PROSE.search(text):
         return None
     start = len(tokens) - 1 - has_number[::-1].index(True) if last else has_number.index(True)
     end = start + 1
-    while end < len(tokens) and _are_joined(tokens, end):
+    while end < len(tokens) and _are_joined(matches, end):
         end += 1
-    while start > 0 and _are_joined(tokens, start):
+    while start > 0 and _are_joined(matches, start):
         start -= 1
-    if start > 0 and tokens[start - 1] == "not":
-        start -= 1
+    prefix = _binding_words(text[: matches[start].start()], text[matches[end - 1].end() :])
     if percent := _PERCENT.match(" ".join(tokens[end : end + 2])):
         end += 1 + percent[0].count(" ")
     elif changes_number(tokens[end : end + 2], several="and" in tokens[start:end]):
         end = len(tokens)
-    return " ".join(tokens[start:end])
+    return prefix + " ".join(tokens[start:end])
+
+
+def _binding_words(before: str, after: str) -> str:
+    """The words without which the number between two texts would be a fragment: "3 out of "."""
+    if _CALLED_INCORRECT.match(after):
+        return "not "
+    words = _BINDS_NUMBER.search(before[-60:])
+    return words[0] if words else ""
 
 
 def _find_counts(text: str, last: bool) -> str | None:
@@ -511,13 +574,17 @@ def _is_math(token: str) -> bool:
     return _MATH.fullmatch(token) is not None and not PROSE.search(token)
 
 
-def _are_joined(tokens: list[str], i: int) -> bool:
-    """Whether tokens i - 1 and i belong to one expression: `x = 5`, `2 + 3i`, `3 and 7`."""
-    before = tokens[i - 1]
-    after = tokens[i]
+def _are_joined(tokens: list[re.Match[str]], i: int) -> bool:
+    """Whether tokens i - 1 and i belong to one expression: `x = 5`, `3 1/2`, `3 and 7`."""
+    before = tokens[i - 1][0]
+    after = tokens[i][0]
     if after in ("and", "or") or before in ("and", "or"):
         first = i - 1 if after in ("and", "or") else i - 2
-        around = tokens[first : first + 3]
+        around = [token[0] for token in tokens[first : first + 3]]
         return len(around) == 3 and all(_is_math(t) and re.search(r"\d", t) for t in around[::2])
     has_operator = before[-1] in _OPERATORS or after[0] in _OPERATORS
-    return has_operator and _is_math(before) and _is_math(after)
+    has_command = before in _OPERATOR_COMMANDS or after in _OPERATOR_COMMANDS
+    is_one_value = _SPACE_IN_VALUE.match(tokens[i].string, tokens[i - 1].end())
+    return (
+        bool(has_operator or has_command or is_one_value) and _is_math(before) and _is_math(after)
+    )

@@ -15,8 +15,10 @@ from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.choices import discusses_options, stated_choice
 from rlzoo.rewards.math.copies import is_copied
 from rlzoo.rewards.math.extraction import (
+    NEGATION,
     PROSE,
     explicit_statement,
     final_answers,
@@ -35,13 +37,13 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.options import (
     Options,
+    Question,
     choice_set,
     has_options,
     named_letters,
     repeats_options,
     split_label,
     split_question,
-    stated_choice,
     stated_letters,
     without_listed_options,
 )
@@ -290,43 +292,55 @@ def read_answers(wanted: str, response: str, question: str = "") -> tuple[str, .
         return boxes
     if len(section) < 2 * len(wanted) + 100 and tight(wanted) == tight(with_units(section)):
         return (section.strip(),)
-    if options := _single_choice_options(question, wanted):
-        answer = _read_letter_or_value(wanted, section, options)
+    if _single_choice_options(question, wanted):
+        answer = _read_letter_or_value(wanted, section, split_question(question))
     elif choice_set(wanted):
-        answer = _read_letters(without_listed_options(section))
+        answer = _read_letters(section, split_question(question))
     else:
         answer = _read_value(wanted, section)
     return () if answer is None else (answer,)
 
 
-def _read_letter_or_value(wanted: str, section: str, options: Options) -> str | None:
+def _read_letter_or_value(wanted: str, section: str, question: Question) -> str | None:
     """The answer of a text without a box to a question with options. There is only one reading,
     or a letter and a value would be two guesses."""
+    options = question.options
     unlisted = without_listed_options(section)
-    last_line = unlisted.strip().rpartition("\n")[2]
-    statement = stated_answer(unlisted)
-    phrase = without_copula(with_units(statement.phrase if statement else last_line))
-    if named_letters(phrase) or _named_option(phrase, options):
-        return phrase
-    is_explicit = explicit_statement(unlisted) is not None
-    value = None
+    if statement := explicit_statement(unlisted):
+        phrase = without_copula(with_units(statement.phrase))
+        if named_letters(phrase) or _named_option(phrase, options):
+            return phrase
+    lines = unlisted.strip().split("\n")
     if not _named_option(wanted, options):  # the letters may number the parts of a task
-        value = _read_value(wanted, section)
-    elif is_explicit or not split_question(last_line).options:
-        value = _read_value(wanted, unlisted)
+        return stated_choice(lines[-1], question) or _read_value(wanted, section)
+    is_remark = split_question(lines[-1]).options or discusses_options(lines[-1], options)
+    if statement and not re.match(NEGATION, statement.phrase):
+        is_remark = False
+    value = None if is_remark else _read_value(wanted, unlisted)
     is_option = value is not None and normalise(value) in map(finish, options.values())
-    if is_explicit and is_option:
+    if statement and is_option:
         return value
-    if choice_set(wanted):
-        return stated_choice(unlisted) or value
-    choice = stated_choice(last_line)
-    is_capital = choice and re.search(rf"\b{re.escape(choice)}\b", last_line)  # not "pick a card"
-    return choice if is_capital and not is_option else value
+    choice = _unlabelled_option(lines[-1], options) or stated_choice(section, question)
+    if choice or is_option:
+        return choice or value
+    return _unlabelled_option(lines[0], options) or value
 
 
-def _read_letters(section: str) -> str | None:
-    letters = stated_letters(stated_answer(section))
-    return ", ".join(sorted(letters)) if letters else stated_choice(section)
+def _read_letters(section: str, question: Question) -> str | None:
+    unlisted = without_listed_options(section)
+    if letters := stated_letters(explicit_statement(unlisted)):
+        return ", ".join(sorted(letters))
+    last_line = unlisted.strip().rpartition("\n")[2]
+    return _unlabelled_option(last_line, {}) or stated_choice(section, question)
+
+
+def _unlabelled_option(line: str, options: Options) -> str | None:
+    """A line that only names options, and not by a label: `whale`, `b`, `ABD`; else None."""
+    phrase = without_copula(with_units(line))
+    if letters := choice_set(phrase):
+        return None if re.search(r"\b[A-J]\b", phrase) else ", ".join(sorted(letters))
+    is_labelled = split_label(phrase)[0] is not None and phrase not in options.values()
+    return phrase if _options_with_text(phrase, options) and not is_labelled else None
 
 
 def _read_value(wanted: str, section: str) -> str | None:
@@ -626,6 +640,7 @@ def _is_name(text: str) -> bool:
     r"""Whether the text before "=" names one value: x, P(A \cap B), \angle ABC."""
     if re.search(r"\b(?:and|or)\b", text):  # x = 1 or x = 2
         return False
+    text = _THOUSANDS.sub("0", text)
     return not re.search(r"^\s*$|[(){}\[\],;]|[<>!\\]\s*$", _outside_groups(text))
 
 

@@ -25,16 +25,10 @@ _OPTION_PREFIX = re.compile(
 _LABELLED_OPTION = re.compile(r"\(([A-J])\)[:.]?\s*\S|([A-J])[).:]+\s*\S")
 _LABEL_AT_END = re.compile(r"(-?\d[^()]*) \((?:[Oo]ption )?([A-J])\)")
 _SECOND_LABEL = re.compile(r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\b(?:and|or) [B-J]\b")
-_STATED_OPTION = re.compile(
-    r"(?:\b(?:option|choice|answer|choose|select|pick)(?:\s+is)?[:\s*$(]{1,5}([A-J])(?![A-Za-z0-9'])"
-    r"|(?<![A-Za-z])([A-J])\)?[*$]{0,3} is (?:the )?(?:correct|right|best)\b)",
-    re.IGNORECASE,
-)
-_LAST_OPTION = re.compile(r"(?<!or)(?<!and)(?<![,/&A-J]) \(?([A-J])\)?$")
 _LISTED_OPTION = re.compile(  # a line: "B. dog", "- **(B)** dog", or the letter alone
     r"[-*•\s]{0,9}[(\[]?([A-J])(?:\*{0,2}[).:\]].*|[*\s]*)"
 )
-_CHECKED = re.compile(  # an option in a list
+CHECKED = re.compile(  # an option in a list
     r"\b(?:this|that|which) is (?:the )?(?:correct|right)\b|[(:–—-] ?correct\b|[✓✔✅]", re.I
 )
 _OPTION_LABEL = re.compile(r"(?<!\w)([A-J])\*{0,2}[).:](?!\w)")
@@ -80,17 +74,6 @@ def named_letters(answer: str) -> frozenset[str] | None:
     return frozenset(label) if label else choice_set(answer)
 
 
-def stated_choice(text: str) -> str | None:
-    """The last option that a text without a box names: a letter, or a letter with its text."""
-    line = text.strip(" *$.\n").rpartition("\n")[2]
-    if labelled_choice(line):
-        return line
-    if matches := list(_STATED_OPTION.finditer(text)):
-        return (matches[-1][1] or matches[-1][2]).upper()
-    last = _LAST_OPTION.search(line)
-    return last[1] if last else None
-
-
 def stated_letters(statement: Statement | None) -> frozenset[str] | None:
     """The options that a stated answer names."""
     return named_letters(without_copula(with_units(statement.phrase))) if statement else None
@@ -112,8 +95,7 @@ def without_listed_options(text: str) -> str:
 
 def _is_chosen(line: str) -> bool:
     """Whether a line in a list of options states a choice."""
-    is_stated = _CHECKED.search(line) or _STATED_OPTION.search(line)
-    return bool(is_stated or stated_letters(explicit_statement(line)))
+    return bool(CHECKED.search(line) or stated_letters(explicit_statement(line)))
 
 
 def has_options(text: str) -> bool:
