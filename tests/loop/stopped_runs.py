@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import threading
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -66,6 +67,10 @@ class Case(NamedTuple):
         return "-".join(map(str, self))
 
 
+# The signal comes during the first update, and spoils only the rewards of the next step.
+KILLED_AHEAD = Case("job", "update", "ahead", after=0)
+
+
 class Fault(Callback):
     """Stops the run when it passes the point of its case; None never does."""
 
@@ -73,6 +78,7 @@ class Fault(Callback):
         self.case = case
         self.num_trained = 0
         self.has_struck = False
+        self.has_killed = threading.Event()
 
     def passes(self, point):
         case = self.case
@@ -101,6 +107,7 @@ class Fault(Callback):
             while psutil.Process(sentinel.pid).status() != psutil.STATUS_ZOMBIE:
                 time.sleep(0.001)
             grader.terminate()
+        self.has_killed.set()
 
     def before(self, owner, method, point):
         original = getattr(owner, method)
@@ -204,7 +211,9 @@ class FailsOnLastRank(Uniform):
 def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
     def varied(completions, **_):
         fault.passes("reward")
-        if case.cause == "job" and fault.has_struck:
+        if fault.case == KILLED_AHEAD and data.steps_ahead + data.rollout_step > 1:
+            assert fault.has_killed.wait(60)
+        if fault.has_killed.is_set():
             return [0.0] * len(completions)
         return [1 + sum(map(ord, str(text))) % 7 / 7 for text in completions]
 

@@ -12,6 +12,7 @@ from rlzoo.callbacks.preemption import Preempted
 from tests.helpers import warm
 from tests.helpers.forked import free_port, on_ranks
 from tests.loop.stopped_runs import (
+    KILLED_AHEAD,
     ROWS,
     VALIDATION_HOOKS,
     Case,
@@ -56,6 +57,7 @@ def cases():
         yield from (Case("bug", point, mode, after=1) for point in IN_EVERY_STEP)
     for point, mode in product([*BETWEEN_EPOCHS, "boundary"], ["averaged", "lightning"]):
         yield Case("bug", point, mode)
+    yield KILLED_AHEAD
     for cause in ("job", "service"):
         yield Case(cause, "validation", "lightning")
     for strategy in ("auto", "ddp"):
@@ -82,6 +84,7 @@ def references(tmp_path_factory):
     "job-validation-on_policy-auto-2",
     "job-generation-stale-ddp-2",
     "service-generation-on_policy-auto-2",
+    str(KILLED_AHEAD),
     shares=128,
 )
 @pytest.mark.parametrize("case", [*cases()], ids=str)
