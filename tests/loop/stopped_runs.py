@@ -211,13 +211,15 @@ class FailsOnLastRank(Uniform):
 def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
     def varied(completions, **_):
         fault.passes("reward")
-        if fault.case == KILLED_AHEAD and data.steps_ahead + data.rollout_step > 1:
+        if fault.case == KILLED_AHEAD and data.upcoming_step > 1:
             assert fault.has_killed.wait(60)
         if fault.has_killed.is_set():
             return [0.0] * len(completions)
         return [1 + sum(map(ord, str(text))) % 7 / 7 for text in completions]
 
     varied.gives_verdicts = False
+    if case == KILLED_AHEAD:
+        varied.by_response = True  # whole groups would be scored only when they train
     sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 12, "responses_per_step": STEP_SIZE}
     sizes |= {"max_response_tokens": 3, "num_val": 2, "val_responses": 1, "temperature": 3.0}
     settings = {"engine": "transformers"} | sizes | MODES[case.mode]
