@@ -137,7 +137,7 @@ def libraries_load_safely(*, is_strict: bool) -> Iterator[None]:
                     return restore_attribute_access(original(f, map_location, *args, **options))
             raise
 
-    torch.load = load  # type: ignore[assignment]
+    torch.load = load
     try:
         yield
     finally:
