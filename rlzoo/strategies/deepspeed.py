@@ -15,6 +15,7 @@ from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
 from lightning.pytorch.utilities.types import STEP_OUTPUT
 from torch import Tensor, nn
+from torch.distributed.distributed_c10d import _set_pg_timeout
 from torch.optim import Optimizer
 
 from rlzoo.errors import import_optional
@@ -74,7 +75,8 @@ class DeepSpeed(DeepSpeedStrategy):
         }
         if stage > 1:  # in stage 1 it selects an optimizer that `group_updates` cannot change
             config["data_types"] = {"grad_accum_dtype": "fp32"}
-        super().__init__(config=config, timeout=timedelta(seconds=timeout))
+        self.timeout = timedelta(seconds=timeout)
+        super().__init__(config=config, timeout=self.timeout)
         self.stage = stage
         self._side_engines: list[Any] = []
 
@@ -114,6 +116,8 @@ class DeepSpeed(DeepSpeedStrategy):
             lr_scheduler=lr_scheduler,
             dist_init_required=False,
         )
+        # DeepSpeed copies the default group without its time-out.
+        _set_pg_timeout(self.timeout, zero_optimizer.dp_process_group)
         group_updates(zero_optimizer, self)
         return engine, zero_optimizer
 
