@@ -124,7 +124,7 @@ def numerics(workspace: Workspace, report: ItemReport) -> None:
 
 
 def vllm_alone(workspace: Workspace, report: ItemReport) -> None:
-    files = (f"tests/engines/vllm/test_vllm{name}.py" for name in ("_gpu", "", "_families"))
+    files = (f"tests/engines/vllm/test_vllm{name}.py" for name in ("_gpu", "", "_models"))
     workspace.tests(report, *files)
     if not workspace.cuda:
         report.left_out.append("sleep, CUDA graphs and the second model runner, which need a GPU")
