@@ -7,7 +7,7 @@ import warnings
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rlzoo.compatibility import OldNameWarning
-from rlzoo.engines.base import runs_in_own_process
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.logs.pace import RunProgress
 from rlzoo.memory.offload import NoOffload
@@ -114,7 +114,9 @@ class Run:
     @property
     def generates_during_updates(self) -> bool:
         is_asynchronous = self.queue.max_staleness > 0
-        return self.prefetches or (is_asynchronous and runs_in_own_process(self.engine))
+        return self.prefetches or (
+            is_asynchronous and capabilities(self.engine).runs_in_own_process
+        )
 
     def sleep_engine(self) -> None:
         """Leaves the GPU to the trainer, until the next weight sync."""

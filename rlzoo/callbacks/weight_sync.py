@@ -15,6 +15,7 @@ from rlzoo.engines.base import (
     Engine,
     weights_checksum,
 )
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.models.gather import broken_weights, run_as_forward, stored_weights
 from rlzoo.models.lora.adapters import engine_weights
@@ -106,8 +107,8 @@ class WeightSync(Callback):
     def begin(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
         """Starts the engine and copies the weights."""
         refuse_broken(algo.policy)
-        if hasattr(run.engine, "follow"):  # engine=transformers shares weights in 4 bits
-            run.engine.follow(algo.policy)
+        if follow := capabilities(run.engine).follow:
+            follow(algo.policy)  # engine=transformers shares weights in 4 bits
         run.offload.move_out()
         bar = run.bars.phase("starting the engine", 1, "engines")
         with run.ledger.phase("engine_start"), bar:

@@ -11,13 +11,12 @@ from rlzoo.memory.inputs import ENGINE_WORK, MemoryInputs
 from rlzoo.memory.speed import GenerationWork, decoding_seconds
 from rlzoo.models.flops import Gpu
 from rlzoo.utils.server_split import (
+    SERVER_SHARE,
     ServerSplit,
     check_one_machine,
     configured_split,
     visible_gpus,
 )
-
-SERVER_SHARE = 0.92  # of a GPU; the default of vLLM's gpu_memory_utilization
 
 
 class ServerPlan(NamedTuple):

@@ -174,6 +174,7 @@ class Engine(Protocol):
 
     An engine in another process than the trainer's sets `runs_in_own_process = True`: its
     `generate` may run in a thread while the policy trains (`pipeline=one_step`).
+    `rlzoo.engines.capabilities.Capabilities` lists all optional attributes.
     """
 
     version: int  # policy version of the weights; -1 before the first load
@@ -215,12 +216,6 @@ class Engine(Protocol):
         """Starts the engine if it has not started; called before every `load_weights`."""
 
     def close(self) -> None: ...
-
-
-def runs_in_own_process(engine: object) -> bool:
-    """Whether an engine, or its class, generates in another process than the trainer's."""
-    former_name = getattr(engine, "beside", False)
-    return bool(getattr(engine, "runs_in_own_process", former_name))
 
 
 class Responses:

@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.config.stored import StoredRun
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.sampling import refuse_drafts
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
@@ -145,8 +146,8 @@ def candidate(
                 init_from=cfg.model.init_from,
                 images=cfg.model.get("images", "auto"),
             )
-            if reads_images(policy) and hasattr(engine, "follow"):
-                engine.follow(policy)
+            if reads_images(policy) and (follow := capabilities(engine).follow):
+                follow(policy)
             engine.wake()
             refuse_drafts(engine, NO_SAMPLING_TEST)  # those of servers are known only now
             engine.load_weights(merged_weights(policy), 0)

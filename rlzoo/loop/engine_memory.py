@@ -6,7 +6,8 @@ import torch
 from lightning import Trainer
 
 from rlzoo.callbacks.state import Run
-from rlzoo.engines.base import Engine, runs_in_own_process
+from rlzoo.engines.base import Engine
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, is_out_of_memory
 from rlzoo.logs.ledger import vllm_bytes
 from rlzoo.memory.offload import Offload, offload_obstacle
@@ -16,7 +17,7 @@ from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
 
 def is_gpu_full(error: RuntimeError, engine: Engine) -> bool:
     """Whether an engine has found no room on the trainer's GPU."""
-    is_on_gpu = torch.cuda.is_initialized() and not runs_in_own_process(engine)
+    is_on_gpu = torch.cuda.is_initialized() and not capabilities(engine).runs_in_own_process
     return is_on_gpu and is_out_of_memory(error)
 
 
@@ -61,9 +62,9 @@ def describe_memory() -> str:
 
 
 def helpful_settings(engine: Engine, could_offload: bool) -> Iterator[str]:
-    if cache := getattr(engine, "kv_cache_gb", None):
+    if cache := capabilities(engine).kv_cache_gb:
         yield f"engine.kv_cache_gb below {cache:g}"
-    elif share := getattr(engine, "gpu_memory_share", None):
+    elif share := capabilities(engine).gpu_memory_share:
         yield f"engine.gpu_memory_share below {share:.2f}"
     else:
         yield "model.lora for a smaller trainer"

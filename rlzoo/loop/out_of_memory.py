@@ -19,6 +19,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from torch import nn
 from transformers import PreTrainedModel
 
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, first_line, is_out_of_memory
 from rlzoo.memory.offload import Offload, check_supported
 from rlzoo.memory.reductions import (
@@ -157,12 +158,12 @@ class MemoryGuard:
             check_supported(self.algo.trainer, run.engine, run.prefetches)
         except UserError:
             return False
-        return hasattr(run.engine, "asleep")
+        return capabilities(run.engine).asleep is not None
 
     @property
     def engine_rows(self) -> int | None:
         """`max_rows` of engine=transformers, which lowers it by itself; None for other engines."""
-        return getattr(self.run.engine, "max_rows", None) if self.run.engine_name else None
+        return capabilities(self.run.engine).max_rows if self.run.engine_name else None
 
     # --- work that runs out of memory -------------------------------------------------------
 

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Any, Literal
 
+import torch
+
 from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.base import empty_model
 from rlzoo.memory import formulas
@@ -27,6 +29,7 @@ from rlzoo.memory.inputs import (
     reward_model_bytes,
 )
 from rlzoo.memory.workload import configured_hardware
+from rlzoo.models.flops import installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.utils.targets import Node
 
@@ -157,6 +160,8 @@ def resolve_engine_auto(cfg: Node) -> None:
     total = device_bytes(hardware)
     shape = formulas.shape_of(model.config, model)
     free = total - reward_model_bytes(cfg["reward"], hardware.on_gpu)
+    if hardware.on_gpu and torch.cuda.is_available() and installed_gpu(total).is_integrated:
+        free -= SLACK["cpu"] * total
     room = free - SLACK[device] * total - CONTEXT[device]
     takes_vllm = why_not_vllm(cfg["trainer"]["accelerator"]) is None
     for vllm in (True, False) if takes_vllm else (False,):  # for engine=auto

@@ -174,7 +174,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
 
 def usable_bytes(inputs: MemoryInputs) -> float:
     """Bytes of a rank's device that a run can use."""
-    return (1 - SLACK[inputs.setting.device]) * inputs.total
+    slack = SLACK["cpu" if inputs.is_integrated else inputs.setting.device]
+    return (1 - slack) * inputs.total
 
 
 def tensor_bytes(inputs: MemoryInputs) -> float:

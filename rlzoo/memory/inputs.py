@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlzoo.data.sizes import DataSize
-from rlzoo.engines.base import empty_model, runs_in_own_process
+from rlzoo.engines.base import empty_model
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import needs_reference_model
 from rlzoo.logs.machine import machine_bytes
@@ -37,7 +38,7 @@ from rlzoo.utils.targets import Node, ancestors, target_of
 # Bytes of a process besides tensors: CUDA's context, NCCL, graphs, a sleeping vLLM; code.
 CONTEXT = {"cuda": 4.0e9, "cpu": 0.7e9}
 # Share of memory left free: for fragmentation on a GPU; for the system, its page cache and verifier
-# workers on a CPU.
+# workers on a CPU, and on a GPU that shares its memory with them.
 SLACK = {"cuda": 0.05, "cpu": 0.25}
 MAX_ENGINE_SHARE = 0.9  # of a GPU
 MAX_NUM_SEQS = 512  # vLLM's default on a GPU; rlzoo/engines/vllm/engine.py
@@ -123,6 +124,7 @@ class MemoryInputs(NamedTuple):
     gpu: Gpu | None = None  # whose speed `offload_trainer=auto` assumes; None: it ignores time
     spare_host: float = math.inf  # bytes of host memory that a rank may take only to save time
     queued: float = 0  # most bytes of host memory for a rank's responses to later rollout steps
+    is_integrated: bool = False  # see `Hardware`
 
     @property
     def activations(self) -> Activations:
@@ -167,6 +169,7 @@ def memory_inputs(
         tokens=None if algo.has_auto_microbatches else algo.tokens_per_microbatch,
         engine=EngineMemory(),
         has_norms=False,
+        is_integrated=workload.hardware.is_integrated,
         is_estimate=optimizer_moments(algo) is None,
         unknown_teachers=teachers.count(None),
         auto_recompute=workload.policy_options.get("gradient_checkpointing") == "auto",
@@ -241,7 +244,9 @@ def typical_step(generation: Generation, workload: Workload, num_engines: float)
 
 def engine_obstacle(node: Node | None, engine: EngineMemory) -> str | None:
     """Why an engine's settings keep the trainer from being offloaded; None if they do not."""
-    if engine.host is not None or (node is not None and runs_in_own_process(target_of(node))):
+    if engine.host is not None or (
+        node is not None and capabilities(target_of(node)).runs_in_own_process
+    ):
         return ENGINE_ELSEWHERE
     return None if engine.sleeps else ENGINE_STAYS_AWAKE
 
@@ -358,7 +363,7 @@ def engine_memory(
         node = node["vllm"] if vllm else node["transformers"]
     if "max_rows" in node:
         engine = transformers_memory(node, hardware, shape, setting, longest)
-        keeps_generating = is_ahead and runs_in_own_process(target_of(node))
+        keeps_generating = is_ahead and capabilities(target_of(node)).runs_in_own_process
         return engine._replace(key=key, sleeps=not keeps_generating)
     if "VLLMEngine" not in ancestors(node["_target_"]):
         return EngineMemory()
@@ -392,7 +397,7 @@ def transformers_memory(
     node: Node, hardware: Hardware, shape: Shape, setting: Setting, longest: int
 ) -> EngineMemory:
     """The memory of engine=transformers, in the trainer's process or in its own on the CPU."""
-    has_own_process = runs_in_own_process(target_of(node))
+    has_own_process = capabilities(target_of(node)).runs_in_own_process
     on_cpu = has_own_process or node.get("device") == "cpu"
     host = None
     if on_cpu and setting.device == "cuda":

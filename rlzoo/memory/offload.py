@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from lightning import Trainer
 
-from rlzoo.engines.base import Engine, runs_in_own_process
+from rlzoo.engines.base import Engine
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, first_line
 from rlzoo.memory.host_state import HostState
 from rlzoo.memory.workload import Hardware, trainer_hardware
@@ -32,6 +33,8 @@ def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
     """Why the trainer cannot be offloaded, whatever the engine; None if it can."""
     if not hardware.on_gpu:
         return "the policy trains on the CPU, so it is in host memory already"
+    if hardware.is_integrated:
+        return "this GPU shares its memory with the host, so moving the trainer frees none"
     if hardware.sharding != "ddp":
         return (
             "FSDP and DeepSpeed manage the memory of their shards themselves; it needs one process"
@@ -112,7 +115,7 @@ class Offload(NoOffload):
         if not self.state.moved:
             return
         self.engine.sleep()
-        if not getattr(self.engine, "asleep", False):
+        if not capabilities(self.engine).asleep:
             raise cannot_offload(f"{type(self.engine).__name__}.sleep frees no GPU memory")
         with self.algo.ledger.phase("offload"):
             self.state.bring_back()
@@ -150,7 +153,7 @@ def check_supported(trainer: Trainer, engine: Engine, prefetch: bool) -> None:
         raise cannot_offload(obstacle)
     if trainer.strategy.root_device.type != "cuda":
         raise cannot_offload("it needs a CUDA device")
-    if runs_in_own_process(engine):
+    if capabilities(engine).runs_in_own_process:
         raise cannot_offload(ENGINE_ELSEWHERE)
     if hardware.saves_asynchronously:
         raise UserError(

@@ -27,6 +27,7 @@ class Hardware(NamedTuple):
     sharding: Sharding = "ddp"
     offload: bool = False  # whether weights and optimizer are in host memory
     saves_asynchronously: bool = False  # from a copy of the trainer on its device
+    is_integrated: bool = False  # whether the GPU's memory is that of the host
 
     @property
     def accelerator(self) -> str:

@@ -62,14 +62,15 @@ class Gpu(NamedTuple):
     memory: float  # bytes
     bandwidth: float | None = None  # bytes per second; None if it is unknown
     peak: float | None = None  # dense bfloat16 operations per second, with sums in float32
+    is_integrated: bool = False  # whether its memory is that of the host
 
 
 GPUS = {
     "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12),
     "gh200": Gpu("GH200", 101.5e9, 4.0e12, 989e12),  # 96 GB
     "gh200_144gb": Gpu("GH200", 153.0e9, 4.9e12, 989e12),
-    # It shares its memory with the host. Its peak is derived from the published one of sparse FP4.
-    "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12),
+    # Its peak is derived from the published one of sparse FP4.
+    "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True),
     "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12),
     "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12),
     "h100_pcie": Gpu("H100 PCIe", 85.0e9, 2.0e12, 756e12),
@@ -98,6 +99,13 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
         return Gpu(name, memory)
     nearest = min(gpus, key=lambda gpu: (-len(gpu.name), abs(gpu.memory - memory)))
     return nearest._replace(memory=memory)
+
+
+def installed_gpu(memory: float) -> Gpu:
+    """The first GPU of this machine, with so many bytes."""
+    gpu = find_gpu(torch.cuda.get_device_name(0), memory)
+    is_integrated = getattr(torch.cuda.get_device_properties(0), "is_integrated", False)
+    return gpu._replace(is_integrated=gpu.is_integrated or bool(is_integrated))
 
 
 def peak_of(device: torch.device, precision: str) -> float | None:

@@ -23,9 +23,9 @@ from rlzoo.engines.base import (
     Request,
     Response,
     SamplingParams,
-    runs_in_own_process,
     stop_strings_of,
 )
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.logs.engine_clock import EngineClock
 from rlzoo.rewards.threads import in_background
@@ -141,7 +141,7 @@ class SharedEngine:
     def serve(self, until: Callable[[], bool]) -> None:
         """Generates until a condition holds. An engine in another process then goes on until
         `pause`."""
-        if not runs_in_own_process(self.engine):
+        if not capabilities(self.engine).runs_in_own_process:
             self._generate(until)
             return
         if self._background is None:
@@ -225,7 +225,7 @@ class RunningCalls:
         if self.is_interrupted:
             return []
         # An engine with `max_rows` serves its own queue in order of arrival, so calls wait here.
-        free_rows = getattr(shared.engine, "max_rows", math.inf) - len(self.running)
+        free_rows = (capabilities(shared.engine).max_rows or math.inf) - len(self.running)
         calls = shared.dequeue(max(0, free_rows))
         return [self._start([*group]) for _, group in itertools.groupby(calls, key=shared_prompt)]
 

@@ -9,6 +9,8 @@ from rlzoo.utils.targets import Node, ancestors
 
 OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")  # settings that say how a server starts
 
+SERVER_SHARE = 0.92  # of a server's GPU; a weight sync needs the rest
+
 
 class ServerSplit(NamedTuple):
     """The servers that rlzoo starts on this machine."""

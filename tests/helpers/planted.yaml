@@ -203,10 +203,10 @@
 - ["an engine serves with the trainer's threads", torch_threads, "torch.set_num_threads(count)\ntry:\n    yield\nfinally:\n    torch.set_num_threads(before)", "try:\n    yield\nfinally:\n    torch.set_num_threads(before)", tests/engines/vllm/test_isolation.py]
 - ["vLLM's CUDA stream stays the trainer's", isolated, "with restored_affinity(), isolate_rng(), redirected(log_file), cuda_stream():\n    yield", "with isolate_rng():\n    yield", tests/engines/vllm/test_isolation.py]
 - [vLLM's usage statistics stay on, turn_off_usage_stats, 'not os.environ.get("VLLM_NO_USAGE_STATS")', "False", tests/engines/vllm/test_usage_stats.py]
-- [numbers that tensor_parallel does not divide are left to vLLM, VLLMEngine.__init__, "(processes or 0) % tensor_parallel or (heads or 0) % tensor_parallel", "False", tests/engines/vllm/test_vllm_options.py]
+- [numbers that tensor_parallel does not divide are left to vLLM, check_tensor_parallel, "(processes or 0) % size or (heads or 0) % size", "False", tests/engines/vllm/test_vllm_options.py]
 - [vLLM starts where Triton cannot compile, VLLMEngine.__init__, "self.cuda and (missing := missing_build_tools()) is not None", "False", tests/engines/vllm/test_build_tools.py]
 - ["vLLM draws on the trainer's CUDA stream", VLLMEngine._serving, "with torch_threads(self._threads), cuda_stream(self._stream):\n    yield", "with torch_threads(self._threads):\n    yield", tests/engines/vllm/test_isolation.py]
-- [a cache of a given size needs a share of the GPU free, VLLMEngine._arguments, self.gpu_memory_share if self.kv_cache_gb is None else 0.01, self.gpu_memory_share, tests/engines/vllm/test_vllm_options.py]
+- [a cache of a given size needs a share of the GPU free, vllm_arguments, gpu_memory_share if kv_cache_gb is None else 0.01, gpu_memory_share, tests/engines/vllm/test_vllm_options.py]
 - [vLLM takes process groups that are gone, forget_groups, "setattr(parallel_state, name, None)", pass, tests/loop/test_vllm_runs.py]
 
 # rlzoo/environments

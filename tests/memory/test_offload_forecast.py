@@ -3,12 +3,14 @@
 import itertools
 import math
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from lightning import Trainer
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.cli import plan
+from rlzoo.config.assembly import memory
 from rlzoo.config.assembly.memory import forecast_resumed, with_speed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -51,6 +53,17 @@ def test_auto_offloads_only_a_run_that_needs_it(engine, model):
     assert foreseen(model, *options, FORCED).offloaded == small.offloaded
     never = foreseen(model, *options, "datamodule.offload_trainer=false", total=CARD)
     assert forecasts.exceeding_phase(never) is not None and not never.offloaded
+
+
+@pytest.mark.slow
+def test_gpu_in_host_memory_keeps_a_quarter_free_and_never_offloads():
+    options = ("model=qwen25_math_7b", *LORA, "datamodule.max_response_tokens=3072", "plan=gb10")
+    with mock.patch.object(memory, "forecast_memory", wraps=memory.forecast_memory) as spy:
+        assert "It fits" in "\n".join(plan.plan_lines(compose(*options)))
+    forecast = forecasts.forecast_memory(*spy.call_args.args)
+    assert 0.7 < max(forecast.phases.values()) / GPUS["gb10"].memory <= 0.75
+    with pytest.raises(UserError, match="shares its memory with the host"):
+        list(plan.plan_lines(compose(*options, FORCED)))
 
 
 def timed(model, *options, gpu=GPUS["a6000"], host_bytes=math.inf):

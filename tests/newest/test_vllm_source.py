@@ -49,6 +49,11 @@ OBJECTS = {  # of each file: expressions, and what they are in vLLM
         "part": "vllm.CompletionOutput",
         "part.logprobs": "vllm.logprobs.FlatLogprobs",
     },
+    "engines/vllm/gpu.py": {
+        "worker": WORKER,
+        "core": "vllm.v1.engine.core.EngineCore",
+        "allocator": "vllm.device_allocator.cumem.CuMemAllocator",
+    },
     "engines/vllm/base.py": {"t": "vllm.logprobs.Logprob"},
     "engines/vllm/model.py": {
         "worker": WORKER,
@@ -72,7 +77,9 @@ OBJECTS = {  # of each file: expressions, and what they are in vLLM
 }
 MESSAGES = {  # functions whose keys of dictionaries are vLLM's, and where it defines them
     "engines/vllm/engine.py:_arguments": ("vllm.EngineArgs",),
-    "engines/vllm/engine.py:cpu_compilation_config": ("vllm.config.CompilationConfig",),
+    "engines/vllm/arguments.py:policy_arguments": ("vllm.EngineArgs",),
+    "engines/vllm/arguments.py:vllm_arguments": ("vllm.EngineArgs",),
+    "engines/vllm/arguments.py:cpu_compilation_config": ("vllm.config.CompilationConfig",),
     "engines/vllm/engine.py:_enqueue": ("vllm.SamplingParams",),
     "engines/vllm/engine.py:score": ("vllm.inputs.TokensPrompt",),
     "engines/servers/command.py:_arguments": (
@@ -235,7 +242,9 @@ def test_what_limits_batches_to_the_cache_exists(vllm):
 
 def test_values_of_arguments_exist(vllm):
     values = {"processed_logprobs", "dummy", "external_launcher"}
-    assert values <= texts(OURS["engines/vllm/engine.py"])
+    assert values <= texts(OURS["engines/vllm/engine.py"]) | texts(
+        OURS["engines/vllm/arguments.py"]
+    )
     assert values <= defined_keys(vllm, "vllm.config") | defined_keys(
         vllm, "vllm.model_executor.model_loader"
     )

@@ -18,7 +18,7 @@ import torch
 from rlzoo.engines.base import empty_model
 from rlzoo.engines.servers.vllm_server import serve_command
 from rlzoo.engines.transformers.states import has_states
-from rlzoo.engines.vllm.engine import cpu_compilation_config
+from rlzoo.engines.vllm.arguments import cpu_compilation_config
 from rlzoo.engines.vllm.overrides import hf_overrides
 from rlzoo.models.loading import load_config
 

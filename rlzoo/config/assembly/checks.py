@@ -7,7 +7,8 @@ from typing import cast
 
 from rlzoo.config.assembly.connection import connect
 from rlzoo.config.assembly.protocols import Algorithm, AssembledData
-from rlzoo.engines.base import Engine, runs_in_own_process
+from rlzoo.engines.base import Engine
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import kl_in_reward
 from rlzoo.logs.limits import Limits
@@ -111,7 +112,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
     """Raises a UserError if `pipeline=one_step` cannot generate while the previous step trains."""
     name = type(algo).__name__
     problem = None
-    if not runs_in_own_process(data.engine):
+    if not capabilities(data.engine).runs_in_own_process:
         problem = (
             f"{type(data.engine).__name__} generates in the trainer's process, not during training."
             " Use engine=transformers_process (CPU), or engine=vllm_server on other devices"
@@ -161,7 +162,7 @@ def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
             f"{type(data.sampler).__name__} needs the rewards of a round before it generates the"
             " next, within one rollout step. Use sampler=auto, uniform or gvm"
         )
-    if (size := getattr(engine, "tensor_parallel", 1)) > 1:
+    if (size := capabilities(engine).tensor_parallel) > 1:
         return (
             f"with engine.tensor_parallel={size}, the processes that share an engine would send it"
             " different requests. Use engine=vllm_server"

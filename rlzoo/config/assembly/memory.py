@@ -30,7 +30,7 @@ from rlzoo.memory.forecast import (
 )
 from rlzoo.memory.inputs import SLACK, MemoryInputs, memory_inputs
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
-from rlzoo.models.flops import GPUS, Gpu, find_gpu
+from rlzoo.models.flops import GPUS, Gpu, installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.utils.values import value_at
 
@@ -64,9 +64,10 @@ def fit_memory(
     model = empty_model(load_config(cfg.model.path, trust), trust, images)
     total = device_bytes(workload.hardware)
     has_vllm = why_not_vllm(workload.hardware.accelerator) is None
-    inputs = memory_inputs(workload, model, total, has_vllm, size)
     has_gpu = workload.hardware.on_gpu and torch.cuda.is_available()
-    gpu = find_gpu(torch.cuda.get_device_name(0), total) if has_gpu else None
+    gpu = installed_gpu(total) if has_gpu else None
+    workload = with_gpu(workload, gpu)
+    inputs = memory_inputs(workload, model, total, has_vllm, size)
     inputs = with_speed(inputs, workload.hardware, gpu, machine_bytes())
     forecast = forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
     check_host_memory(forecast, workload.hardware)
@@ -91,6 +92,11 @@ def fit_memory(
         }
     replace_auto(cfg, values)
     return forecast
+
+
+def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
+    is_integrated = gpu is not None and gpu.is_integrated
+    return workload._replace(hardware=workload.hardware._replace(is_integrated=is_integrated))
 
 
 def with_speed(
@@ -146,7 +152,7 @@ def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Fo
     trust = cfg.model.trust_remote_code
     config = assumptions.read_config(cfg.model.path, trust)
     model = empty_model(config, trust, cfg.model.get("images"))
-    workload = describe_workload(cfg, given)
+    workload = with_gpu(describe_workload(cfg, given), assumptions.gpu)
     inputs = memory_inputs(
         workload,
         model,

@@ -25,10 +25,10 @@ from rlzoo.engines.base import (
     Engine,
     Request,
     SamplingParams,
-    runs_in_own_process,
     truncate_logits,
     weights_checksum,
 )
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import is_out_of_memory
 from rlzoo.models.checks import head_logits, training_mode
 from rlzoo.models.gather import run_as_forward
@@ -174,7 +174,7 @@ def number_formats(module: TrainedModule, engine: Engine, autocast: bool = True)
     formats = {"bf16": "bfloat16", "16-": "float16", "transformer-engine": "float8"}
     weights = number_format(module.policy)
     trainer = next((f for start, f in formats.items() if precision.startswith(start)), weights)
-    return NumberFormats(trainer, engine.dtype, str(getattr(engine, "kv_cache_dtype", "auto")))
+    return NumberFormats(trainer, engine.dtype, capabilities(engine).kv_cache_dtype)
 
 
 def probe_sequences(policy: PreTrainedModel, prompts: Sequence[Prompt] = ()) -> list[list[int]]:
@@ -289,7 +289,9 @@ def compare_rows(
         is_exact = all(all_gather(test.mismatch <= OTHER_KERNELS))
         # Adapters agree while they are 0, but the engine rounds them when it gets them merged.
         rounds_adapters = lora_of(module.policy) is not None and "16" in formats.engine
-        in_process = is_exact and not rounds_adapters and not runs_in_own_process(engine)
+        in_process = (
+            is_exact and not rounds_adapters and not capabilities(engine).runs_in_own_process
+        )
         return Probe(test.mismatch, limit, "", formats, in_process)
     cause = test.find_cause()
     fallback = OTHER_WEIGHTS

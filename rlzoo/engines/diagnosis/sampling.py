@@ -23,6 +23,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.engines.base import SamplingParams
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import TrainedModule
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import microbatches
@@ -250,7 +251,7 @@ def is_truncated(params: SamplingParams) -> bool:
 def drafts_of(engine: object) -> str | None:
     """An engine's method of speculative decoding; None if it has none. Servers tell theirs when
     the engine wakes."""
-    return getattr(engine, "speculative_method", None)
+    return capabilities(engine).speculative_method
 
 
 def refuse_drafts(engine: object, obstacle: str) -> None:

@@ -14,18 +14,15 @@ from typing import Any
 import torch
 
 from rlzoo.engines.servers.vllm_main import API_SERVER
-from rlzoo.engines.transformers.states import has_states
-from rlzoo.engines.vllm.base import IMAGES_ALONE, VLLMBase
+from rlzoo.engines.vllm.arguments import check_tensor_parallel, policy_arguments, vllm_arguments
+from rlzoo.engines.vllm.base import VLLMBase
 from rlzoo.engines.vllm.cache import EPISODE_WATERMARK
-from rlzoo.engines.vllm.engine import cpu_compilation_config
 from rlzoo.engines.vllm.options import check_options, underscored, without_none
 from rlzoo.errors import UserError
-from rlzoo.utils.server_split import ServerSplit
+from rlzoo.utils.server_split import SERVER_SHARE, ServerSplit
 
 LOCALHOST = "127.0.0.1"
 LOOPBACK = ("localhost", LOCALHOST, "::1")
-FOR_TEXT = ("--tokens-only", "--skip-tokenizer-init", "--language-model-only")
-FOR_IMAGES = ("--enable-scale-out", "--limit-mm-per-prompt", json.dumps(IMAGES_ALONE))
 RESERVED_OPTIONS = (  # besides those of `serve_command`
     *("dtype", "tensor_parallel_size", "trust_remote_code", "weight_transfer_config"),
     *("api_key", "uds", "config"),
@@ -37,7 +34,6 @@ NOT_INHERITED = re.compile(
     r"|(TORCHELASTIC|SLURM|OMPI|PMIX?)_.*"
     r"|VLLM_PORT|VLLM_CONFIGURE_LOGGING|VLLM_ENABLE_V1_MULTIPROCESSING"
 )
-CPU_CACHE_BYTES = 2**30  # as with engine=vllm
 
 
 def serve_command(
@@ -58,23 +54,12 @@ def serve_command(
         sys.executable,
         "-m",
         API_SERVER,
-        "--model",
-        path,
+        *as_flags(policy_arguments(path, max_model_len, images)),
         "--host",
         host,
         "--port",
         str(port),
-        "--max-model-len",
-        str(max_model_len),
-        *(FOR_IMAGES if images else FOR_TEXT),
-        "--load-format",
-        "dummy",
-        "--logprobs-mode",
-        "processed_logprobs",
-        "--generation-config",
-        "vllm",
-        "--scheduling-policy",
-        "priority",
+        "--enable-scale-out" if images else "--tokens-only",
         "--worker-extension-cls",
         "rlzoo.engines.servers.vllm_worker.SyncWorker",
         "--middleware",
@@ -97,15 +82,10 @@ class ServerSettings:
 
     def check(self, model: VLLMBase) -> None:
         """Raises a UserError for settings with which no server of this model would work."""
-        size = self.split.tensor_parallel
-        heads = getattr(model.config.get_text_config(), "num_attention_heads", None)
-        if (heads or 0) % size:
-            raise UserError(
-                f"engine.tensor_parallel={size} must divide the model's {heads} attention heads."
-            )
+        check_tensor_parallel(model, self.split.tensor_parallel)
         if self.uses_nccl and not torch.cuda.is_available():
             raise UserError("engine.transfer=nccl needs GPUs. Set engine.transfer=folder.")
-        words = serve_command(model.path, 0, 0, *FOR_IMAGES)
+        words = serve_command(model.path, 0, 0) + serve_command(model.path, 0, 0, images=True)
         fixed = [underscored(word[2:]) for word in words if word.startswith("--")]
         check_options(self.options, [*fixed, *RESERVED_OPTIONS], torch.cuda.is_available())
 
@@ -116,27 +96,23 @@ class ServerSettings:
         )
 
     def _arguments(self, model: VLLMBase) -> dict[str, Any]:
-        """None leaves an argument to vLLM."""
-        arguments = {
-            "dtype": self.dtype,
-            "tensor_parallel_size": self.split.tensor_parallel,
-            "max_num_seqs": self.max_num_seqs,
-            "hf_overrides": model.hf_overrides or None,
-            "trust_remote_code": model.trust_remote_code or None,
+        """Those that `serve_command` lacks. None leaves an argument to vLLM."""
+        cuda = torch.cuda.is_available()
+        arguments = vllm_arguments(
+            model,
+            cuda=cuda,
+            dtype=self.dtype,
+            tensor_parallel=self.split.tensor_parallel,
+            max_num_seqs=self.max_num_seqs,
+            gpu_memory_share=SERVER_SHARE,
+            enforce_eager=not cuda,
+        )
+        for name in policy_arguments(model.path, model.max_model_len, model.reads_images):
+            del arguments[name]
+        return arguments | {
             "watermark": EPISODE_WATERMARK if self.has_episodes else None,
             "weight_transfer_config": {"backend": "nccl"} if self.uses_nccl else None,
             "disable_uvicorn_access_log": True,  # a line for each response
-        }
-        if torch.cuda.is_available():
-            return arguments
-        return arguments | {  # `VLLMEngine` gives the reasons
-            "enforce_eager": True,
-            "enable_chunked_prefill": False,
-            "enable_prefix_caching": not has_states(model.config),
-            "block_size": 32,
-            "compilation_config": cpu_compilation_config(),
-            "kv_cache_memory_bytes": CPU_CACHE_BYTES,
-            "skip_mm_profiling": model.reads_images or None,
         }
 
     def variables(self, gpus: Sequence[str]) -> dict[str, str]:

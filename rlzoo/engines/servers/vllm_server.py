@@ -16,6 +16,7 @@ import glob
 import itertools
 import logging
 import secrets
+import shutil
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -186,6 +187,8 @@ class VLLMServerEngine(VLLMBase):
         gpus = self.own_settings.split.assign_gpus(self.trainer_gpus)
         with sharing_errors():
             if world()[0] == 0:
+                if not self.own_settings.uses_nccl:
+                    self._check_room_for_weights()
                 leftovers = glob.escape(str(self.folder / self.folder_prefix)) + "*"
                 self.local = LocalServers(self, self.own_settings, gpus, key, leftovers=leftovers)
                 for server, own in zip(self.local.servers, gpus, strict=True):
@@ -195,6 +198,18 @@ class VLLMServerEngine(VLLMBase):
         self.replicas = Replicas(addresses, self.replicas.timeout, key, start_command=None)
         if self.local is not None:
             self.replicas.why_ended = self.local.why_ended
+
+    def _check_room_for_weights(self) -> None:
+        """Raises a UserError if the folder cannot hold the file of a weight sync."""
+        num_weights = sum(shape.numel() for shape in self.shapes.values())
+        needed = num_weights * getattr(torch, self.dtype).itemsize
+        usage = shutil.disk_usage(self.folder)
+        if usage.total and usage.free < needed:  # some network file systems report no sizes
+            raise UserError(
+                f"engine.folder={self.folder} has {usage.free / 1e6:,.0f} MB free, but a weight"
+                f" sync writes {needed / 1e6:,.0f} MB. Set another folder. In Docker, --shm-size"
+                " enlarges /dev/shm."
+            )
 
     def close(self) -> None:
         """Ends the run's own servers. The next `wake` starts new ones."""

@@ -56,6 +56,8 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
         for name, value in vars(kind).items()
         if name not in original.attributes or value is not original.attributes[name]
     }
+    # vLLM 0.36 adds a harmless `__new__`. After its deletion, CPython could not build the class.
+    changes.pop("__new__", None)
     kind.__bases__ = original.bases
     for name in changes:
         if name in original.attributes:

@@ -3,6 +3,7 @@
 import os
 import random
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -233,6 +234,21 @@ def test_shown_command_starts_what_a_run_would(tmp_path, monkeypatch, capsys):
     with own_engine(tmp_path) as engine:
         expected = engine.own_settings.command(engine, "127.0.0.1", 8000)
     assert capsys.readouterr().out.strip().endswith(shlex.join(expected))
+
+
+def test_small_shared_memory_is_refused_before_a_server_starts(tmp_path, monkeypatch):
+    usage = shutil.disk_usage(tmp_path)._replace(free=1_000_000)
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: usage)
+    replace_vllm(monkeypatch, "-c", "")
+    with own_engine(tmp_path) as engine, pytest.raises(UserError, match="1 MB free.*--shm-size"):
+        engine.wake()
+
+
+def test_server_on_a_gpu_leaves_room_for_a_weight_sync(tmp_path, monkeypatch):
+    with own_engine(tmp_path) as engine:
+        monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+        words = engine.own_settings.command(engine, "127.0.0.1", 8000)
+    assert "--gpu-memory-utilization 0.92" in shlex.join(words)
 
 
 @pytest.mark.slow

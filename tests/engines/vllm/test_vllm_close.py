@@ -1,42 +1,20 @@
-"""How the vLLM engine ends after a sleep. Only a GPU sleeps, so a recorder stands in for vLLM."""
+"""An engine that cannot wake up to end. tests/simulated_gpu has the ends that succeed."""
 
 from unittest import mock
 
 import pytest
 
 from rlzoo.engines.vllm.engine import VLLMEngine
-
-SHUTDOWN = mock.call.llm_engine.engine_core.shutdown()
-
-
-def started(asleep, shares_ranks):
-    engine = object.__new__(VLLMEngine)
-    engine._llm = mock.Mock()
-    engine._shares_ranks = shares_ranks
-    engine.sleep_level = 2
-    engine.asleep = asleep
-    return engine
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "asleep, shares_ranks, calls",
-    [
-        (True, False, [mock.call.wake_up(), SHUTDOWN]),
-        (False, False, [SHUTDOWN]),
-        (False, True, [mock.call.sleep(level=2)]),
-        (True, True, []),
-    ],
-)
-def test_engine_is_shut_down_awake_or_left_asleep(asleep, shares_ranks, calls):
-    engine = started(asleep, shares_ranks)
-    llm = engine._llm
-    engine.close()
-    assert llm.mock_calls == calls and engine.asleep == shares_ranks
+from rlzoo.errors import UserError
 
 
 def test_engine_without_memory_to_wake_is_not_shut_down(caplog):
-    engine = started(asleep=True, shares_ranks=False)
+    engine = VLLMEngine("tiny", [0], max_prompt_tokens=8, max_response_tokens=8)
+    engine.asleep = True
+    engine._llm = mock.Mock()
     engine._llm.wake_up.side_effect = RuntimeError("out of memory")
     engine.close()
-    assert SHUTDOWN not in engine._llm.mock_calls and "out of memory" in caplog.text
+    assert "out of memory" in caplog.text
+    with pytest.raises(UserError, match="out of memory.*same RolloutDataModule"):
+        engine._make_room()
+    assert engine._llm.mock_calls == 2 * [mock.call.wake_up()]

@@ -12,6 +12,7 @@ from rlzoo.engines import auto
 from rlzoo.engines.base import empty_model
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.engines.vllm.classes import ClassState, move_changes_to_subclass
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.engines.vllm.errors import FAILING_FAMILIES
 from rlzoo.engines.vllm.overrides import hf_overrides
@@ -45,6 +46,15 @@ def test_vllm_builds_the_class_of_the_trainer(tmp_path):
     assert engine.architectures == ["Qwen3_5ForCausalLM"]
     server = VLLMServerEngine(str(tmp_path), [0], servers=1, **lengths)
     assert json.dumps(engine.hf_overrides) in server.own_settings.command(server, "::1", 1)
+
+
+def test_class_can_be_built_after_vllm_gave_it_a_constructor():
+    class Model(torch.nn.Linear): ...
+
+    original = ClassState.of(Model)
+    Model.__new__ = lambda cls, *sizes: object.__new__(cls)  # as vLLM 0.36 does
+    move_changes_to_subclass(Model, original)
+    assert Model(2, 3).out_features == 3
 
 
 def test_multimodal_model_starts_without_its_processor(tmp_path):

@@ -1,0 +1,81 @@
+"""The arguments with which vLLM starts, in the trainer's process and as a server."""
+
+from typing import Any
+
+from rlzoo.engines.transformers.states import has_states
+from rlzoo.engines.vllm.base import IMAGES_ALONE, VLLMBase
+from rlzoo.errors import UserError
+
+CPU_CACHE_GB = 1.0
+
+
+def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, Any]:
+    """The arguments without which vLLM would not sample from the trainer's policy."""
+    arguments = {
+        "model": path,
+        "max_model_len": max_model_len,
+        "load_format": "dummy",  # the first weight sync brings the weights
+        "logprobs_mode": "processed_logprobs",  # after temperature
+        "generation_config": "vllm",  # the model's own would add end tokens
+        "scheduling_policy": "priority",  # older episodes are served first
+    }
+    if images:
+        return arguments | {"limit_mm_per_prompt": IMAGES_ALONE}
+    # vLLM gets and returns token ids. A model's processor would need a tokenizer.
+    return arguments | {"skip_tokenizer_init": True, "language_model_only": True}
+
+
+def vllm_arguments(
+    model: VLLMBase,
+    *,
+    cuda: bool,
+    dtype: str,
+    tensor_parallel: int,
+    max_num_seqs: int,
+    gpu_memory_share: float,
+    enforce_eager: bool,
+    kv_cache_gb: float | None = None,
+    chunked_prefill: bool = True,
+) -> dict[str, Any]:
+    """The fields of `vllm.EngineArgs` for a model; `VLLMEngine` explains the settings."""
+    # On a CPU, vLLM 0.32.0 raises an error if a request with a seed is prefilled in chunks.
+    chunked_prefill = chunked_prefill and cuda
+    arguments = policy_arguments(model.path, model.max_model_len, model.reads_images) | {
+        "hf_overrides": model.hf_overrides,
+        "trust_remote_code": model.trust_remote_code,
+        "dtype": dtype,
+        "max_num_seqs": max_num_seqs,
+        "tensor_parallel_size": tensor_parallel,
+        "enforce_eager": enforce_eager,
+        "enable_chunked_prefill": chunked_prefill,
+        # vLLM caches a recurrent state at the end of a chunk, so that needs chunks.
+        "enable_prefix_caching": chunked_prefill or not has_states(model.config),
+    }
+    if model.reads_images:
+        arguments["skip_mm_profiling"] = not cuda  # that pass only measures memory
+    if cuda:
+        # With a cache of a fixed size, vLLM only checks that this share is free.
+        arguments["gpu_memory_utilization"] = gpu_memory_share if kv_cache_gb is None else 0.01
+    else:
+        arguments["block_size"] = 32  # by default 128: shorter prompts would not be cached
+        arguments["compilation_config"] = cpu_compilation_config()
+    if kv_cache_gb is not None or not cuda:
+        arguments["kv_cache_memory_bytes"] = int((kv_cache_gb or CPU_CACHE_GB) * 2**30)
+    return arguments
+
+
+def cpu_compilation_config() -> dict[str, Any]:
+    """Turns off vLLM's CPU kernel for rotary embeddings. In 0.32.0 it is wrong for heads that are
+    not contiguous, as in LFM2 and GLM-4.7-Flash."""
+    return {"custom_ops": ["-rotary_embedding"]}
+
+
+def check_tensor_parallel(model: VLLMBase, size: int, processes: int | None = None) -> None:
+    """Raises a UserError unless an engine can split the attention heads, and a node's ranks."""
+    heads = getattr(model.config.get_text_config(), "num_attention_heads", None)
+    if (processes or 0) % size or (heads or 0) % size:
+        devices = "" if processes is None else f"trainer.devices={processes} and "
+        raise UserError(
+            f"engine.tensor_parallel={size} must divide {devices}the model's {heads} attention"
+            " heads."
+        )
