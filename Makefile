@@ -86,9 +86,10 @@ venv: $(STAMP)
 	@touch $@
 
 .venv/.installed: .venv/.installed-run requirements/left_out.txt requirements/check.py \
-		requirements/torchvision.txt
+		requirements/torchvision.txt requirements/triton.txt
 	$(call stage,Installing all other packages,$(call install,--no-deps -r requirements/cpu.txt) && \
-		$(call install,--no-deps --target .venv/torchvision -r requirements/torchvision.txt))
+		$(call install,--no-deps --target .venv/torchvision -r requirements/torchvision.txt) && \
+		$(call install,--no-deps --target .venv/triton -r requirements/triton.txt))
 	@.venv/bin/python requirements/check.py requirements/cpu.txt
 	@rm -f .venv/.installed-cuda && touch .venv/.installed-test $@
 

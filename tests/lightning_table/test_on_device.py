@@ -20,7 +20,8 @@ def fit_then_validate(folder):
 
     TransformersEngine.wake = wake_with_a_rotary_table  # in a process of its own
     data = make_data(engine="transformers", max_response_tokens=4)
-    trainer = fit(folder, data=data, accelerator="cuda", precision="bf16-mixed", max_steps=2)
+    gpu = {"accelerator": "cuda", "devices": 1, "precision": "bf16-mixed"}
+    trainer = fit(folder, data=data, **gpu, max_steps=2)
     assert trainer.strategy.root_device.type == "cuda"
     woken_in_fit = len(dtypes)
     (metrics,) = trainer.validate(trainer.lightning_module, datamodule=data, verbose=False)

@@ -74,7 +74,7 @@ def planted(phase, passes, backward=False, rank=0, source="torch"):
 
 
 def saved_reductions(run_dir: Path) -> dict:
-    checkpoint = torch.load(run_dir / "checkpoints/last.ckpt", weights_only=True)
+    checkpoint = torch.load(run_dir / "checkpoints/last.ckpt", "cpu", weights_only=True)
     return {k: v for k, v in checkpoint["callbacks"]["Loop"]["reductions"].items() if v}
 
 

@@ -1,27 +1,14 @@
-"""A simulated GPU: rlzoo's code for GPUs runs on a machine without one.
+"""Simulated GPUs: the code for GPUs runs on a machine without one. See README.md.
 
-Tensors report `cuda:0` and compute on the CPU, and a mix of devices is refused as a GPU refuses it.
-It counts the bytes of its tensors (memory.py), and its products round by their shape (products.py).
-It cannot show streams, fragmentation, the exact numbers of GPU kernels, NCCL or vLLM.
-
-    def test_scores_on_a_gpu():
-        run_on_simulated_gpu(check_scores, "qwen2")  # in a process of its own
-
-    python -m tests.simulated_gpu rlzoo.run trainer=gpu engine=transformers num_threads=1
-    python -m tests.simulated_gpu pytest -n 0 tests/models/test_half_precision.py -k cuda
+Every child process imports this module at its start, so functions import their libraries.
 """
 
-from __future__ import annotations
-
+import os
 import shutil
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-import torch
-
-from tests.helpers import forked
-from tests.simulated_gpu.device_guard import compile_device_guard
+from tests.simulated_gpu.patches import NUM_GPUS, enable, gpu_names
 
 
 def run_on_simulated_gpu(function: Callable[..., None], *arguments: Any, ranks: int = 1) -> None:
@@ -29,23 +16,29 @@ def run_on_simulated_gpu(function: Callable[..., None], *arguments: Any, ranks: 
 
     Args:
         function: of a module; with several ranks it gets its rank before the arguments.
-        ranks: processes, and GPUs of the machine.
+        ranks: processes. The machine has as many GPUs, and at least two.
 
     Raises:
         Exception: it failed in one of them.
     """
+    import pytest
+    import torch
+
+    from tests.helpers import forked
+
     if torch.backends.cuda.is_built():
         pytest.skip("this build of PyTorch has CUDA: `pytest -m gpu` tests it on a real GPU")
     if shutil.which("g++") is None:
-        pytest.skip("needs g++, which compiles tests/simulated_gpu/device_guard.cpp")
-    compile_device_guard()
+        pytest.skip("needs g++, which compiles tests/simulated_gpu/device/backend.cpp")
     forked.on_ranks(call_on_simulated_gpu, (ranks, function, arguments), ranks)
 
 
 def call_on_simulated_gpu(
     rank: int, ranks: int, function: Callable[..., None], arguments: tuple[Any, ...]
 ) -> None:
-    from tests.simulated_gpu.cuda import enable
+    from rlzoo.models.cpu import keep_freed_memory
 
-    enable(num_gpus=ranks)
+    keep_freed_memory()  # as CUDA's allocator does
+    os.environ["CUDA_VISIBLE_DEVICES"] = gpu_names(max(ranks, NUM_GPUS))
+    enable()
     function(*((rank, *arguments) if ranks > 1 else arguments))

@@ -3,7 +3,7 @@
 import runpy
 import sys
 
-from tests.simulated_gpu.cuda import enable
+from tests.simulated_gpu.patches import enable
 
 if __name__ == "__main__":
     enable()

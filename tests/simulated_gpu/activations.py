@@ -34,8 +34,7 @@ from rlzoo.models.vocabulary import product_dtype
 from rlzoo.types import BatchRow, collate
 from rlzoo_bench.families._tiny_models import SIZES, SPECIAL, tiny_model
 from rlzoo_bench.families.architectures import quiet
-from tests.simulated_gpu.memory import memory
-from tests.simulated_gpu.quantized import to_gpu
+from tests.simulated_gpu.patches import enable
 from tests.simulated_gpu.rounded_runs import TABLE
 
 LOWEST, HIGHEST = 0.85, 1.03  # of counted over forecast
@@ -108,13 +107,13 @@ def save_model(family: str, folder: Path) -> None:
 def peak_bytes(policy: PreTrainedModel, case: Case, num_rows: int) -> int:
     tokens = torch.randint(3, 60, (num_rows, LENGTH), generator=torch.Generator().manual_seed(0))
     batch = collate([BatchRow((3 + i,), row[1:]) for i, row in enumerate(tokens)]).to("cuda")
-    before = memory.allocated
-    memory.reset_peak()
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
     with mock.patch("torch.nn.functional.scaled_dot_product_attention", fused_sdpa):
         with torch.autocast("cuda", torch.bfloat16, enabled=case.compute_dtype == "autocast"):
             loss = response_hidden(policy, batch).sum()
         loss.backward()
-    return memory.peak - before
+    return torch.cuda.max_memory_allocated() - before
 
 
 def counted_bytes(folder: Path, case: Case) -> float:
@@ -126,7 +125,7 @@ def counted_bytes(folder: Path, case: Case) -> float:
         quantization=case.quantization,
         gradient_checkpointing=case.recompute,
     )
-    to_gpu(policy).train()
+    policy.cuda().train()
     fuse_layers(policy)
     for weight in policy.parameters():  # as in the second microbatch of an update
         weight.grad = torch.zeros_like(weight) if weight.requires_grad else None
@@ -185,8 +184,6 @@ def table_row(family: str, cases: list[str], folder: Path) -> Iterator[str]:
 
 
 def main() -> None:
-    from tests.simulated_gpu.cuda import enable
-
     families = [name for name, row in TABLE.items() if row["result"].startswith("works")]
     parser = argparse.ArgumentParser(prog="python -m tests.simulated_gpu.activations")
     parser.add_argument("families", nargs="*", default=families)

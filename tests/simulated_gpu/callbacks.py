@@ -10,7 +10,7 @@ import yaml
 from lightning import Callback, Trainer
 
 from rlzoo.loop.lightning import LoopCallback, get_callbacks
-from tests.simulated_gpu.tensors import synchronizations
+from tests.simulated_gpu.waits import synchronizations
 
 
 class CheckEngineSleeps(Callback):
@@ -25,7 +25,8 @@ class CheckEngineSleeps(Callback):
 
 
 class WriteSynchronizations(Callback):
-    """Writes the waits for the GPU between each two boundaries, by line of source.
+    """Writes the waits for the GPU between each two boundaries, by line of source. The run must
+    be within `counting_waits`.
 
     Args:
         file: YAML, one mapping a rollout step.

@@ -1,56 +1,30 @@
-"""Counts the bytes of the tensors on a process's simulated GPU.
+"""Sets the size of this process's simulated GPUs."""
 
-Each storage counts for as long as it lives. What a kernel takes within one operation is not seen,
-nor what CUDA's allocator rounds up or caches.
-"""
+from types import SimpleNamespace
 
-from __future__ import annotations
+from tests.simulated_gpu.device.backend import device_count, memory_of
 
-import weakref
-
-import torch
-from torch import Tensor
-
-H100_BYTES = 85_029_158_912
-
-
-class DeviceMemory:
-    """Bytes of a device.
-
-    Attributes:
-        total: that it has; an allocation beyond them raises a `torch.OutOfMemoryError`.
-        allocated: now.
-        peak: since the last `reset_peak`.
-    """
-
-    def __init__(self) -> None:
-        self.total = H100_BYTES
-        self.allocated = 0
-        self.peak = 0
-        self.storages: dict[int, weakref.ref] = {}  # each calls `remove` at its end
-
-    def add(self, values: Tensor) -> None:
-        """Counts the storage of a tensor, unless it is counted already."""
-        storage = values.untyped_storage()
-        key = storage._cdata
-        if key in self.storages:
-            return
-        size = storage.nbytes()
-        if self.allocated + size > self.total:
-            raise torch.OutOfMemoryError(
-                f"CUDA out of memory. Tried to allocate {size:,} bytes, and {self.allocated:,} of"
-                f" {self.total:,} are in use."
-            )
-        self.storages[key] = weakref.ref(storage, lambda _: self.remove(key, size))
-        self.allocated += size
-        self.peak = max(self.peak, self.allocated)
-
-    def remove(self, storage: int, size: int) -> None:
-        del self.storages[storage]
-        self.allocated -= size
-
-    def reset_peak(self) -> None:
-        self.peak = self.allocated
+H100 = SimpleNamespace(  # what `torch.cuda.get_device_properties` returns
+    name="NVIDIA H100 80GB HBM3",
+    total_memory=85_029_158_912,
+    major=9,
+    minor=0,
+    multi_processor_count=132,
+    is_integrated=False,
+    shared_memory_per_block_optin=232_448,
+    gcnArchName="",
+    uuid="0",
+)
 
 
-memory = DeviceMemory()
+def set_total_memory(total: int) -> None:
+    """Gives each GPU so many bytes."""
+    H100.total_memory = total
+    set_capacity(total)
+
+
+def set_capacity(capacity: float) -> None:
+    """Lets tensors take only so many bytes, as if other processes held the rest. A GPU still
+    reports its total, which the forecast reads, and raises `torch.OutOfMemoryError` beyond them."""
+    for index in range(device_count()):
+        memory_of(index).capacity = int(capacity)

@@ -94,7 +94,7 @@ PRODUCTS = {
 
 @contextmanager
 def gpu_rounding(tf32: bool = False) -> Iterator[None]:
-    """Context in which the CPU has these products. It is much faster than the simulated GPU."""
+    """Context in which the CPU has these products. It needs no process of its own."""
     previous = torch.get_float32_matmul_precision()
     with torch.library._scoped_library("aten", "IMPL") as library:
         with warnings.catch_warnings(action="ignore"):  # that kernels are replaced

@@ -83,6 +83,7 @@ def train_one_step(
     record = RecordDecoder()
     trainer = Trainer(
         accelerator=accelerator,
+        devices=1,
         precision="bf16-mixed" if number_format == "bf16-mixed" else "32-true",
         max_epochs=1,
         limit_val_batches=0,

@@ -28,6 +28,12 @@ STEP = (  # of 8 responses, which 4 tokens end
 )
 ALONE = ("logprob_check", "validation", "export")  # callbacks that one run tries for all
 QUICK = (*(f"callbacks.{name}=null" for name in ALONE), "callbacks.weight_sync.check=never")
+SMALL_VLLM = (  # whose profiling pass and CUDA graphs take seconds
+    "engine=vllm",
+    "engine.max_num_seqs=8",
+    "engine.kv_cache_gb=0.02",
+    "+engine.options.max_num_batched_tokens=256",
+)
 
 
 def train(run_dir: Path, *overrides: str) -> str:
@@ -62,7 +68,8 @@ def learn(run_dir: Path, *overrides: str) -> str:
 def assert_same_run(first: Path, second: Path) -> None:
     assert not equal_but_time(first / "metrics.csv", second / "metrics.csv")
     assert json.loads((first / "summary.json").read_text())["updates"] > 0
-    saved = [torch.load(x / "checkpoints/last.ckpt", weights_only=True) for x in (first, second)]
+    files = [x / "checkpoints/last.ckpt" for x in (first, second)]
+    saved = [torch.load(file, "cpu", weights_only=True) for file in files]
     weights = [(x["state_dict"], x["optimizer_states"][0]["state"]) for x in saved]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
     if (first / "policy").exists():

@@ -10,7 +10,6 @@ from rlzoo.memory.formulas import Setting, casts, shape_of
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.activations import CASES, HIGHEST, LOWEST, ratio, save_model
-from tests.simulated_gpu.memory import memory
 
 
 def check_family(family: str, cases: list[str], folder: Path) -> None:
@@ -54,13 +53,13 @@ def peak_of_pass(model: torch.nn.Module, recompute: bool) -> int:
         model.gradient_checkpointing_enable()
     for weight in model.parameters():
         weight.grad = torch.zeros_like(weight)
-    before = memory.allocated
-    memory.reset_peak()
+    before = torch.cuda.memory_allocated()
+    torch.cuda.reset_peak_memory_stats()
     with MixedPrecision("bf16-mixed", "cuda").forward_context():
         loss = model(torch.tensor([[3, 4]], device="cuda"), use_cache=False).logits.sum()
         with torch.autocast("cuda", enabled=False):
             loss.backward()
-    return memory.peak - before
+    return torch.cuda.max_memory_allocated() - before
 
 
 @pytest.mark.slow

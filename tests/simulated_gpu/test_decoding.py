@@ -21,7 +21,7 @@ from tests.conftest import make_tiny_model
 from tests.engines.sample_requests import requests
 from tests.engines.transformers.state_models import make_policy
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.simulated_gpu.cuda import set_capacity
+from tests.simulated_gpu.memory import set_capacity
 
 pytestmark = pytest.mark.slow
 

@@ -57,13 +57,15 @@ def test_default_trainer_has_expandable_segments_and_a_warning():
 def check_default_trainer() -> None:
     set_settings("")
     data = RolloutDataModule(reward=by_parity, engine="transformers", num_val=1)
-    trainer = Trainer(max_steps=0, limit_val_batches=0, logger=False, enable_checkpointing=False)
+    trainer = Trainer(
+        devices=1, max_steps=0, limit_val_batches=0, logger=False, enable_checkpointing=False
+    )
     with mock.patch.object(trainer_checks.log, "warning") as warning:
         trainer.fit(LoadsIntoExpandableSegments("tiny"), datamodule=data)
     assert 'precision="bf16-mixed"' in warning.call_args.args[0]
     cases = product(("gpu", "cpu"), ("32-true", "bf16-mixed"), (torch.float32, torch.bfloat16))
     for index, (accelerator, precision, dtype) in enumerate(cases):
-        trainer = Trainer(accelerator=accelerator, precision=precision, logger=False)
+        trainer = Trainer(accelerator=accelerator, devices=1, precision=precision, logger=False)
         with mock.patch.object(trainer_checks.log, "warning") as warning:
             trainer_checks.warn_of_float32(trainer, torch.nn.Linear(1, 1, dtype=dtype))
         assert warning.called == (index == 0)

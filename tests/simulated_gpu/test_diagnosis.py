@@ -5,6 +5,7 @@ import torch
 
 from rlzoo.engines.diagnosis.causes import fit_temperature, token_logprobs
 from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.waits import counting_waits, synchronizations
 
 
 @pytest.mark.slow
@@ -13,12 +14,10 @@ def test_a_fit_waits_for_the_gpu_once():
 
 
 def check_fit() -> None:
-    from tests.simulated_gpu.tensors import synchronizations
-
     logits = torch.randn(90, 40, device="cuda")
     tokens = torch.arange(90, device="cuda") % 40
     logprobs = token_logprobs(logits / 3, tokens)
-    synchronizations.clear()
-    temperature = fit_temperature(logits, tokens, logprobs)
+    with counting_waits():
+        temperature = fit_temperature(logits, tokens, logprobs)
     assert synchronizations.total() == 1, synchronizations
     assert temperature == pytest.approx(3, rel=1e-4)

@@ -13,7 +13,7 @@ from rlzoo.models.fused import fuse_layers
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import BatchRow, collate
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.simulated_gpu.elementwise import counted_bytes
+from tests.simulated_gpu.elementwise import ByteCounter
 from tests.strategies.steps import Case, fit
 
 WIDTH = 768  # half of Qwen2.5-1.5B, with its other proportions
@@ -37,11 +37,11 @@ def traffic(layers: int, vocabulary: int, tokens: int) -> torch.Tensor:
     batch = collate([BatchRow((1,), ids) for _ in range(2)]).to("cuda")
     policy = policy.cuda()
     fuse_layers(policy)
-    with counted_bytes() as forward, torch.autocast("cuda", torch.bfloat16):
+    with ByteCounter() as forward, torch.autocast("cuda", torch.bfloat16):
         scores = response_scores(policy, batch, 0.7).logprobs
-    with counted_bytes() as backward:
+    with ByteCounter() as backward:
         scores.sum().backward()
-    return torch.tensor([sum(forward.values()), sum(backward.values())])
+    return torch.tensor([forward.num_bytes, backward.num_bytes])
 
 
 def per_token(more: tuple[int, int], fewer: tuple[int, int]) -> torch.Tensor:

@@ -40,6 +40,7 @@ from tests.conftest import make_tiny_model
 from tests.helpers import forked
 from tests.helpers.torchrun import variables_of_rank
 from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.memory import set_capacity, set_total_memory
 from tests.simulated_gpu.short_runs import QUICK, assert_same_run, by_parity, learn
 
 
@@ -192,9 +193,6 @@ def test_lora_on_7b_fits_24_gb_as_forecast(tmp_path):
 
 
 def train_7b_to_scale(folder: Path) -> None:
-    from tests.simulated_gpu.cuda import set_total_memory
-    from tests.simulated_gpu.memory import memory
-
     area = SCALE**2
     inputs.CONTEXT["cuda"] /= area
     formulas.TILE["cuda"] //= area
@@ -204,7 +202,7 @@ def train_7b_to_scale(folder: Path) -> None:
     modeling_utils.caching_allocator_warmup = lambda *_: None  # which keeps 1.2 GiB free
     total = int(GPUS["rtx4090"].memory / area)
     set_total_memory(total)
-    memory.total = int((1 - inputs.SLACK["cuda"]) * total - inputs.CONTEXT["cuda"])  # for tensors
+    set_capacity((1 - inputs.SLACK["cuda"]) * total - inputs.CONTEXT["cuda"])  # for tensors
     learn(
         folder / "run",
         *("model=hf", f"model.path={folder / 'model'}", "model.dtype=bfloat16", "lr=1e-6"),

@@ -30,6 +30,7 @@ from tests.loop.out_of_memory import (
     saved_reductions,
 )
 from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.memory import set_capacity
 from tests.simulated_gpu.short_runs import LEARNS, QUICK, STEP, assert_same_run, learn
 
 pytestmark = pytest.mark.slow
@@ -52,12 +53,6 @@ def scale_to_tiny_policy() -> None:
     probe.LONG_ROW["cuda"] = probe.LONG_ROW["cpu"]
     vocabulary.TILE_ELEMENTS["cuda"] = vocabulary.TILE_ELEMENTS["cpu"]
     modeling_utils.caching_allocator_warmup = lambda *_: None  # which keeps 1.2 GiB free
-
-
-def set_capacity(capacity: float) -> None:
-    from tests.simulated_gpu.cuda import set_capacity
-
-    set_capacity(capacity)
 
 
 def forecast_bytes(run_dir: Path) -> float:

@@ -8,7 +8,6 @@ from rlzoo.memory.host_state import HostState
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.source import PolicySource
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.simulated_gpu.quantized import to_gpu
 
 
 @pytest.mark.slow
@@ -18,7 +17,7 @@ def test_engine_shares_weights_or_takes_them_from_the_host():
 
 def check_engine() -> None:
     source = PolicySource("tiny", {"r": 1}, "nf4")
-    policy = to_gpu(source.build())
+    policy = source.build().cuda()
     trainer_bytes = torch.cuda.memory_allocated()
     engine = TransformersEngine(source.engine_factory, [0], 1)
     engine.follow(policy)

@@ -22,6 +22,7 @@ from tests.loop.supervised.sft_runs import SMALL as SUPERVISED
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.products import unsplit_sums
 from tests.simulated_gpu.short_runs import QUICK, short_rows, train
+from tests.simulated_gpu.waits import counting_waits
 
 ALWAYS_TRAINS = ("algo=reinforce", "algo.rejected=zero")  # also where no response is correct
 AHEAD = ("datamodule.prompts_per_epoch=8", "limits.max_responses=16")  # a step is drawn ahead
@@ -43,12 +44,13 @@ def test_run_beside_vllm_waits_rarely_for_the_gpu(tmp_path):
     """vLLM leaves a default group that takes CUDA tensors only."""
     run_on_simulated_gpu(train_beside_nccl, tmp_path)
     assert (tmp_path / "run/policy/model.safetensors").exists()
-    assert torch.load(tmp_path / "run/checkpoints/last.ckpt", weights_only=True)
+    assert torch.load(tmp_path / "run/checkpoints/last.ckpt", "cpu", weights_only=True)
     # The first two weight syncs are checked, and the last step is validated.
     _, _, third, _ = yaml.safe_load((tmp_path / "waits.yaml").read_text())
-    assert sum(third.values()) <= 41, f"one more wait for the GPU a rollout step: {third}"
+    assert 0 < sum(third.values()) <= 41, f"one more wait for the GPU a rollout step: {third}"
 
 
+@counting_waits()
 def train_beside_nccl(folder: Path) -> None:
     dist.init_process_group("nccl", f"file://{folder}/store", rank=0, world_size=1)
     waits = "+callbacks.waits._target_=tests.simulated_gpu.callbacks.WriteSynchronizations"
@@ -60,7 +62,7 @@ def train_beside_nccl(folder: Path) -> None:
 
 
 def train_briefly(run_dir: Path, *overrides: str) -> None:
-    with short_rows(), forked.forks_for_spawn():
+    with short_rows():
         train(run_dir, *QUICK, *overrides)
 
 

@@ -13,8 +13,8 @@ from tests.lightning_table.programs import make_trainer
 from tests.loop.extension import methods, random_calls
 from tests.loop.extension.random_calls import assert_counts_agree
 from tests.loop.whole_runs import assert_same_run, run, weights
-from tests.simulated_gpu import run_on_simulated_gpu, sleeping_vllm
-from tests.simulated_gpu.short_runs import STEP, short_rows
+from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.short_runs import SMALL_VLLM, STEP, short_rows
 
 pytestmark = pytest.mark.slow
 
@@ -108,8 +108,8 @@ def test_random_calls_find_vllm_awake_and_the_trainer_on_the_gpu(tmp_path):
 
 
 def train_with_sleeping_vllm(folder):
-    engine = ("engine=vllm", f"engine._target_={sleeping_vllm.__name__}.SleepingVLLM")
-    memory = ("engine.kv_cache_gb=0.1", "offload_trainer=true", "trainer.precision=32-true")
+    engine = (*SMALL_VLLM, "engine.dtype=float32")
+    memory = ("offload_trainer=true", "trainer.precision=32-true")
     sizes = ("limits.max_responses=24", "datamodule.temperature=2")
     with short_rows():
         run(folder, *RANDOM, "sampler=uniform", *STEP, "algo.kl_coef=0.1", *engine, *memory, *sizes)

@@ -26,3 +26,18 @@ def histc(x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
     """`aten::histc`; a GPU counts integers too."""
     result: Tensor = aten.histc.default(x.float(), *args, **kwargs)
     return result.to(x.dtype)
+
+
+def log_softmax(x: Tensor, dim: int, half_to_float: bool) -> Tensor:
+    """`aten::_log_softmax`."""
+    return aten._log_softmax.default(x.float() if half_to_float else x, dim, False)
+
+
+def log_softmax_backward(grad: Tensor, output: Tensor, dim: int, dtype: torch.dtype) -> Tensor:
+    """`aten::_log_softmax_backward_data`."""
+    return aten._log_softmax_backward_data.default(grad, output, dim, grad.dtype).to(dtype)
+
+
+def product(left: Tensor, right: Tensor, out_dtype: torch.dtype) -> Tensor:
+    """`aten::mm` with `out_dtype`."""
+    return left.to(out_dtype) @ right.to(out_dtype)

@@ -1,0 +1,1 @@
+"""What PyTorch needs of a GPU: devices, memory, kernels, graphs and collectives."""

@@ -1,0 +1,1 @@
+"""What vLLM needs beyond PyTorch: its CUDA platform, kernels, Triton, sleep and NCCL."""

@@ -1,0 +1,96 @@
+"""Turns the simulation on. Each library is patched when it is imported, so a process that needs
+no PyTorch, such as a verifier, imports none."""
+
+import functools
+import os
+import pkgutil
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec, PathFinder
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+NUM_GPUS = 2
+ROOT = Path(__file__).parents[2]
+STARTUP = Path(__file__).with_name("startup")
+TRITON = Path(sys.prefix, "triton")  # in site-packages, the tests of CPUs would import it too
+PATCHES = {  # a module, and the function of this package that gets it
+    "torch": "device.cuda:add_gpus",
+    "torch.nn.attention.varlen": "device.kernels:register_varlen_attention",
+    "torch._dynamo": "device.libraries:switch_dynamo",
+    "bitsandbytes.cuda_specs": "device.libraries:hide_cuda_from_bitsandbytes",
+    "bitsandbytes": "device.libraries:register_bitsandbytes",
+    "deepspeed": "device.libraries:choose_cuda_accelerator",
+    "triton.runtime.interpreter": "engine.interpreter:adapt_interpreter",
+    "triton.runtime.autotuner": "engine.interpreter:skip_autotuning",
+    "vllm.triton_utils.importing": "engine.interpreter:allow_triton",
+    "vllm.platforms": "engine.cuda_platform:choose_cuda",
+    "vllm.engine.arg_utils": "engine.cuda_platform:turn_off_compilers",
+    "vllm.v1.worker.gpu_worker": "engine.cuda_platform:skip_warmup",
+    "vllm.model_executor.models.registry": "engine.cuda_platform:inspect_in_process",
+    "vllm.v1.sample.ops.topk_topp_triton": "engine.kernels:filter_in_pytorch",
+    "vllm.model_executor.layers.rotary_embedding.common": "engine.kernels:rotate_in_pytorch",
+    "vllm.vllm_flash_attn.flash_attn_interface": "engine.attention:replace_flash_attention",
+    "vllm.distributed.device_communicators.cuda_wrapper": "engine.bindings:replace_cuda_runtime",
+    "vllm.distributed.device_communicators.pynccl_wrapper": "engine.bindings:replace_nccl",
+}
+VARIABLES = {
+    "TRITON_INTERPRET": "1",
+    "DS_IGNORE_CUDA_DETECTION": "1",  # DeepSpeed would ask for nvcc
+    "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
+    "VLLM_HOST_IP": "127.0.0.1",
+    "VLLM_NO_USAGE_STATS": "1",
+    # These features need compiled kernels.
+    "VLLM_USE_FLASHINFER_SAMPLER": "0",
+    "VLLM_USE_FUSED_MOE_GROUPED_TOPK": "0",
+    "VLLM_ALLREDUCE_USE_SYMM_MEM": "0",
+    "VLLM_ALLREDUCE_USE_FLASHINFER": "0",
+}
+
+
+@functools.cache
+def enable() -> None:
+    """Gives this process and its children the GPUs of CUDA_VISIBLE_DEVICES, by default two."""
+    if "vllm" in sys.modules:
+        raise RuntimeError("vLLM has chosen the CPU. Import it in the function that has the GPUs.")
+    os.environ.setdefault("CUDA_VISIBLE_DEVICES", gpu_names(NUM_GPUS))
+    for name, value in VARIABLES.items():
+        os.environ.setdefault(name, value)
+    folders = [str(STARTUP), *os.environ.get("PYTHONPATH", "").split(os.pathsep), str(ROOT)]
+    os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, folders)))
+    sys.path.append(str(TRITON))
+    imported = [name for name in PATCHES if name in sys.modules]
+    sys.meta_path.insert(0, PatchingFinder)
+    for name in imported:
+        patch(name)
+
+
+def gpu_names(count: int) -> str:
+    return ",".join(map(str, range(count)))
+
+
+def patch(name: str) -> None:
+    pkgutil.resolve_name(f"{__package__}.{PATCHES[name]}")(sys.modules[name])
+
+
+class PatchingFinder:
+    """Patches a module before its importer can take names from it."""
+
+    @staticmethod
+    def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in PATCHES or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_and_patch(module: ModuleType) -> None:
+            execute(module)
+            patch(name)
+
+        spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+def constant(result: Any = None) -> Callable[..., Any]:
+    """A function that takes any arguments."""
+    return lambda *_, **__: result
