@@ -47,7 +47,9 @@ def test_run_beside_vllm_waits_rarely_for_the_gpu(tmp_path):
     assert torch.load(tmp_path / "run/checkpoints/last.ckpt", "cpu", weights_only=True)
     # The first two weight syncs are checked, and the last step is validated.
     _, _, third, _ = yaml.safe_load((tmp_path / "waits.yaml").read_text())
-    assert 0 < sum(third.values()) <= 41, f"one more wait for the GPU a rollout step: {third}"
+    # `torch.save` waits for each tensor that it writes.
+    waits = [count for line, count in third.items() if "checkpoint_files.py" not in line]
+    assert 0 < sum(waits) <= 41, f"one more wait for the GPU a rollout step: {third}"
 
 
 @counting_waits()

@@ -176,19 +176,23 @@ def reset_peak(device: Device = None) -> None:
 
 
 def adapt_storages() -> None:
-    """A CPU build neither resizes the storage of a GPU, as FSDP does, nor loads one."""
+    """A CPU build cannot resize the storage of a GPU, as FSDP does, nor copy or load one."""
     resize_on_cpu = torch.UntypedStorage.resize_
 
     def resize(storage: torch.UntypedStorage, size: int) -> torch.UntypedStorage:
         if not storage.is_cuda:
             return resize_on_cpu(storage, size)
-        resized = torch.empty(size, dtype=torch.uint8, device=storage.device).untyped_storage()
+        resized = as_tensor(storage).new_empty(size).untyped_storage()
         backend().resize_storage(storage._cdata, resized._cdata)
         return storage
 
     def move(storage: torch.UntypedStorage, *, device: Device, **_: Any) -> torch.UntypedStorage:
-        data = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
-        return data.to(device).untyped_storage()
+        return as_tensor(storage).to(device).untyped_storage()
 
     torch.UntypedStorage.resize_ = resize
     torch.UntypedStorage.to = move
+    torch.UntypedStorage.clone = lambda storage: as_tensor(storage).clone().untyped_storage()
+
+
+def as_tensor(storage: torch.UntypedStorage) -> torch.Tensor:
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
