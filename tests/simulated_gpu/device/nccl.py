@@ -31,6 +31,8 @@ def replace_process_groups() -> None:
     c10d._get_object_coll_device = lambda group=None: (
         "cuda" if is_nccl(group) else device_of_objects(group)
     )
+    c10d.ProcessGroupNCCL = c10d.ProcessGroupGloo
+    dist.all_reduce = all_reduce
     dist.is_nccl_available = c10d.is_nccl_available = constant(True)
     dist.Logger.set_runtime_stats_and_log = constant()  # DDP would time itself by CUDA's events
     torch.cuda.nccl.version = constant((2, 29, 7))
@@ -43,6 +45,15 @@ def replace_process_groups() -> None:
 def is_nccl(group: dist.ProcessGroup | None) -> bool:
     backend, _ = c10d._world.pg_map.get(group or dist.group.WORLD, (None, None))
     return backend == "nccl"
+
+
+def all_reduce(tensor, op=dist.ReduceOp.SUM, group=None, async_op=False):
+    """NCCL averages integers too, as Lightning's `sync_dist` asks it to. gloo does not."""
+    if op != dist.ReduceOp.AVG or tensor.is_floating_point() or async_op or not is_nccl(group):
+        return c10d.all_reduce(tensor, op, group, async_op)
+    c10d.all_reduce(tensor, group=group)
+    tensor.div_(dist.get_world_size(group), rounding_mode="trunc")
+    return None
 
 
 def refuse_cpu_tensors(collective: OpOverload) -> None:

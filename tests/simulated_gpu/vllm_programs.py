@@ -1,0 +1,121 @@
+"""Programs that start vLLM's GPU worker several times in a process.
+
+python -m tests.simulated_gpu tests.simulated_gpu.vllm_programs FUNCTION FOLDER ARGUMENTS
+"""
+
+import gc
+import os
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import torch
+from lightning import Callback, Trainer
+from transformers import BloomConfig, BloomForCausalLM
+
+import rlzoo
+from rlzoo.engines.vllm import VLLMEngine
+from rlzoo.logs.ledger import vllm_bytes
+from rlzoo.models.policy import load_policy
+from rlzoo.utils.ranks import exchange_timeout
+from tests.helpers.toy_runs import varied
+
+ENGINE = {"max_num_seqs": 4, "kv_cache_gb": 0.02, "options": {"max_num_batched_tokens": 256}}
+TOKENS = [3, 9, 4, 7, 5, 11, 6, 8, 10, 12]
+TIMEOUT = 777
+
+
+def device_of(engine):
+    (device,) = engine._llm.collective_rpc(lambda worker: worker.device)
+    return device
+
+
+def make_engine(path, folder):
+    lengths = {"max_prompt_tokens": 16, "max_response_tokens": 16}
+    return closing(VLLMEngine(path, [0], log_file=folder / "vllm.log", **lengths, **ENGINE))
+
+
+def sync_and_score(engine, policy):
+    engine.wake()
+    engine.load_weights(((name, x.detach().cuda()) for name, x in policy.named_parameters()), 0)
+    return engine.score([TOKENS])[0]
+
+
+def used_bytes():
+    gc.collect()
+    torch.cuda.empty_cache()
+    return sum(total - free for free, total in map(torch.cuda.mem_get_info, (0, 1)))
+
+
+def engines_in_turn(folder, count):
+    """They alternate between two GPUs, and every third ends asleep."""
+    policy = load_policy("tiny")
+    os.environ["VLLM_CACHE_ROOT"] = str(folder)
+    scores = []
+    used = []
+    for index in range(int(count)):
+        torch.cuda.set_device(index % 2)
+        with make_engine("tiny", folder) as engine:
+            scores.append(sync_and_score(engine, policy))
+            assert device_of(engine).index == index % 2
+            if index % 3 == 0:
+                engine.sleep()
+        used.append(used_bytes())
+        torch.testing.assert_close(scores[-1], scores[0])
+    model_bytes = 2 * policy.num_parameters()
+    print(f"Bytes after each engine: {used}; of the model: {model_bytes}")
+    assert vllm_bytes(asleep=False) < model_bytes / 2
+    assert used[-1] - used[1] < model_bytes
+    assert os.environ["VLLM_CACHE_ROOT"] == str(folder)
+
+
+def sleep_with_alibi(folder):
+    policy = BloomForCausalLM(BloomConfig(vocab_size=64, hidden_size=128, n_layer=1, n_head=4))
+    policy.save_pretrained(folder / "bloom")
+    with make_engine(str(folder / "bloom"), folder) as engine:
+        before = sync_and_score(engine, policy)
+        engine.sleep()
+        assert not vllm_bytes(asleep=False)
+        torch.testing.assert_close(sync_and_score(engine, policy), before)
+
+
+class CheckDevices(Callback):
+    def on_validation_end(self, trainer, algo):
+        assert device_of(algo.loop.run.engine) == algo.device
+
+    def on_train_start(self, trainer, algo):
+        if isinstance(trainer.strategy, rlzoo.DeepSpeed):
+            group = trainer.optimizers[0].dp_process_group
+            assert exchange_timeout(group).total_seconds() == TIMEOUT
+
+
+def make_data():
+    sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 4, "responses_per_step": 8}
+    sizes |= {"num_val": 2, "val_responses": 1, "max_response_tokens": 2, "temperature": 2.0}
+    engine = {f"engine.{name}": value for name, value in ENGINE.items()}
+    return rlzoo.RolloutDataModule(engine="vllm", reward=varied, **sizes, **engine)
+
+
+def fit_and_validate(folder, strategy, *gpus):
+    """The validation has a data module, and so an engine, of its own."""
+    algo = rlzoo.GRPO("tiny", lr=1e-4, updates=1)
+    trainer = Trainer(
+        devices=[*map(int, gpus)],
+        strategy=rlzoo.DeepSpeed(timeout=TIMEOUT) if strategy == "zero2" else strategy,
+        precision="bf16-mixed",
+        max_epochs=1,
+        num_sanity_val_steps=0,
+        logger=False,
+        enable_checkpointing=False,
+        default_root_dir=folder,
+        callbacks=[CheckDevices()],
+    )
+    trainer.fit(algo, datamodule=make_data())
+    (scores,) = trainer.validate(algo, datamodule=make_data(), verbose=False)
+    assert 0 <= scores["val/reward"] < 1
+    algo.save_pretrained(folder / "policy")
+    load_policy(str(folder / "policy"))
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](Path(sys.argv[2]), *sys.argv[3:])
