@@ -164,6 +164,15 @@ def convert_text(file: object) -> str:
     return f"Save it as UTF-8, or convert it from the encoding that it has: {command}"
 
 
+def refuse_remote_run_dir(run_dir: object) -> None:
+    """Raises a UserError for a URL, which a path would turn into the name of a local folder."""
+    if "://" in str(run_dir):
+        raise UserError(
+            f"run_dir={run_dir} is a URL, but a run needs a folder with renames and links. Name"
+            " one, and add Lightning's ModelCheckpoint to save to a bucket too."
+        )
+
+
 def first_line(error: BaseException) -> str:
     return next((line.strip() for line in str(error).splitlines() if line.strip()), repr(error))
 

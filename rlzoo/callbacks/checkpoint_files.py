@@ -2,6 +2,7 @@
 
 import errno
 import os
+import pickle
 import re
 import shutil
 import tempfile
@@ -10,14 +11,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from torch.distributed.checkpoint.api import CheckpointException
 
 from rlzoo.errors import UserError, atomic_write, write_error
 from rlzoo.models.checkpoints import UNFINISHED
-from rlzoo.models.serialization.nested import Converter, KeyPath
+from rlzoo.models.serialization.nested import CONTAINERS, Converter, KeyPath
 
 TORCH_WRITES = re.compile(r"unexpected pos \d+|failed writing|file write failed")  # of torch.save
 RESUME = "Then resume with ckpt_path=auto."
@@ -51,8 +51,8 @@ class RunCheckpointIO(CheckpointIO):
         if Path(path).parent != self.folder or not UNFINISHED.fullmatch(Path(path).name):
             self.plugin.save_checkpoint(checkpoint, path, storage_options=storage_options)
             return
-        if self.asynchronous:  # Lightning copies only the tensors for its thread
-            checkpoint = Converter(copy_if_array)(checkpoint)
+        if self.asynchronous:  # Lightning copies only tensors, lists and dicts for its thread
+            checkpoint = Converter(copy_if_object)(checkpoint)
         self.writer.save_checkpoint(checkpoint, path)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
@@ -68,8 +68,10 @@ class RunCheckpointIO(CheckpointIO):
             self.plugin.teardown()
 
 
-def copy_if_array(value: Any, path: KeyPath) -> Any:
-    return np.copy(value, subok=True) if isinstance(value, np.ndarray) else value
+def copy_if_object(value: Any, path: KeyPath) -> Any:
+    if type(value) in CONTAINERS or isinstance(value, torch.Tensor):
+        return value
+    return pickle.loads(pickle.dumps(value))  # `deepcopy` refuses some tensors that can be saved
 
 
 class PublishingIO(TorchCheckpointIO):

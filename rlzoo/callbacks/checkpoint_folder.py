@@ -1,5 +1,6 @@
-"""Tests at the start of a run who shares the folder of its checkpoints."""
+"""Finds out at the start of a run who else uses the folder of its checkpoints."""
 
+import itertools
 import logging
 import os
 import secrets
@@ -14,6 +15,27 @@ from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED
 from rlzoo.utils.ranks import all_gather, sharing_errors, world
 
 log = logging.getLogger(__name__)
+
+
+def is_own_name(name: str) -> bool:
+    """Whether a run replaces or removes a file of this name among its checkpoints."""
+    return name in ("last.ckpt", "best.ckpt") or any(x.fullmatch(name) for x in (SAVED, BEST))
+
+
+def keep_earlier_run(folder: Path) -> None:
+    """Moves the checkpoints of an earlier run to where a new one does not remove them."""
+    files = [path for path in folder.glob("*") if is_own_name(path.name)]
+    if not any(SAVED.fullmatch(path.name) for path in files):
+        return
+    candidates = (folder / f"earlier_{number}" for number in itertools.count(1))
+    target = next(path for path in candidates if not path.exists())
+    target.mkdir()
+    for path in files:
+        path.rename(target / path.name)
+    log.warning(
+        f"This fit starts anew, so the checkpoints in {folder} were moved to {target}. To resume"
+        f" their run, pass ckpt_path={target / 'last.ckpt'}."
+    )
 
 
 def find_separate_ranks(folder: Path) -> list[int]:
@@ -60,7 +82,7 @@ def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
         patterns = [None, callback.CHECKPOINT_NAME_LAST] if callback.save_last else [None]
         for pattern in patterns:
             name = Path(callback.format_checkpoint_name({}, pattern)).name
-            if name in ("last.ckpt", "best.ckpt") or SAVED.fullmatch(name) or BEST.fullmatch(name):
+            if is_own_name(name):
                 log.warning(
                     f"ModelCheckpoint and rlzoo's Checkpoint both write {folder / name}, and will"
                     " replace each other's files. Give ModelCheckpoint another dirpath."

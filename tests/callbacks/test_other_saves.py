@@ -1,15 +1,21 @@
 """Saves of the Trainer behave the same with and without rlzoo's `Checkpoint`."""
 
+import threading
+from collections import deque
+
 import fsspec
+import numpy as np
 import pytest
 import torch
 from lightning import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, TorchCheckpointIO
 
+from rlzoo import GRPO, RolloutDataModule
 from rlzoo.callbacks import Checkpoint
+from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import read_state
-from tests.helpers.toy_runs import LAST, train
+from tests.helpers.toy_runs import LAST, train, varied
 
 
 def strategy_of_run(folder, asynchronous, plugin=None):
@@ -66,3 +72,64 @@ def test_asynchronous_run_and_model_checkpoint_keep_their_files(tmp_path):
 def test_second_writer_of_last_ckpt_gets_a_warning(tmp_path):
     train(tmp_path, 1, callbacks=[ModelCheckpoint(tmp_path / "checkpoints", save_last=True)])
     assert "Give ModelCheckpoint another dirpath" in (tmp_path / "log.txt").read_text()
+
+
+@pytest.mark.parametrize("state", [{1}, bytearray(b"a"), deque([1]), [{1}], np.ones(1)], ids=repr)
+def test_thread_writes_the_state_as_it_was(state, tmp_path):
+    has_changed = threading.Event()
+
+    class Slow(TorchCheckpointIO):
+        def save_checkpoint(self, checkpoint, path, storage_options=None):
+            has_changed.wait(60)
+            super().save_checkpoint(checkpoint, path)
+
+    expected = repr(state)
+    strategy = strategy_of_run(tmp_path, True, Slow())
+    strategy.save_checkpoint({"mine": state}, tmp_path / "checkpoints" / "step_000001.ckpt.partial")
+    if isinstance(state, np.ndarray):
+        state += 1
+    else:
+        state.clear()
+    has_changed.set()
+    strategy.checkpoint_io.teardown()
+    assert repr(torch.load(tmp_path / LAST, weights_only=False)["mine"]) == expected
+
+
+@pytest.mark.slow
+def test_bucket_as_run_dir_is_refused(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for start in (Checkpoint, lambda url: train(url, 1)):
+        with pytest.raises(UserError, match="run_dir=memory://bucket.*ModelCheckpoint"):
+            start("memory://bucket/run")
+    assert not [*tmp_path.glob("memory*")]
+
+
+class Weighted(GRPO):
+    def __init__(self, policy, scales):
+        super().__init__(policy, updates=1)
+        self.scales = scales
+
+
+def fit(max_epochs, *callbacks, ckpt_path=None):
+    sizes = {"prompts_per_epoch": 2, "responses_per_step": 16, "max_response_tokens": 4}
+    data = RolloutDataModule("arithmetic", reward=varied, num_train=8, **sizes)
+    off = {"logger": False, "limit_val_batches": 0}
+    trainer = Trainer(accelerator="cpu", max_epochs=max_epochs, callbacks=[*callbacks], **off)
+    trainer.fit(Weighted("tiny", np.arange(2.0)), datamodule=data, ckpt_path=ckpt_path)
+    return trainer
+
+
+@pytest.mark.slow
+def test_best_model_path_is_that_of_model_checkpoint(tmp_path):
+    trainer = fit(1, Checkpoint(tmp_path), ModelCheckpoint(tmp_path / "mine"))
+    loaded = Weighted.load_from_checkpoint(trainer.checkpoint_callback.best_model_path)
+    assert loaded.scales.tolist() == [0, 1]
+
+
+@pytest.mark.slow
+def test_last_resumes_and_a_new_fit_keeps_the_earlier_files(tmp_path):
+    fit(1, Checkpoint(tmp_path), ckpt_path="last")
+    assert fit(2, Checkpoint(tmp_path), ckpt_path="last").ckpt_path == str(tmp_path / LAST)
+    fit(1, Checkpoint(tmp_path))
+    assert read_state(tmp_path / LAST)["global_step"] == 1
+    assert read_state(tmp_path / "checkpoints" / "earlier_1" / "last.ckpt")["global_step"] == 2

@@ -5,6 +5,7 @@ its methods are wrapped.
 """
 
 import inspect
+import logging
 import traceback
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +19,8 @@ from rlzoo.models.checkpoints import check_shards
 from rlzoo.models.serialization.loading import libraries_load_safely
 from rlzoo.models.serialization.saving import SavedValues
 from rlzoo.utils.ranks import all_gather
+
+log = logging.getLogger(__name__)
 
 
 def wrap_checkpointing(trainer: Trainer, saved_values: SavedValues) -> None:
@@ -44,21 +47,30 @@ def read_checkpoint(
     weights_only: bool | None = None,
 ) -> None:
     """Lightning calls it on all ranks, also on those without a checkpoint."""
+    if checkpoint_path is None and running_argument("Trainer.fit", "ckpt_path") == "last":
+        checkpoint_path = last_checkpoint(trainer)
     if trainer.world_size > 1:
         require_same_checkpoint(lambda: checkpoint_path, all_gather)
-    if weights_only is None:
-        weights_only = requested_weights_only()
+    if weights_only is None:  # Lightning does not pass it on under DeepSpeed and FSDP
+        weights_only = running_argument("Trainer._run", "weights_only")
     if weights_only and checkpoint_path:
         check_shards(Path(checkpoint_path))
     with libraries_load_safely(is_strict=bool(weights_only)):
         read(checkpoint_path, weights_only)
 
 
-def requested_weights_only() -> bool | None:
-    """The argument of the running `fit` or `validate`. Lightning neither stores it, nor passes it
-    on under DeepSpeed and FSDP."""
+def last_checkpoint(trainer: Trainer) -> str | None:
+    """The last checkpoint of rlzoo's callback. Lightning looks only for those of its own."""
+    paths = (getattr(callback, "last_model_path", "") for callback in trainer.checkpoint_callbacks)
+    path = next(filter(None, paths), None)
+    if path and trainer.is_global_zero:
+        log.warning(f'ckpt_path="last" resumes {path}, although Lightning has not found it.')
+    return path
+
+
+def running_argument(method: str, name: str) -> Any:
+    """An argument of a running method of the Trainer, which does not store it; None outside."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code is Trainer._run.__code__:
-            weights_only: bool | None = frame.f_locals["weights_only"]
-            return weights_only
+        if frame.f_code.co_qualname == method and name in frame.f_locals:
+            return frame.f_locals[name]
     return None

@@ -8,7 +8,7 @@ from lightning.fabric.utilities.data import AttributeDict
 
 from rlzoo.algos.base import arguments
 from rlzoo.models.serialization.nested import with_attribute_access
-from rlzoo.models.serialization.saving import holds_settings
+from rlzoo.models.serialization.saving import holds_settings, is_plain_numpy
 from rlzoo.utils.values import LearningRate, described
 
 
@@ -23,6 +23,7 @@ class HyperparameterRecord:
         implied: the names that the constructors supply themselves, so that `load_from_checkpoint`
             must not pass them.
         from_settings: the arguments whose mappings the constructor may read by attribute.
+        arrays: the arguments of NumPy, which checkpoints hold and loggers do not.
     """
 
     def __init__(self, algo: LightningModule, given: dict[str, Any]) -> None:
@@ -34,6 +35,9 @@ class HyperparameterRecord:
         vars(algo)["_hparams_name"] = "kwargs"  # they are several arguments, not one dictionary
         passed = given.keys() | arguments.policy_by_name(values | given).keys()
         unsaved = {name for name, value in values.items() if arguments.is_unsaved(value)}
+        self.arrays = {
+            name: x.copy() for name, x in given.items() if name in unsaved and is_plain_numpy(x)
+        }
         self.implied = (arguments.inherited_names(type(algo)) | unsaved) - passed
 
     def show_lr(self, configured: LearningRate | None, previous: LearningRate | None) -> None:
@@ -49,7 +53,7 @@ class HyperparameterRecord:
 
     def for_checkpoint(self) -> dict[str, Any]:
         """The arguments with which `load_from_checkpoint` constructs the same algorithm."""
-        values = arguments.plain_arguments(self.algo.hparams)
+        values = arguments.plain_arguments(self.algo.hparams) | self.arrays
         for name in self.from_settings & values.keys():
             values[name] = with_attribute_access(values[name])
         return {name: value for name, value in values.items() if name not in self.implied}

@@ -43,7 +43,7 @@ from rlzoo.config.schema import check_settings
 from rlzoo.config.stored import resumed_settings
 from rlzoo.data.templates import PromptSource, has_answers
 from rlzoo.engines.base import empty_model
-from rlzoo.errors import UserError
+from rlzoo.errors import UserError, refuse_remote_run_dir
 from rlzoo.export import write as write_policy
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import Ledger, Limits, Peaks
@@ -100,6 +100,7 @@ def train(
     cfg = copy.deepcopy(cfg)  # a program may change its own for the next run
     check_settings(cfg)
     adapt_to_rewards(cfg)
+    refuse_remote_run_dir(cfg.run_dir)
     run_dir = Path(cfg.run_dir)
     check_launcher(cfg.trainer.devices, cfg.trainer.num_nodes, str(run_dir))
     with restored_process():

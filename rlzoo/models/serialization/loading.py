@@ -26,7 +26,6 @@ from rlzoo.models.serialization.stand_ins import (
     restore_mapping,
 )
 
-ALLOW_CLASS = "allow its class with torch.serialization.add_safe_globals"
 _lock = threading.RLock()  # torch has one list of allowed classes for all threads
 
 
@@ -53,7 +52,9 @@ def load_safely(file: Any, map_location: Any = "cpu", **options: Any) -> Any:
         name = file if rewind_to is None else getattr(file, "name", "The checkpoint")
         raise RefusedObject(
             f"{name} cannot be read without running code from it: {refusal_reason(error)}. If you"
-            f" trust the file, {ALLOW_CLASS}, or pass weights_only=False to Lightning."
+            " trust the file, pass weights_only=False to a Trainer's fit, or to torch.load and save"
+            " it again with plain values. For a class of your own,"
+            " torch.serialization.add_safe_globals is enough."
         ) from error
 
 

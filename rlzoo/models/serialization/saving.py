@@ -16,7 +16,7 @@ from lightning.fabric.utilities.data import AttributeDict
 from torch import Tensor
 from torch.optim import Optimizer
 
-from rlzoo.models.serialization.loading import ALLOW_CLASS, load_safely
+from rlzoo.models.serialization.loading import load_safely
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
     CONTAINERS,
@@ -97,7 +97,7 @@ class SavedValues:
         log.warning(
             f"The {kind.__qualname__} in {', '.join(keys)} is saved, but resumes and exports will"
             " refuse the checkpoint, since reading it could run code. Save it as tensors, numbers,"
-            f" text, lists and dicts, or {ALLOW_CLASS}."
+            " text, lists and dicts."
         )
 
 
@@ -105,9 +105,13 @@ def needs_trial(value: Any, is_key: bool) -> bool:
     """Whether only a trial shows that a value can be read. `Converter` does not look into keys."""
     if type(value) in CONTAINERS:
         return is_key
-    if type(value) is np.ndarray or isinstance(value, np.generic):
-        return value.dtype.kind not in DTYPE_KINDS
-    return type(value) not in SCALARS and not isinstance(value, Tensor)
+    return not (type(value) in SCALARS or isinstance(value, Tensor) or is_plain_numpy(value))
+
+
+def is_plain_numpy(value: Any) -> bool:
+    """Whether a value is one of NumPy's numbers or arrays, and holds no objects."""
+    is_numpy = type(value) is np.ndarray or isinstance(value, np.generic)
+    return is_numpy and value.dtype.kind in DTYPE_KINDS
 
 
 def refused_keys(values: list[tuple[KeyPath, Any]]) -> Iterator[str]:
