@@ -32,6 +32,7 @@ PATCHES = {  # a module, and the function of this package that gets it
     "vllm.v1.sample.ops.topk_topp_triton": "engine.kernels:filter_in_pytorch",
     "vllm.model_executor.layers.rotary_embedding.common": "engine.kernels:rotate_in_pytorch",
     "vllm.vllm_flash_attn.flash_attn_interface": "engine.attention:replace_flash_attention",
+    "vllm.v1.attention.backends.flash_attn": "engine.attention:allow_float32",
     "vllm.distributed.device_communicators.cuda_wrapper": "engine.bindings:replace_cuda_runtime",
     "vllm.distributed.device_communicators.pynccl_wrapper": "engine.bindings:replace_nccl",
 }

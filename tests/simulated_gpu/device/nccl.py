@@ -1,5 +1,6 @@
 """A process group of the backend "nccl" is one of gloo that takes CUDA tensors only."""
 
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -33,6 +34,7 @@ def replace_process_groups() -> None:
     )
     c10d.ProcessGroupNCCL = c10d.ProcessGroupGloo
     dist.all_reduce = all_reduce
+    c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # as in a build for CUDA
     dist.is_nccl_available = c10d.is_nccl_available = constant(True)
     dist.Logger.set_runtime_stats_and_log = constant()  # DDP would time itself by CUDA's events
     torch.cuda.nccl.version = constant((2, 29, 7))

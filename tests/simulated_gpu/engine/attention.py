@@ -20,6 +20,11 @@ def replace_flash_attention(interface: ModuleType) -> None:
     interface.get_scheduler_metadata = constant()
 
 
+def allow_float32(backend: ModuleType) -> None:
+    """On a GPU, vLLM takes Triton's attention for float32. Interpreted, that needs minutes."""
+    backend.FlashAttentionBackend.supported_dtypes.append(torch.float32)
+
+
 def on_host(value: Any) -> Any:
     """With tensors of the CPU that share the memory of its tensors."""
     return tree_map_only(Tensor, torch.ops.simulated_gpu.on_host, value)
