@@ -202,8 +202,7 @@ def train_while_memory_is_taken(folder: Path) -> None:
 @pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
 def test_two_ranks_step_down_together_if_one_lacks_memory(sharding, tmp_path):
-    """Sharded ranks do so without any error. FSDP itself needs streams, which the simulation lacks,
-    so the rehearsal is only told that the ranks are sharded."""
+    """Sharded ranks do so without any error. The rehearsal is only told that they are sharded."""
     run_on_simulated_gpu(train_on_unequal_cards, forked.free_port(), sharding, tmp_path, ranks=2)
     assert saved_reductions(tmp_path / "small").keys() == {"tokens_per_microbatch"}
     assert_close_runs(tmp_path / "small", tmp_path / "large", initial_weights())
