@@ -136,19 +136,26 @@ def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
     fitting = 0
     try:
         measure_peak(guard, SHORTEST)  # allocates the gradients
-        small_peak = measure_peak(guard, small)
-        bytes_per_token = 0.0
+        peaks = {small: measure_peak(guard, small)}
         for tokens in sizes:
-            expected = small_peak + bytes_per_token * (tokens - small)
+            expected = extrapolate_peak(peaks, tokens)
             if fitting and any(all_gather(expected > torch.cuda.memory_reserved() + free_bytes())):
                 break
-            bytes_per_token = (measure_peak(guard, tokens) - small_peak) / max(1, tokens - small)
+            peaks[tokens] = measure_peak(guard, tokens)
             fitting = tokens
     except RuntimeError as error:
         if is_out_of_memory(error):
             guard.failure = Failure("the rehearsal of an update", guard.next_reduction(tokens))
         raise
     return fitting
+
+
+def extrapolate_peak(peaks: dict[int, int], tokens: int) -> float:
+    """Continues the steepest line from a smaller size to the largest that was measured. Gradients
+    set the peak of the smallest sizes, so a line from those alone would be too flat."""
+    largest = max(peaks)
+    slopes = [(peaks[largest] - peaks[size]) / (largest - size) for size in peaks if size < largest]
+    return peaks[largest] + max(slopes, default=0.0) * (tokens - largest)
 
 
 def measure_peak(guard: MemoryGuard, tokens: int) -> int:

@@ -74,7 +74,8 @@ def planted(phase, passes, backward=False, rank=0, source="torch"):
 
 
 def saved_reductions(run_dir: Path) -> dict:
-    checkpoint = torch.load(run_dir / "checkpoints/last.ckpt", "cpu", weights_only=True)
+    path = run_dir / "checkpoints/last.ckpt"
+    checkpoint = torch.load(path / "meta.pt" if path.is_dir() else path, "cpu", weights_only=True)
     return {k: v for k, v in checkpoint["callbacks"]["Loop"]["reductions"].items() if v}
 
 

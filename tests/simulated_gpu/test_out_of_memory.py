@@ -16,7 +16,6 @@ from transformers import modeling_utils
 
 from rlzoo.loop import rehearsal
 from rlzoo.memory.reductions import Reductions
-from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models import probe, vocabulary
 from rlzoo_bench.gpu._gpu_items import occupied_gpu
 from rlzoo_bench.gpu._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
@@ -202,19 +201,20 @@ def train_while_memory_is_taken(folder: Path) -> None:
 @pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp"])
 def test_two_ranks_step_down_together_if_one_lacks_memory(sharding, tmp_path):
-    """Sharded ranks do so without any error. The rehearsal is only told that they are sharded."""
-    run_on_simulated_gpu(train_on_unequal_cards, forked.free_port(), sharding, tmp_path, ranks=2)
+    """Sharded ranks do so without any error."""
+    for run_dir in (tmp_path / "large", tmp_path / "small"):
+        run_on_simulated_gpu(train_on_unequal_cards, forked.free_port(), sharding, run_dir, ranks=2)
     assert saved_reductions(tmp_path / "small").keys() == {"tokens_per_microbatch"}
     assert_close_runs(tmp_path / "small", tmp_path / "large", initial_weights())
 
 
-def train_on_unequal_cards(rank: int, port: int, sharding: str, folder: Path) -> None:
+def train_on_unequal_cards(rank: int, port: int, sharding: str, run_dir: Path) -> None:
     scale_to_tiny_policy()
     os.environ |= variables_of_rank(rank, port)
-    options = (*RUN, "trainer.devices=2", "limits.max_responses=32")
-    learn(folder / "large", *options)
-    if rank == 1:
-        set_capacity(0.7 * forecast_bytes(folder / "large"))
+    options = (*RUN, "trainer.devices=2", f"strategy={sharding}", "limits.max_responses=32")
+    is_small = rank == 1 and run_dir.name == "small"
+    if is_small:
+        set_capacity(0.7 * forecast_bytes(run_dir.with_name("large")))
     errors = []
     run_pass = rehearsal.run_pass
 
@@ -226,9 +226,8 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, folder: Path) ->
             raise
 
     rehearsal.run_pass = record_error
-    rehearsal.trainer_hardware = lambda x: trainer_hardware(x)._replace(sharding=sharding)
-    learn(folder / "small", *options)
-    assert bool(errors) == (rank == 1 and sharding == "ddp")
+    learn(run_dir, *options)
+    assert bool(errors) == (is_small and sharding == "ddp")
 
 
 @pytest.mark.heavy
