@@ -17,7 +17,7 @@ from omegaconf import DictConfig, ListConfig, OmegaConf
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import read_state
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
-from rlzoo.models.serialization.saving import SavedValues
+from rlzoo.models.serialization.saving import CheckpointPreparer
 
 
 @dataclasses.dataclass
@@ -93,9 +93,9 @@ def test_settings_and_numbers_survive_two_saves(is_released, caplog):
     rng = random.Random(0)
     for value in READABLE:
         state = {"mine": nested(value, rng)}
-        loaded = load_safely(stream(state if is_released else SavedValues().prepare(state)))
+        loaded = load_safely(stream(state if is_released else CheckpointPreparer().prepare(state)))
         assert_same(loaded, state)
-        assert_same(load_safely(stream(SavedValues().prepare(loaded))), state)
+        assert_same(load_safely(stream(CheckpointPreparer().prepare(loaded))), state)
     assert not caplog.messages
 
 
@@ -103,10 +103,10 @@ def test_refused_value_is_saved_with_one_warning(caplog):
     rng = random.Random(0)
     for value in REFUSED:
         caplog.clear()
-        saved_values = SavedValues()
-        saved_values.prepare({"mine": []})
+        preparer = CheckpointPreparer()
+        preparer.prepare({"mine": []})
         for _ in range(2):
-            state = saved_values.prepare({"fine": {1}, "mine": nested(value, rng)})
+            state = preparer.prepare({"fine": {1}, "mine": nested(value, rng)})
         (message,) = caplog.messages
         assert "checkpoint['mine']" in message and "'fine'" not in message
         with pytest.raises(RefusedObject):
@@ -121,7 +121,7 @@ def test_refused_value_is_saved_with_one_warning(caplog):
 def test_settings_are_saved_as_the_run_saw_them():
     config = OmegaConf.create({"beta": 0.9, "options": {"betas": ["${beta}", 0.95]}})
     state = {"mine": {"options": config.options}}
-    saved = torch.load(stream(SavedValues().prepare(state)), weights_only=True)
+    saved = torch.load(stream(CheckpointPreparer().prepare(state)), weights_only=True)
     assert saved["mine"] == {"options": {"betas": [0.9, 0.95]}}
     assert state["mine"]["options"] is config.options
 
@@ -140,7 +140,7 @@ def test_allowed_class_is_read_and_its_tensors_are_not_checked(caplog):
             raise AssertionError("the check has read a tensor")
 
     with torch.serialization.safe_globals([Baseline]):
-        SavedValues().prepare({"a": Untouchable(), "b": Baseline(Untouchable())})
+        CheckpointPreparer().prepare({"a": Untouchable(), "b": Baseline(Untouchable())})
         assert_same(load_safely(stream(Baseline(np.ones(2)))).value, np.ones(2))
     assert not caplog.messages
 

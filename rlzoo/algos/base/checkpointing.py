@@ -17,27 +17,27 @@ from lightning import Trainer
 from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.models.checkpoints import check_shards
 from rlzoo.models.serialization.loading import libraries_load_safely
-from rlzoo.models.serialization.saving import SavedValues
+from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.ranks import all_gather
 
 log = logging.getLogger(__name__)
 
 
-def wrap_checkpointing(trainer: Trainer, saved_values: SavedValues) -> None:
+def wrap_checkpointing(trainer: Trainer, preparer: CheckpointPreparer) -> None:
     connector: Any = trainer._checkpoint_connector
     dump = partial(type(connector).dump_checkpoint, connector)
     read = partial(type(connector).resume_start, connector)
-    connector.dump_checkpoint = partial(dump_checkpoint, dump, trainer, saved_values)
+    connector.dump_checkpoint = partial(dump_checkpoint, dump, trainer, preparer)
     connector.resume_start = partial(read_checkpoint, read, trainer)
 
 
 def dump_checkpoint(
     dump: Callable[..., dict[str, Any]],
     trainer: Trainer,
-    saved_values: SavedValues,
+    preparer: CheckpointPreparer,
     weights_only: bool | None = None,
 ) -> dict[str, Any]:
-    return saved_values.prepare(dump(weights_only), warns=trainer.is_global_zero)
+    return preparer.prepare(dump(weights_only), warns=trainer.is_global_zero)
 
 
 def read_checkpoint(

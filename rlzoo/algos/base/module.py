@@ -57,7 +57,7 @@ from rlzoo.models.quantization import (
     replaces_conv1d,
 )
 from rlzoo.models.serialization.loading import loading_safely
-from rlzoo.models.serialization.saving import SavedValues, use_plain_lists
+from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_lists
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature, converting
@@ -153,7 +153,7 @@ class PolicyModule(lightning.LightningModule):
         self.scheduler_factory = scheduler
         self.update_watch = UpdateWatch(max_skipped_updates)
         self.ledger = Ledger()
-        self.saved_values = SavedValues()
+        self.checkpoint_preparer = CheckpointPreparer()
         self.loop: TrainingLoop | None = None  # see `configure_callbacks`
         self.frozen = FrozenModels()  # by name, such as "ref"
         self.is_built = False
@@ -264,7 +264,7 @@ class PolicyModule(lightning.LightningModule):
                 " generate with transformers or vLLM."
             )
         self._may_build_early = not self.is_built
-        wrap_checkpointing(self.trainer, self.saved_values)
+        wrap_checkpointing(self.trainer, self.checkpoint_preparer)
         data = vars(self.trainer).get("datamodule")
         if not isinstance(data, LoopData):  # a program with a loop of its own
             return []

@@ -59,7 +59,7 @@ def use_plain_lists(optimizer: Optimizer) -> None:
                 options[name] = plain
 
 
-class SavedValues:
+class CheckpointPreparer:
     """Prepares the checkpoints of a run, and warns once of each class that could not be read."""
 
     def __init__(self) -> None:

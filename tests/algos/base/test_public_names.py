@@ -19,6 +19,7 @@ PARTS = {
     *("mismatch", "optimizer_factory", "scheduler_factory", "teachers", "update_watch"),
     *("divisor", "float_buffers", "from_data", "has_auto_microbatches", "is_built"),
     *(
+        "checkpoint_preparer",
         "warn_once",
         "part_weights",
         "policy_origin",

@@ -57,7 +57,7 @@ def start_on_gpu(engine: VLLMEngine, stream: Stream) -> None:
 
     def start() -> SimpleNamespace:
         torch.cuda.set_stream(stream)
-        return SimpleNamespace()
+        return SimpleNamespace(collective_rpc=lambda function: [False])  # it has no ALiBi
 
     engine.cuda, engine.sleep_level = True, 2
     engine._start = start
