@@ -172,7 +172,10 @@ def few_correct(run: Run) -> Iterator[Finding]:
     total = verdicts.total()
     if not total:
         evidence = "The last responses are not stored"
-        fix = "Read some with trial=true: the questions may be too hard, or the format wrong."
+        fix = (
+            "Check their format with trial=true. If the questions are too hard, use easier ones, or"
+            " train with algo=sft first."
+        )
     elif num_unanswered > total / 2:
         evidence = f"{num_unanswered / total:.0%} of the last responses have no answer"
         fix = (

@@ -52,8 +52,8 @@ def load_safely(file: Any, map_location: Any = "cpu", **options: Any) -> Any:
         name = file if rewind_to is None else getattr(file, "name", "The checkpoint")
         raise RefusedObject(
             f"{name} cannot be read without running code from it: {refusal_reason(error)}. If you"
-            " trust the file, pass weights_only=False to a Trainer's fit, or to torch.load and save"
-            " it again with plain values. For a class of your own,"
+            " trust the file, resume with trainer.fit(..., weights_only=False), or replace the"
+            " object by plain values. For a class of your own,"
             " torch.serialization.add_safe_globals is enough."
         ) from error
 
