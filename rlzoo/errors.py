@@ -164,6 +164,10 @@ def convert_text(file: object) -> str:
     return f"Save it as UTF-8, or convert it from the encoding that it has: {command}"
 
 
+class UnreadableCheckpoint(UserError):
+    """The message names the file and the cause, but not the setting that has led to it."""
+
+
 def refuse_remote_run_dir(run_dir: object) -> None:
     """Raises a UserError for a URL, which a path would turn into the name of a local folder."""
     if "://" in str(run_dir):

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
 from rlzoo.compatibility import find_data_state, upgrade_checkpoint
-from rlzoo.errors import UserError, first_line, import_optional
+from rlzoo.errors import UnreadableCheckpoint, UserError, first_line, import_optional
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
@@ -97,7 +97,7 @@ def read_stored_state(path: Path) -> dict[str, Any]:
         raise
     except Exception as error:  # torch raises many kinds for a damaged file
         cause = first_line(error).partition(". ")[0].rstrip(".")
-        raise UserError(
+        raise UnreadableCheckpoint(
             f"The checkpoint {path} cannot be read ({type(error).__name__}: {cause})."
         ) from error
 
@@ -105,13 +105,13 @@ def read_stored_state(path: Path) -> dict[str, Any]:
 def read_file(path: Path) -> dict[str, Any]:
     with path.open("rb") as stream:
         if not zipfile.is_zipfile(stream):
-            raise UserError(
+            raise UnreadableCheckpoint(
                 f"{path} is damaged or no checkpoint: its {path.stat().st_size:,} bytes are not a"
                 " whole zip archive, as torch.save writes it."
             )
     state = load_safely(path, mmap=True)
     if not isinstance(state, dict):
-        raise UserError(f"{path} is no checkpoint: it holds a {type(state).__name__}.")
+        raise UnreadableCheckpoint(f"{path} is no checkpoint: it holds a {type(state).__name__}.")
     return state
 
 
@@ -134,7 +134,9 @@ def read_fsdp(path: Path) -> dict[str, Any]:
 
 
 def missing_shards(path: Path, missing: str) -> UserError:
-    return UserError(f"The checkpoint {path} is incomplete: it lacks {missing}. {JOIN_SHARDS}")
+    return UnreadableCheckpoint(
+        f"The checkpoint {path} is incomplete: it lacks {missing}. {JOIN_SHARDS}"
+    )
 
 
 class MetadataUnpickler(pickle.Unpickler):

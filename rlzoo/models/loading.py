@@ -19,7 +19,7 @@ from transformers import (
 )
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 
-from rlzoo.errors import UserError, one_line
+from rlzoo.errors import UnreadableCheckpoint, UserError, one_line
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.images import (
     auto_class,
@@ -135,6 +135,8 @@ def explain_errors(source: str, load: Callable[[], T]) -> T:
     """Calls `load`; turns its errors into a UserError that names the source."""
     try:
         return load()
+    except UnreadableCheckpoint as error:
+        raise UserError(f"{source} could not be loaded. {error}") from error
     except UserError:
         raise
     except Exception as error:

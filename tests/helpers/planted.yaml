@@ -325,7 +325,7 @@
 - [step_kl ignores the temperature, ChangeMeter.distributions, logits / algo.temperature, logits, tests/loop/test_policy_change.py]
 - [extension sees a stale step, RolloutLoop.ensure_budgets, self.algo.rollout_step = self.data.rollout_step, pass, tests/loop/extension -k subclass_are_logged]
 - [the engine of a replay stays on the GPU, RolloutLoop.next_rollouts, run.sleep_engine(), pass, tests/simulated_gpu/test_runs.py -k replay]
-- ["an engine that slept while GVM planned stays without weights", "RolloutLoop.sync_weights", "getattr(self.run.engine, 'asleep', True)", "False", "tests/samplers/test_gvm_sleep.py"]
+- ["an engine that slept while GVM planned stays without weights", "RolloutLoop.sync_weights", "capabilities(self.run.engine).asleep is not False", "False", "tests/samplers/test_gvm_sleep.py"]
 - ["the row is written before the callback of one's own has added to it", "RolloutLoop.end_step", "self.call_custom_callbacks(trainer, errors)", "self.rollout_log.write(run, data, algo)\nself.call_custom_callbacks(trainer, errors)", "tests/loop/test_loop.py"]
 - ["validation runs with old weights", "RolloutLoop.validate_policy", "self.forget_sync()\nself.sync_weights()\nbegan = self.run.ledger.seconds", "began = self.run.ledger.seconds", "tests/loop/test_loop.py"]
 - [a step that was generated ahead is not in its checkpoint, RolloutLoop.validate_if_due, "run.queue.collect()\nrun.row.setdefault('time/idle_share', self.idle_share())", pass, tests/loop/test_pipeline.py]

@@ -11,7 +11,7 @@ import torch
 from lightning.fabric.utilities.data import AttributeDict
 from torch import Tensor, serialization
 
-from rlzoo.errors import UserError, first_line
+from rlzoo.errors import UnreadableCheckpoint, first_line
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
     Converter,
@@ -29,7 +29,7 @@ from rlzoo.models.serialization.stand_ins import (
 _lock = threading.RLock()  # torch has one list of allowed classes for all threads
 
 
-class RefusedObject(UserError, pickle.UnpicklingError):
+class RefusedObject(UnreadableCheckpoint, pickle.UnpicklingError):
     """A file holds an object that cannot be read without running code."""
 
 
