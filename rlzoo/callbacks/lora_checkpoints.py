@@ -2,10 +2,9 @@
 
 import logging
 
-from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
-
 from rlzoo.algos.base.module import PolicyModule
 from rlzoo.errors import UserError
+from rlzoo.models.checkpoints import is_sharded
 from rlzoo.models.loading import has_remote_code
 from rlzoo.models.lora.adapters import lora_of
 from rlzoo.models.lora.frozen_weights import FrozenBase, locate_base
@@ -42,7 +41,7 @@ def choose_frozen_base(algo: PolicyModule, save_frozen_weights: bool | None) -> 
 def why_whole(algo: PolicyModule) -> str | None:
     if lora_of(algo.policy) is None:
         return "the policy has no LoRA adapters"
-    if isinstance(algo.trainer.strategy, DeepSpeedStrategy | ModelParallelStrategy):
+    if is_sharded(algo.trainer.strategy):
         return "the run is sharded"
     if quantization_of(algo.policy):
         return "the policy is quantized"

@@ -173,7 +173,7 @@ def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
         )
     if cfg.plan is True and torch.cuda.is_available():
         device = torch.cuda.get_device_properties(0)
-        return flops.find_gpu(device.name, float(device.total_memory))
+        return flops.installed_gpu(float(device.total_memory))
     return flops.GPUS[DEFAULT_GPU if cfg.plan is True else cfg.plan]
 
 

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from lightning import Callback
 
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck
-from rlzoo.engines.diagnosis.sampling import TokenSample, drafts_of, is_truncated, refuse_drafts
+from rlzoo.engines.diagnosis.sampling import TokenSample, is_truncated, refuse_drafts
 from rlzoo.logs.details import details
 from rlzoo.models.rounding import OTHER_KERNELS
 from rlzoo.utils.cluster import is_first
@@ -101,7 +102,8 @@ class EngineChecks:
         if self.logprob_check is None:
             return
         self.logprob_check.sample = None
-        is_due = self.data.rollout_step == 0 or drafts_of(self.run.engine) is not None
+        is_speculative = capabilities(self.run.engine).speculative_method is not None
+        is_due = self.data.rollout_step == 0 or is_speculative
         if is_due and self.obstacle_to_sampling_test() is None:
             self.logprob_check.sample = TokenSample()
             self.run.generator.on_sampled = self.logprob_check.sample.add

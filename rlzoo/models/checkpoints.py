@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
@@ -54,6 +55,11 @@ FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none
         "_MEM_FORMAT_ENCODING",
     ),
 }
+
+
+def is_sharded(strategy: object) -> bool:
+    """Whether a strategy of Lightning gives each rank a shard, and so saves a folder."""
+    return isinstance(strategy, DeepSpeedStrategy | ModelParallelStrategy)
 
 
 def checkpoint_format(path: Path) -> str:

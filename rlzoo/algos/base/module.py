@@ -14,7 +14,7 @@ from lightning import Callback
 from lightning.fabric.utilities.data import AttributeDict
 from lightning.pytorch.core.hooks import ModelHooks
 from lightning.pytorch.core.optimizer import LightningOptimizer
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor
@@ -40,7 +40,7 @@ from rlzoo.learning.optimization import (
 )
 from rlzoo.learning.traits import Traits
 from rlzoo.logs.ledger import Ledger
-from rlzoo.models.checkpoints import QUANTIZATION
+from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
 from rlzoo.models.cpu import is_wide, keep_freed_memory, limit_kernel_caches
 from rlzoo.models.frozen import FrozenModels
 from rlzoo.models.gather import float_buffers, load_full_state, restore_buffers
@@ -317,8 +317,7 @@ class PolicyModule(lightning.LightningModule):
     def _build_and_restore(self) -> None:
         self._may_build_early = False
         strategy = getattr(self._trainer, "strategy", None)
-        is_sharded = isinstance(strategy, DeepSpeedStrategy | ModelParallelStrategy)
-        check_not_sharded(self.policy_source.options.get("quantization"), is_sharded)
+        check_not_sharded(self.policy_source.options.get("quantization"), is_sharded(strategy))
         self.build_models()
         self.is_built = True
         refuse_compiled(self.policy)

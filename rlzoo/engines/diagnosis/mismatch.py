@@ -17,6 +17,7 @@ from lightning import Callback
 from torch import Tensor
 
 from rlzoo.engines.base import Engine
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis import causes, sampling
 from rlzoo.engines.diagnosis.causes import Probe, TrainedModule
 from rlzoo.errors import UserError
@@ -335,5 +336,6 @@ class LogprobCheck(Callback):
         self.sampling_result = result
         if is_sound:
             return sampling.describe_fit(result)
-        fail_check(sampling.describe_bias(result, module.temperature, sampling.drafts_of(engine)))
+        method = capabilities(engine).speculative_method
+        fail_check(sampling.describe_bias(result, module.temperature, method))
         return None

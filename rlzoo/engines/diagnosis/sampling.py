@@ -248,19 +248,13 @@ def is_truncated(params: SamplingParams) -> bool:
     return params.top_p < 1 or params.top_k > 0
 
 
-def drafts_of(engine: object) -> str | None:
-    """An engine's method of speculative decoding; None if it has none. Servers tell theirs when
-    the engine wakes."""
-    return capabilities(engine).speculative_method
-
-
 def refuse_drafts(engine: object, obstacle: str) -> None:
     """Raises a UserError if an engine whose tokens will not be tested decodes speculatively.
 
     Args:
         obstacle: why they will not be tested, and what would change that.
     """
-    if (method := drafts_of(engine)) is not None:
+    if (method := capabilities(engine).speculative_method) is not None:
         raise UserError(
             f"Speculative decoding ({method}) needs the test of sampled tokens in the first rollout"
             f" step, but {obstacle}. To generate without drafts, remove speculative_config and"

@@ -75,8 +75,10 @@ class CheckpointPreparer:
                 plain = plain_config(value) if is_config(value) else dict(value)
                 attribute_dicts.append(path)
                 return converter(plain, path)
-            for item in value if type(value) in DICTS else [value]:  # keys can be objects too
-                if needs_trial(item, is_key=item is not value):
+            is_dict = type(value) in DICTS
+            candidates = value.keys() if is_dict else [value]  # keys can be objects too
+            for item in candidates:
+                if needs_trial(item, is_key=is_dict):
                     objects[type(item)].append((path, item))
             return value
 
