@@ -61,6 +61,11 @@ def enable() -> None:
     folders = [str(STARTUP), *os.environ.get("PYTHONPATH", "").split(os.pathsep), str(ROOT)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, folders)))
     sys.path.append(str(TRITON))
+    if folder := os.environ.get("SIMULATED_GPU_LINES"):
+        from tests.simulated_gpu.line_records import record_lines
+
+        os.environ["SIMULATED_GPU_LINES"] = os.path.abspath(folder)  # children change directory
+        record_lines(Path(folder).absolute())
     imported = [name for name in PATCHES if name in sys.modules]
     sys.meta_path.insert(0, PatchingFinder)
     for name in imported:
