@@ -20,9 +20,11 @@ k: null                  # responses to each question; default: 32 below 100 que
 temperature: null        # sampling temperature; default: 0.8; SOBER (arXiv:2504.07086)
 top_p: null              # nucleus sampling; default: 0.9; SOBER
 top_k: null              # top-k sampling; default: 0, all tokens
-max_response_tokens: null  # longest response; default: 32768, at most what the model's context allows; SOBER
+max_response_tokens: null  # longest response; default: 32768, at most what the model's context leaves after its question; SOBER
 stop: null               # texts that end a response; default: those of the run that trained the model, else of the model
 template: null           # prompt template, a name of conf/data/template; null: that of the model, unless a suite has its own
+
+shared_limit: null       # true: no response gets more tokens than the context leaves after the longest question of its suite; null: as the evaluation in run_dir, else false
 
 # Instead of generating
 rescore: null            # folder of an evaluation: grade its responses again with the current reward

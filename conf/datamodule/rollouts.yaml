@@ -17,5 +17,9 @@ top_k: 0                 # samples from this many of the most probable tokens; 0
 stop: null               # texts that end a response; null: stop_strings of the model's generation_config.json; []: none
 allow_truncated_sampling: false  # true: allow top_p < 1 and top_k > 0 in training, although they bias the gradient
 val_responses: 8         # responses per validation prompt, the k of avg@k
+val_temperature: null    # temperature of validation; 0 is greedy; null: that of training
+val_top_p: null          # top_p of validation; null: that of training
+val_top_k: null          # top_k of validation; null: that of training
+val_max_response_tokens: null  # tokens after which a response of validation is cut off; null: as in training
 offload_trainer: auto    # move the trainer's models and optimizer states to host memory while the engine generates: true, false; auto: if the run fits its GPU only that way, or if vLLM's larger cache makes it clearly faster
 replay: ${replay}

@@ -60,6 +60,7 @@ EVALUATE: dict[str, Any] = {  # keys of evaluate.yaml
     "max_response_tokens": AtLeast1 | None,
     "stop": Text | Sequence[Text] | None,
     "template": Text | None,
+    "shared_limit": bool | None,
     "rescore": PathText | None,
     "compare": Sequence[PathText] | Mapping[str, PathText | Sequence[PathText]] | None,
     "reference": Text | None,

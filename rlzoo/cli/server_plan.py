@@ -48,7 +48,7 @@ def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> Serv
     weights = size * inputs.shape.parameters
     share = options.get("gpu_memory_utilization", SERVER_SHARE)
     cache = split.tensor_parallel * (share * gpu.memory - ENGINE_WORK) - weights
-    fits = cache >= paged_response(inputs.shape, inputs.longest, size)
+    fits = cache >= paged_response(inputs.shape, inputs.longest_generated, size)
     max_num_seqs = options.get("max_num_seqs", cfg.engine.concurrency)
     return ServerPlan(split, inputs.shape, weights, cache, fits, max_num_seqs)
 

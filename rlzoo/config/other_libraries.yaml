@@ -91,7 +91,10 @@ Generation:
   - {trl: top_k, verl: rollout.top_k, to: datamodule.top_k=VALUE, values: {"-1": 0}}
   - {trl: min_p repetition_penalty generation_kwargs, verl: rollout.do_sample, note: "not supported: responses are sampled from the policy itself"}
   - {trl: num_generations_eval, verl: rollout.val_kwargs.n, to: datamodule.val_responses=VALUE}
-  - {verl: rollout.val_kwargs.temperature rollout.val_kwargs.top_p rollout.val_kwargs.top_k rollout.val_kwargs.do_sample, note: "not supported: a validation samples like the training. `rlzoo evaluate` has `temperature`"}
+  - {verl: rollout.val_kwargs.temperature, to: datamodule.val_temperature=VALUE}
+  - {verl: rollout.val_kwargs.top_p, to: datamodule.val_top_p=VALUE}
+  - {verl: rollout.val_kwargs.top_k, to: datamodule.val_top_k=VALUE, values: {"-1": 0}}
+  - {verl: rollout.val_kwargs.do_sample, to: datamodule.val_temperature, values: {"false": 0}, note: "0 is greedy; by default a validation samples like the training"}
   - {trl: use_vllm, to: engine, values: {"true": vllm, "false": transformers}, python: 'RolloutDataModule(engine="vllm")'}
   - {trl: vllm_mode, to: engine, values: {colocate: vllm, server: vllm_server}}
   - {verl: rollout.name, to: engine, values: {vllm: vllm, hf: transformers}}
@@ -103,7 +106,7 @@ Generation:
   - {verl: rollout.max_num_batched_tokens, to: "+engine.options.max_num_batched_tokens=VALUE", note: "with `engine=vllm`"}
   - {verl: rollout.max_num_seqs, to: engine.max_num_seqs=VALUE}
   - {verl: rollout.enable_chunked_prefill, to: engine.chunked_prefill=VALUE}
-  - {trl: vllm_max_model_length, verl: rollout.max_model_len, note: "not needed: `datamodule.max_prompt_tokens` + `datamodule.max_response_tokens`"}
+  - {trl: vllm_max_model_length, verl: rollout.max_model_len, note: "not needed: `datamodule.max_prompt_tokens` + `datamodule.max_response_tokens`, or more if a validation needs it"}
   - {trl: vllm_importance_sampling_correction, verl: algorithm.rollout_correction.rollout_is, to: algo.tis_cap, values: {"false": "null", "null": "null"}, note: "the maximum of the importance weights, such as 2.0"}
   - {trl: vllm_importance_sampling_clip_max vllm_importance_sampling_cap, verl: algorithm.rollout_correction.rollout_is_threshold, to: algo.tis_cap=VALUE}
   - {trl: vllm_importance_sampling_clip_min, to: algo.tis_min=VALUE}
@@ -169,7 +172,8 @@ Model and hardware:
   - {trl: load_in_4bit, to: model.quantization, values: {"true": nf4}, note: "with `model.lora`", python: 'quantization='}
   - {trl: load_in_8bit, note: "not supported: `model.quantization=nf4` is the closest"}
   - {trl: deepspeed fsdp, verl: actor.strategy, to: strategy, values: {fsdp: fsdp, fsdp2: fsdp}, note: "`ddp`, `fsdp`, `deepspeed_zero2`, ..."}
-  - {verl: actor.fsdp_config.param_offload actor.fsdp_config.optimizer_offload ref.fsdp_config.param_offload, to: strategy, values: {"true": deepspeed_zero3_offload}, note: "this strategy moves weights and optimizer to host memory"}
+  - {verl: actor.fsdp_config.param_offload actor.fsdp_config.optimizer_offload ref.fsdp_config.param_offload, to: datamodule.offload_trainer, values: {"true": auto, "false": "false"}, note: "models and optimizer states wait in host memory while the engine generates, if that helps. It needs one process or `strategy=ddp`: shards stay on their GPUs"}
+  - {verl: actor.fsdp_config.offload_policy, to: strategy, values: {"true": deepspeed_zero3_offload}, note: "this strategy keeps weights and optimizer in host memory, and updates them on the CPU"}
   - {verl: actor.ulysses_sequence_parallel_size ref.ulysses_sequence_parallel_size actor.fsdp_config.fsdp_size, note: not supported}
   - {verl: trainer.n_gpus_per_node, to: trainer.devices=VALUE}
   - {verl: trainer.nnodes, to: trainer.num_nodes=VALUE}

@@ -36,6 +36,7 @@ class Environment(Protocol):
     target: Any  # the class or agent that reads the columns of the data; None: only functions
     tools: Mapping[str, Any]  # by name
     max_context_tokens: int  # that the engine takes for a prompt with its answer; set by the run
+    val_context_tokens: int  # the same in a validation, if that is more
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]

@@ -66,6 +66,10 @@ class SamplingParams(NamedTuple):
     top_k: int = 0  # 0 excludes no token
     stop: StopStrings | None = None  # texts that end a response, as an end token does
 
+    @property
+    def is_greedy(self) -> bool:
+        return self.temperature == 0 or self.top_k == 1
+
 
 def stop_strings_of(request: Request, params: SamplingParams) -> StopStrings | None:
     """All texts that end the responses to a request."""

@@ -22,6 +22,7 @@ class Capabilities(NamedTuple):
         dtype_advice: what a user does if float16 overflows.
         follow: gets the policy before the engine starts.
         start_early: starts the engine's processes while the models load; collective.
+        reserve_context: gets the tokens of a validation's longest sequence, before the start.
     """
 
     runs_in_own_process: bool = False
@@ -35,6 +36,7 @@ class Capabilities(NamedTuple):
     dtype_advice: str = "run the engine in bfloat16 or float32"
     follow: Callable[[PreTrainedModel], None] | None = None
     start_early: Callable[[EngineSetup], None] | None = None
+    reserve_context: Callable[[int], None] | None = None
 
 
 def capabilities(engine: object) -> Capabilities:

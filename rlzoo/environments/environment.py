@@ -33,6 +33,7 @@ class Environment(ToolRunner):
 
     has_called = False  # whether a response has called a tool
     max_context_tokens = 0  # not read: a conversation stays within the limit of a response
+    val_context_tokens = 0
 
     @cached_property
     def warn_once(self) -> WarnOnce:

@@ -30,7 +30,7 @@ class Episodes:
     abandoned: AbandonedInstances
     prompts: Sequence[Prompt]  # of each request
     requests: Sequence[Request]
-    max_tokens: int  # of each episode
+    max_tokens: int  # of each episode, unless its request has a limit
     on_response: OnResponse  # called for each episode as it ends, in the thread that calls `take`
     stop_strings: Sequence[str] = ()
     notify: Callable[[], None] | None = None  # see `Environment.begin`
@@ -54,7 +54,7 @@ class Episodes:
                 record,
                 self.requests[i],
                 k,
-                self.max_tokens,
+                self.requests[i].max_tokens or self.max_tokens,
                 stop_strings=self.stop_strings,
             )
             for (i, k), record in self.records.items()

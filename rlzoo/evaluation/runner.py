@@ -38,6 +38,7 @@ from rlzoo.evaluation.conditions import (
     REWARD,
     changed_conditions,
     has_only_tasks,
+    has_shared_limit,
     read_conditions,
 )
 from rlzoo.evaluation.metrics import metrics_tables, suite_metrics
@@ -102,7 +103,10 @@ def evaluate_model(cfg: DictConfig) -> None:
     stop_ids = eos_token_ids(cfg.model.path, tokenizer)
     environment = make_environment(cfg.environment, sources, tokenizer, stop_ids)
     stop = source.run.value("datamodule.stop")
-    suites = {name: ask(name, suite, tokenizer, stop) for name, suite in made.items()}
+    cfg.shared_limit = has_shared_limit(run_dir) if cfg.shared_limit is None else cfg.shared_limit
+    suites = {
+        name: ask(name, suite, tokenizer, stop, cfg.shared_limit) for name, suite in made.items()
+    }
     resolve_images(cfg, suites, source)
     choose_reward(cfg, suites, trained_reward)
     if environment is not None and is_agent_node(cfg.environment):
@@ -186,7 +190,10 @@ def generate_responses(
         first = suites[missing[0]].prompts[0]
         bars.print_line(f"The first prompt:\n{prompt_text(first, tokenizer)}")
     longest_prompt = max(suite.longest_prompt for suite in suites.values())
-    longest = max(s.longest_prompt + s.params.max_response_tokens for s in suites.values())
+    longest = max(
+        context_tokens(suite.longest_prompt, suite.params.max_response_tokens, tokenizer)
+        for suite in suites.values()
+    )
     if environment is not None:
         longest = max(longest, environment.max_context_tokens)
     lengths = {"max_prompt_tokens": longest_prompt, "max_response_tokens": longest - longest_prompt}

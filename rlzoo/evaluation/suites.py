@@ -19,6 +19,7 @@ from rlzoo.callbacks.source_metrics import (
     unscored_shares,
 )
 from rlzoo.config.assembly.templates import Template, difference
+from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
@@ -96,7 +97,7 @@ class Suite:
     """Questions with reference answers, and settings for the responses.
 
     `rlzoo evaluate` replaces None by the defaults of SOBER, validation during training by
-    the settings of training.
+    the settings of the run's validation split.
 
     Args:
         data: source of the questions.
@@ -187,26 +188,20 @@ class Suite:
         return defaults._replace(**self.sampling)
 
     def prepare(self, name: str, data: RolloutDataModule) -> PreparedSuite:
-        """The suite for validation during training, whose settings are its defaults."""
+        """The suite for validation during training. The engine makes room for its sequences."""
         prompts = self.prompts(name, data.tokenizer)
         warn_of_own_template(name, vars(self.data.template), vars(data.source.template))
         warn_of_overlap(name, prompts, data.train_prompts.hashes.questions)
-        params = self.params(data.params)
+        params = self.params(data.val_params)
+        warn_of_shortened(name, prompts, params, data.tokenizer)
+        params = within_context(params, data.tokenizer)
         if self.stop is not None:
             params = params._replace(stop=make_stop_strings(self.stop, data.tokenizer))
         if any(prompt.answer for prompt in data.val_prompts):  # then the reward reads them
             check_answers(name, prompts)
         k = distinct_responses(name, self.k, data.val_responses, params)
         prepared = PreparedSuite(prompts, k, params, self.group_columns(prompts))
-        longest = prepared.longest_prompt + params.max_response_tokens
-        limit = data.max_prompt_tokens + data.params.max_response_tokens
-        if longest > limit:
-            raise UserError(
-                f"eval.{name} needs sequences of {longest:,} tokens ({prepared.longest_prompt:,} of"
-                f" its longest question), but the run allows {limit:,}. Raise"
-                " datamodule.max_prompt_tokens, or lower"
-                f" eval.{name}.max_response_tokens={params.max_response_tokens}."
-            )
+        data.reserve_context(prepared.longest_prompt, params.max_response_tokens)
         return prepared
 
 
@@ -249,14 +244,16 @@ def ask(
     suite: Suite,
     tokenizer: PreTrainedTokenizerBase,
     stop: str | Sequence[str] | None = None,
+    shared_limit: bool = False,
 ) -> PreparedSuite:
     """Prepares a suite for an evaluation, with the defaults of SOBER.
 
     If the context of the model is too short for `max_response_tokens`, responses get what remains
-    after the longest question, and a warning says so.
+    after their question, and a warning says so.
 
     Args:
         stop: texts that end a response, unless the suite has its own; None: those of the model.
+        shared_limit: whether all responses get what remains after the longest question instead.
 
     Raises:
         UserError: see `Suite.prompts`.
@@ -266,6 +263,17 @@ def ask(
     params = suite.params(SOBER)._replace(stop=stop_strings)
     k = distinct_responses(name, suite.k, MANY if len(prompts) < SMALL else FEW, params)
     prepared = PreparedSuite(prompts, k, params, suite.group_columns(prompts))
+    if shared_limit:
+        return limit_by_longest(name, prepared, tokenizer)
+    warn_of_shortened(name, prompts, params, tokenizer)
+    return prepared._replace(params=within_context(params, tokenizer))
+
+
+def limit_by_longest(
+    name: str, prepared: PreparedSuite, tokenizer: PreTrainedTokenizerBase
+) -> PreparedSuite:
+    """The suite with a length limit that fits into the model's context after any question."""
+    params = prepared.params
     limits = limits_of(tokenizer)
     longest = prepared.longest_prompt
     room = None if limits.longest is None else limits.longest - longest
@@ -274,14 +282,14 @@ def ask(
     log.warning(
         f"{name}: responses have at most {room:,} tokens, not {params.max_response_tokens:,}:"
         f" {limits.path} takes sequences of {limits.longest:,}, and the longest question has"
-        f" {longest:,}."
+        f" {longest:,} (shared_limit=true)."
     )
     return prepared._replace(params=params._replace(max_response_tokens=room))
 
 
 def distinct_responses(suite: str, k: int | None, default: int, params: SamplingParams) -> int:
     """k, or 1 for greedy sampling: equal responses would make the interval too narrow."""
-    if params.temperature > 0 and params.top_k != 1:
+    if not params.is_greedy:
         return k or default
     if k is not None and k > 1:
         greedy = "temperature=0" if params.temperature == 0 else "top_k=1"

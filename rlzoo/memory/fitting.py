@@ -128,7 +128,7 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
         smaller = inputs._replace(setting=setting._replace(recompute=True, **change))
         if smaller.setting.quantized and holds_whole_copy(inputs):
             text += "engine=transformers "  # which shares the trainer's weights in 4 bits
-            decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest)
+            decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest_generated)
             smaller = smaller._replace(engine=decoder)
         if text or recompute:
             yield f"{text}{recompute}".strip(), smaller

@@ -28,7 +28,7 @@ from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
 from rlzoo.models.images import takes_images, tower_names
-from rlzoo.models.loading import load_config
+from rlzoo.models.loading import load_config, longest_sequence
 from rlzoo.models.lora.adapters import lora_settings, target_names
 from rlzoo.models.lora.experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
@@ -105,7 +105,7 @@ class MemoryInputs(NamedTuple):
     layers: Layers
     setting: Setting
     total: float  # bytes of a rank's device
-    longest: int  # tokens of the longest prompt and response
+    longest: int  # tokens of the longest prompt and response of training
     unsplit: int  # tokens that always share a microbatch: the longest sequence, or a pair of them
     tokens: int | None  # of a microbatch; None: auto
     engine: EngineMemory
@@ -125,6 +125,12 @@ class MemoryInputs(NamedTuple):
     spare_host: float = math.inf  # bytes of host memory that a rank may take only to save time
     queued: float = 0  # most bytes of host memory for a rank's responses to later rollout steps
     is_integrated: bool = False  # see `Hardware`
+    longest_validated: int = 0  # tokens of the longest prompt and response of validation
+
+    @property
+    def longest_generated(self) -> int:
+        """Tokens of the longest sequence in the engine."""
+        return max(self.longest, self.longest_validated)
 
     @property
     def activations(self) -> Activations:
@@ -155,8 +161,7 @@ def memory_inputs(
     counted_teachers = tuple(shape if teacher is None else teacher for teacher in teachers)
     setting = training_setting(workload, model)._replace(teachers=counted_teachers)
     prompt = workload.max_prompt_tokens
-    has_other_prompts = workload.has_suites or workload.has_agent
-    if size is not None and size.longest is not None and not has_other_prompts:
+    if size is not None and size.longest is not None and not workload.has_agent:
         prompt = min(prompt, size.longest)
     longest = prompt + workload.max_response_tokens
     inputs = MemoryInputs(
@@ -165,6 +170,7 @@ def memory_inputs(
         setting=setting,
         total=total,
         longest=longest,
+        longest_validated=longest_validated(workload, prompt, model.config),
         unsplit=longest * algo.traits.responses_per_unit,
         tokens=None if algo.has_auto_microbatches else algo.tokens_per_microbatch,
         engine=EngineMemory(),
@@ -181,6 +187,19 @@ def memory_inputs(
     if workload.generation is None:
         return inputs
     return with_generation(inputs, workload.generation, workload, vllm, size)
+
+
+def longest_validated(workload: Workload, longest_prompt: int, config: PretrainedConfig) -> int:
+    """Tokens of a validation's longest sequence. Suites are read later, so their questions count
+    as `max_prompt_tokens`.
+
+    Args:
+        longest_prompt: of the data, tokens.
+    """
+    prompt = workload.max_prompt_tokens if workload.has_suites else longest_prompt
+    tokens = prompt + workload.val_response_tokens
+    tokens = min(tokens, longest_sequence(config) or tokens)
+    return max(tokens, prompt + workload.max_response_tokens)
 
 
 def with_generation(
@@ -207,7 +226,7 @@ def with_generation(
             hardware,
             inputs.shape,
             inputs.setting,
-            inputs.longest,
+            inputs.longest_generated,
             vllm=vllm,
             is_ahead=generation.prefetch or generation.max_staleness > 0,
         )

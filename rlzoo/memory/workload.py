@@ -68,6 +68,7 @@ class Workload(NamedTuple):
     max_response_tokens: int
     generation: Generation | None  # None: supervised training
     has_suites: bool = False  # whether validation has prompts from outside the data
+    val_response_tokens: int = 0  # the highest length limit that a validation has of its own
     has_agent: bool = False  # which writes its own prompts, and any number of sequences
 
 

@@ -38,12 +38,14 @@ from rlzoo.data.lazy import (
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.mixture import Mixture
 from rlzoo.data.order import PromptOrder
-from rlzoo.data.prompt_log import log_prompts
+from rlzoo.data.prompt_log import log_prompts, writes_prompts
+from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.rollout_files import hash_file, read_rollouts, replay_changes, rollout_files
 from rlzoo.data.sizes import Sizes, allocation_steps
 from rlzoo.data.templates import PromptSource, encode_split
 from rlzoo.declarations import Effect
 from rlzoo.engines.base import Engine, SamplingParams
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AUTO_TOKENS
@@ -60,7 +62,16 @@ from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import ClassSignature
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, shuffled
-from rlzoo.utils.values import AtLeast0, AtLeast1, PathText, Positive, Seed, ShareAbove0, Text
+from rlzoo.utils.values import (
+    AtLeast0,
+    AtLeast1,
+    NonNegative,
+    PathText,
+    Positive,
+    Seed,
+    ShareAbove0,
+    Text,
+)
 
 log = logging.getLogger(__name__)
 
@@ -114,6 +125,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             those of the full distribution, which biases ratios and gradients.
         stop: texts that end a response; None: `stop_strings` of the model's generation_config.json.
         val_responses: responses per validation prompt, the k of avg@k.
+        val_temperature: the temperature of validation; 0 is greedy. None: that of training.
+        val_top_p: `top_p` of validation; None: that of training.
+        val_top_k: `top_k` of validation; None: that of training.
+        val_max_response_tokens: the length limit in validation; None: that of training.
         prefetch: whether a rollout step is generated while the previous one trains.
         max_staleness: rollout steps after the next one whose episodes are already under way, so
             that no step waits for its slowest. 0 trains on-policy (docs/asynchronous.md).
@@ -173,6 +188,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         allow_truncated_sampling: Annotated[bool, Effect.EXECUTION] = False,
         stop: Annotated[Text | Sequence[Text] | None, Effect.SCORES] = None,
         val_responses: Annotated[AtLeast1, Effect.EXECUTION] = 8,
+        val_temperature: Annotated[NonNegative | None, Effect.SCORES] = None,
+        val_top_p: Annotated[ShareAbove0 | None, Effect.SCORES] = None,
+        val_top_k: Annotated[AtLeast0 | None, Effect.SCORES] = None,
+        val_max_response_tokens: Annotated[AtLeast1 | None, Effect.SCORES] = None,
         prefetch: bool = False,
         max_staleness: Annotated[AtLeast0, Effect.EXECUTION] = 0,
         partial_rollout_tokens: Annotated[AtLeast1 | None, Effect.EXECUTION] = None,
@@ -201,6 +220,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.allow_truncated_sampling = allow_truncated_sampling
         self.stop = stop
         self.val_responses = val_responses
+        self.val_temperature = val_temperature
+        self.val_top_p = val_top_p
+        self.val_top_k = val_top_k
+        self.val_max_response_tokens = val_max_response_tokens
         self.prefetch = prefetch
         self.max_staleness = max_staleness
         self.partial_rollout_tokens = partial_rollout_tokens
@@ -359,6 +382,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         check_same_on_ranks(self.train_prompts, val)
         self.order = self.make_order()
         self.order.check_epoch_size(self.prompts_per_epoch)
+        self.prepare_held_out()
         if world()[0] == 0:
             log_prompts(self.order, self.val_prompts, self.tokenizer, self.environment)
 
@@ -385,6 +409,42 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if isinstance(self.source, Mixture):
             return self.source.encode(*arguments)
         return encode_split(self.source, *arguments)
+
+    # Validation
+
+    @property
+    def val_params(self) -> SamplingParams:
+        """The sampling of the validation and test splits, and the defaults of suites."""
+        sampling: dict[str, Any] = {
+            "temperature": self.val_temperature,
+            "top_p": self.val_top_p,
+            "top_k": self.val_top_k,
+            "max_response_tokens": self.val_max_response_tokens,
+        }
+        params = self.params._replace(**{k: x for k, x in sampling.items() if x is not None})
+        return within_context(params, self.tokenizer)
+
+    def prepare_held_out(self) -> None:
+        params = self.val_params
+        if params.max_response_tokens > self.params.max_response_tokens:
+            warn_of_shortened("Validation", self.val_prompts, params, self.tokenizer)
+            self.reserve_context(self.max_prompt_tokens, params.max_response_tokens)
+        if params.is_greedy and self.val_responses > 1 and world()[0] == 0:
+            log.warning(
+                f"Validation is greedy, so the {self.val_responses} responses to a question are"
+                " equal. Set datamodule.val_responses=1 to generate only one."
+            )
+
+    def reserve_context(self, prompt_tokens: int, response_tokens: int) -> None:
+        """Lets the engine take the sequences of a validation; those of training keep their limits.
+        To be called before the engine starts."""
+        if writes_prompts(self.environment):
+            prompt_tokens = max(prompt_tokens, self.max_prompt_tokens)
+        tokens = context_tokens(prompt_tokens, response_tokens, self.tokenizer)
+        if self.environment is not None and writes_prompts(self.environment):
+            self.environment.val_context_tokens = max(self.environment.val_context_tokens, tokens)
+        if reserve := capabilities(self.engine).reserve_context:
+            reserve(tokens)
 
     # Rollout steps
 

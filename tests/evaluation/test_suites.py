@@ -60,8 +60,7 @@ def test_settings_of_one_suite_override_those_of_all():
         if [node.data.__setitem__("num_test", questions)]
     }
     assert [asked[n].k for n in (99, 100)] == [MANY, FEW]
-    longest = asked[99].longest_prompt
-    assert asked[99].params == SamplingParams(0.8, 1024 - longest, 0.9, 0)  # all there is room for
+    assert asked[99].params == SamplingParams(0.8, 1024, 0.9, 0)  # the model's context
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from rlzoo.config.suite_files import suite_name
 from rlzoo.config.texts import text
 from rlzoo.data.files import find_files, has_splits
 from rlzoo.errors import UserError
+from rlzoo.evaluation.conditions import has_shared_limit
 from rlzoo.evaluation.report.comparison.folders import FIGURES
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
@@ -27,6 +28,7 @@ class Evaluation(NamedTuple):
     overrides: tuple[str, ...]  # of `rlzoo evaluate`
     files: tuple[str, ...]  # a digest of each local file of questions, and of the user's code
     suites: dict[str, str]  # see `StudyIndex`
+    inherited: tuple[str, ...] = ()  # overrides that make further runs comparable with stored ones
 
     @property
     def folder(self) -> str:
@@ -37,6 +39,13 @@ class Evaluation(NamedTuple):
         return f"evaluation/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
+        """This evaluation, with the folders and the length limits that the study began with."""
+        evaluation = self.with_stored_folder(runs)
+        if any(map(has_shared_limit, runs.glob(f"*/{evaluation.folder}"))):
+            return evaluation._replace(inherited=("shared_limit=true",))
+        return evaluation
+
+    def with_stored_folder(self, runs: Path) -> "Evaluation":
         """This evaluation, in the folders of a released version if that has begun it. Their name
         differs if a setting names local weights, such as those of a reward model."""
         for num_parts in NUM_PARTS:
@@ -48,7 +57,8 @@ class Evaluation(NamedTuple):
     def arguments(self, run_dir: Path) -> list[str]:
         is_exported = (run_dir / "policy").exists()  # else the run stands for its best weights
         model = text(str(run_dir if is_exported else run_dir / "checkpoints" / "last.ckpt"))
-        return [*self.overrides, f"model={model}", f"run_dir={text(str(run_dir / self.folder))}"]
+        folder = text(str(run_dir / self.folder))
+        return [*self.inherited, *self.overrides, f"model={model}", f"run_dir={folder}"]
 
     def is_done(self, run_dir: Path) -> bool:
         """Whether it has figures, and no response that is yet to be graded."""

@@ -67,9 +67,17 @@ def fit_memory(
     has_gpu = workload.hardware.on_gpu and torch.cuda.is_available()
     gpu = installed_gpu(total) if has_gpu else None
     workload = with_gpu(workload, gpu)
-    inputs = memory_inputs(workload, model, total, has_vllm, size)
-    inputs = with_speed(inputs, workload.hardware, gpu, machine_bytes())
-    forecast = forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
+
+    def forecast_for(size: DataSize | None) -> Forecast:
+        inputs = memory_inputs(workload, model, total, has_vllm, size)
+        inputs = with_speed(inputs, workload.hardware, gpu, machine_bytes())
+        return forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
+
+    forecast = forecast_for(size)
+    if resumed and size and workload.has_suites and not has_microbatches_of(resumed, forecast):
+        # With suites, released versions sized the trainer for `max_prompt_tokens`.
+        released = forecast_for(size._replace(longest=None))
+        forecast = released if has_microbatches_of(resumed, released) else forecast
     check_host_memory(forecast, workload.hardware)
     if given.algo is None or given.algo.policy_source.path is not None:
         check_memory(forecast)
@@ -92,6 +100,10 @@ def fit_memory(
         }
     replace_auto(cfg, values)
     return forecast
+
+
+def has_microbatches_of(resumed: Mapping[str, Any], forecast: Forecast) -> bool:
+    return bool(value_at(resumed, "algo.tokens_per_microbatch") == forecast.tokens)
 
 
 def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
@@ -177,8 +189,17 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
         max_response_tokens=cfg.datamodule.max_response_tokens,
         generation=None if is_supervised(cfg) else describe_generation(cfg, given),
         has_suites=bool(value_at(cfg, "eval")),
+        val_response_tokens=val_response_tokens(cfg),
         has_agent=is_agent_node(value_at(cfg, "environment")),
     )
+
+
+def val_response_tokens(cfg: Settings) -> int:
+    """The highest length limit that the validation split or a suite has of its own; 0 if none."""
+    suites = (value_at(cfg, "eval") or {}).values()
+    limits = [suite.get("max_response_tokens") for suite in suites if suite]
+    limits.append(cfg.datamodule.get("val_max_response_tokens"))
+    return max(filter(None, limits), default=0)
 
 
 def describe_generation(cfg: Settings, given: Given) -> Generation:

@@ -165,6 +165,14 @@ class VLLMServerEngine(VLLMBase):
         else:
             self.own_settings.has_episodes |= episodes
 
+    def reserve_context(self, tokens: int) -> None:
+        """Raises the `max_model_len` that own servers get, and that others must have."""
+        if tokens <= self.max_model_len:
+            return
+        self.close()  # `wake` starts own servers anew, and checks others again
+        self.max_model_len = tokens
+        self.expect(images=False, episodes=False)
+
     def start_early(self, setup: EngineSetup) -> None:
         """Lets the run's own servers start while the trainer loads; collective."""
         self.expect(setup.has_images, setup.has_episodes)

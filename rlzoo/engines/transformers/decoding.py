@@ -259,7 +259,8 @@ class CachedDecoder:
         ids = pad_sequence([torch.tensor(row) for row in tokens], True, self.pad_token_id)
         columns = torch.arange(ids.shape[1], device=self.device)
         mask = torch.cat([self.mask[:, :start], columns < lengths[:, None]], dim=1)
-        positions = self.lengths[:, None] + columns
+        # Padding repeats a row's last position, since the model may have no later one.
+        positions = self.lengths[:, None] + columns.minimum(lengths[:, None] - 1)
         hidden = self._hidden(ids.to(self.device), mask, positions)
         self.lengths = self.lengths + lengths
         self.ends = start + lengths

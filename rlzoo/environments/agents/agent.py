@@ -83,6 +83,7 @@ class Agent:
         self.name: str = getattr(self.target, "__name__", type(self.target).__name__)
         self.limits = Limits(max_turns, max_tokens, seconds)
         self.max_context_tokens = 0  # set by the run
+        self.val_context_tokens = 0
         self.max_episodes = max_episodes
         self.describe = describe
         self.describe_format = describe_format
@@ -114,7 +115,10 @@ class Agent:
         notify: Callable[[], None] | None = None,
     ) -> AgentEpisodes:
         episodes = {}
-        limits = self.limits._replace(context_tokens=self.max_context_tokens)
+        context = self.max_context_tokens
+        if not any(request.is_training for request in requests):
+            context = max(context, self.val_context_tokens)
+        limits = self.limits._replace(context_tokens=context)
         for i, (prompt, request) in enumerate(zip(prompts, requests, strict=True)):
             renderer = self._renderer(prompt)
             for k, seed in enumerate(request.seeds):

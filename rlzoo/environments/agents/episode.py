@@ -245,7 +245,8 @@ class AgentEpisode:
         if not prompt_tokens:
             raise ApiError("The messages have no tokens.", param="messages")
         limit = self.params.max_response_tokens
-        context = max(self.limits.context_tokens, len(self.request.token_ids) + limit)
+        requested = len(self.request.token_ids) + (self.request.max_tokens or limit)
+        context = max(self.limits.context_tokens, requested)
         longest = min(context, first_prompt_tokens + limit)
         if prompt_tokens < longest:
             return longest - prompt_tokens

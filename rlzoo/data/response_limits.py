@@ -1,0 +1,45 @@
+"""The length limits of validation and evaluation: a response ends at the limit of its suite, or
+where it fills the model's context together with its own prompt."""
+
+import logging
+from collections.abc import Sequence
+
+from transformers import PreTrainedTokenizerBase
+
+from rlzoo.engines.base import SamplingParams
+from rlzoo.models.loading import limits_of
+from rlzoo.types import Prompt
+from rlzoo.utils.cluster import is_first
+
+log = logging.getLogger(__name__)
+
+
+def within_context(params: SamplingParams, tokenizer: PreTrainedTokenizerBase) -> SamplingParams:
+    """The sampling with a limit of at most the model's context, since engines allocate by it."""
+    limit = params.max_response_tokens
+    return params._replace(max_response_tokens=min(limit, limits_of(tokenizer).longest or limit))
+
+
+def shortened_limit(
+    prompt: Prompt, params: SamplingParams, tokenizer: PreTrainedTokenizerBase
+) -> int | None:
+    """The tokens that the model's context leaves after a prompt; None if a whole response fits."""
+    context = limits_of(tokenizer).longest
+    if context is None or len(prompt.token_ids) + params.max_response_tokens <= context:
+        return None
+    return context - len(prompt.token_ids)
+
+
+def warn_of_shortened(
+    name: str, prompts: Sequence[Prompt], params: SamplingParams, tokenizer: PreTrainedTokenizerBase
+) -> None:
+    """Warns if some questions of a suite leave no room for a whole response."""
+    shortened = [x for prompt in prompts if (x := shortened_limit(prompt, params, tokenizer))]
+    if shortened and is_first():
+        model = limits_of(tokenizer)
+        log.warning(
+            f"{name}: {model.path} takes sequences of {model.longest:,} tokens, so"
+            f" {len(shortened):,} of {len(prompts):,} questions leave fewer than"
+            f" {params.max_response_tokens:,} for a response. The longest leaves"
+            f" {min(shortened):,}."
+        )
