@@ -329,6 +329,15 @@ def test_a_rank_that_another_program_left_does_not_replace_a_run(monkeypatch, tm
     assert [path.read_text() for path in run_dir.iterdir()] == ["of an earlier run"]
 
 
+def test_store_of_a_dead_first_rank_is_not_asked():
+    """PyTorch would print a stack trace of C++ below the run's own message."""
+    asked = []
+    watch = RankWatch()
+    watch.store = SimpleNamespace(check=asked.extend)
+    assert not watch.has_given_reason(0) and not watch.has_given_reason(1)
+    assert asked == ["beat/1"]
+
+
 def test_ranks_that_were_suspended_together_blame_none(monkeypatch):
     """By SLURM, or a laptop's lid: the first to wake sees no sign of the others yet."""
     now, blamed, passing = [0.0], [], iter([1.0, 1.0, 900.0, 1.0, 1.0, None])
