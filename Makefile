@@ -40,7 +40,7 @@ install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-newest-short test-like-macos test-arm
+.PHONY: newest test-newest test-newest-short test-newest-vllm test-editor test-like-macos test-arm
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -52,7 +52,9 @@ help:
 	@echo "make test-ci [ROTATION=N]        both, without heavy tests and rare cases, as CI does"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
 	@echo "make test-newest-short           the part of that which CI runs"
+	@echo "make test-newest-vllm            run the newest vLLM on simulated GPUs, beside the locked torch"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
+	@echo "make test-editor                 check the examples of the manual with pyright"
 	@echo "make test-like-macos             run the quick tests under an imitation of macOS"
 	@echo "make test-arm                    train and resume on an emulated Arm processor; needs Debian 12"
 	@echo "make gpu-check [ARGS=...]        set up .venv and test what needs a GPU; docs/scale.md"
@@ -162,10 +164,28 @@ test-newest-short: newest
 	$(NEWEST)/bin/python -m pytest -n 2 tests/newest tests/utils/test_private_names.py \
 		tests/models/test_fused.py tests/models/test_packed.py
 
+# The newest vLLM on the simulated GPUs, where only its Python runs. Its own torch is a CUDA build.
+NEWEST_VLLM := build/newest_vllm
+
+$(NEWEST_VLLM)/.installed: requirements/newest_vllm.txt | $(STAMP)
+	@rm -rf $(@D)
+	$(call stage,Installing $< without dependencies,$(call install,--no-deps --target $(@D) -r $<))
+	@touch $@
+
+test-newest-vllm: $(NEWEST_VLLM)/.installed
+	@echo "$$(grep '^vllm==' requirements/newest_vllm.txt) runs beside the locked $(TORCH), not the one it requires."
+	PYTHONPATH="$(CURDIR)/$(NEWEST_VLLM)" .venv/bin/python -m pytest -n 0 -v -m newest_vllm tests/simulated_gpu
+
 # The pages of rlzoo report in a real browser: Chromium has to be on PATH.
 test-browser: venv
 	.venv/bin/python -m pip install $(PIP_ARGS) -e '.[browser]'
 	.venv/bin/python -m pytest -m browser
+
+build/pyright: | $(STAMP)
+	$(call stage,Installing pyright,$(call install,--target $@ 'pyright[nodejs]==1.1.414'))
+
+test-editor: build/pyright
+	PYTHONPATH="$(CURDIR)/build/pyright" .venv/bin/python -m tests.manual.editor
 
 # With cuda.txt everything, without it what a CPU can show: make gpu-check ARGS="--only 2,9".
 gpu-check: venv

@@ -159,6 +159,8 @@
 - [a sampled placeholder is read as padding, ImagePass.__call__, "inputs[0][self.is_image][0]", "inputs[0]", tests/data/vision/test_image_families.py -k sampled_placeholder]
 
 # rlzoo/engines
+- [vLLM's GPU worker gets no weights after a sleep, VLLMEngine.load_weights, "self._llm.collective_rpc(reload_weights, kwargs={'weights': weights})", "[[]] if self.asleep else self._llm.collective_rpc(reload_weights, kwargs={'weights': weights})", tests/simulated_gpu/test_vllm_training.py -k grpo]
+- [vLLM's GPU worker takes another GPU than the trainer, VLLMEngine._start, "[torch.cuda.current_device()]", "[0]", tests/simulated_gpu/test_vllm_engines.py -k 'follow and 3']
 - [checksums compare bytes of two number formats, weights_checksum, "tensor.detach().to(dtype=dtype)", tensor.detach(), tests/engines/diagnosis/test_diagnosis.py]
 - [the probe ignores what precision explains, HypothesisTest.find_cause, "remainders[cause] <= limit", "False", tests/engines/diagnosis/test_diagnosis.py]
 - [dropout is called a weight sync, HypothesisTest.hypotheses, "training_mode(self.policy, training=False)", None, tests/engines/diagnosis/test_diagnosis.py]
@@ -234,6 +236,7 @@
 - [a tie is a majority, majority, "1 / (1 + sum((votes == num_correct for votes in wrong)))", "1.0", tests/evaluation/test_figures.py]
 
 # rlzoo/learning
+- [a loss on a GPU has a CPU tensor, losses.clipped_surrogate_loss, "policy_log_ratio(logprobs, old_logprobs, weights)", "policy_log_ratio(logprobs, old_logprobs, weights) * torch.ones(weights.shape)", "tests/simulated_gpu/test_runs.py::test_every_algorithm_trains[grpo]"]
 - [group std biased, group_stats, size - 1, size, tests/learning/test_advantages.py]
 - [degenerate groups told by their std, GroupStats.degenerate, "self.high - self.low <= DEGENERATE", "self.std == 0", tests/learning/test_advantages.py]
 - [singletons keep their reward unasked, group_advantages, "singleton == 'reward'", "True", tests/algos/test_algorithms.py]

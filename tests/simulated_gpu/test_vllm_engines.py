@@ -1,35 +1,15 @@
-"""An engine runs on its trainer's GPU, gives its memory back, and can be followed by another.
-
-Each program is a real process, since its exit is tested too.
-"""
-
-import os
-import subprocess
-import sys
+"""An engine runs on its trainer's GPU, gives its memory back, and can be followed by another."""
 
 import pytest
-import torch
 
-from tests.helpers.warm import ROOT
+from tests.helpers.other_model import SMOLLM
+from tests.simulated_gpu.commands import run_module
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm]
 
 
 def run_program(*arguments):
-    if torch.backends.cuda.is_built():
-        pytest.skip("the simulated GPU needs a CPU build of PyTorch")
-    command = [sys.executable, "-m", "tests.simulated_gpu", "tests.simulated_gpu.vllm_programs"]
-    done = subprocess.run(
-        [*command, *map(str, arguments)],
-        cwd=ROOT,
-        env=os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "0,1"},
-        capture_output=True,
-        text=True,
-        timeout=1200,
-    )
-    print(done.stdout)
-    assert done.returncode == 0, done.stderr
-    assert "Traceback" not in done.stderr and "a second time" not in done.stderr, done.stderr
+    run_module("tests.simulated_gpu.vllm_programs", *arguments)
 
 
 @pytest.mark.parametrize("count", [3, pytest.param(10, marks=pytest.mark.heavy)])
@@ -43,6 +23,20 @@ def test_alibi_survives_a_sleep(tmp_path):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("strategy, gpus", [("auto", "1"), ("ddp", "10"), ("zero2", "01")])
+@pytest.mark.parametrize(
+    "strategy, gpus",
+    [pytest.param("auto", "1", marks=pytest.mark.newest_vllm), ("ddp", "10"), ("zero2", "01")],
+)
 def test_validation_after_fit_starts_a_second_engine(strategy, gpus, tmp_path):
     run_program("fit_and_validate", tmp_path, strategy, *gpus)
+
+
+@pytest.mark.heavy
+@pytest.mark.newest_vllm
+def test_model_class_works_after_an_engine_has_started(tmp_path):
+    run_program("train_with_lora", tmp_path)
+
+
+@pytest.mark.heavy
+def test_subclass_trains_a_pretrained_model_in_a_plain_trainer(tmp_path):
+    run_program("fit_subclass", tmp_path, SMOLLM)

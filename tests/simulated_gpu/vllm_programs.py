@@ -1,4 +1,4 @@
-"""Programs that start vLLM's GPU worker several times in a process.
+"""Programs that use vLLM's GPU worker from Python.
 
 python -m tests.simulated_gpu tests.simulated_gpu.vllm_programs FUNCTION FOLDER ARGUMENTS
 """
@@ -16,11 +16,13 @@ from transformers import BloomConfig, BloomForCausalLM
 import rlzoo
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.logs.ledger import vllm_bytes
+from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.utils.ranks import exchange_timeout
-from tests.helpers.toy_runs import varied
+from tests.helpers.toy_runs import LAST, train, varied
 
 ENGINE = {"max_num_seqs": 4, "kv_cache_gb": 0.02, "options": {"max_num_batched_tokens": 256}}
+ENGINE_SETTINGS = {f"engine.{name}": value for name, value in ENGINE.items()}
 TOKENS = [3, 9, 4, 7, 5, 11, 6, 8, 10, 12]
 TIMEOUT = 777
 
@@ -89,19 +91,15 @@ class CheckDevices(Callback):
             assert exchange_timeout(group).total_seconds() == TIMEOUT
 
 
-def make_data():
+def make_data(**settings):
     sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 4, "responses_per_step": 8}
     sizes |= {"num_val": 2, "val_responses": 1, "max_response_tokens": 2, "temperature": 2.0}
-    engine = {f"engine.{name}": value for name, value in ENGINE.items()}
-    return rlzoo.RolloutDataModule(engine="vllm", reward=varied, **sizes, **engine)
+    settings = sizes | ENGINE_SETTINGS | settings
+    return rlzoo.RolloutDataModule(engine="vllm", reward=varied, **settings)
 
 
-def fit_and_validate(folder, strategy, *gpus):
-    """The validation has a data module, and so an engine, of its own."""
-    algo = rlzoo.GRPO("tiny", lr=1e-4, updates=1)
-    trainer = Trainer(
-        devices=[*map(int, gpus)],
-        strategy=rlzoo.DeepSpeed(timeout=TIMEOUT) if strategy == "zero2" else strategy,
+def make_trainer(folder, **options):
+    return Trainer(
         precision="bf16-mixed",
         max_epochs=1,
         num_sanity_val_steps=0,
@@ -109,12 +107,51 @@ def fit_and_validate(folder, strategy, *gpus):
         enable_checkpointing=False,
         default_root_dir=folder,
         callbacks=[CheckDevices()],
+        **options,
     )
-    trainer.fit(algo, datamodule=make_data())
-    (scores,) = trainer.validate(algo, datamodule=make_data(), verbose=False)
+
+
+def validate_and_save(trainer, algo, data, folder):
+    (scores,) = trainer.validate(algo, datamodule=data, verbose=False)
     assert 0 <= scores["val/reward"] < 1
     algo.save_pretrained(folder / "policy")
-    load_policy(str(folder / "policy"))
+    return load_policy(str(folder / "policy"))
+
+
+def assert_trained(model, start):
+    before = load_policy(start).model.layers[0].mlp.up_proj.weight
+    after = model.model.layers[0].mlp.up_proj.weight
+    assert 0 < (after - before).norm() < 0.1 * before.norm()
+
+
+def fit_and_validate(folder, strategy, *gpus):
+    """The validation has a data module, and so an engine, of its own."""
+    algo = rlzoo.GRPO("tiny", lr=1e-4, updates=1)
+    if strategy == "zero2":
+        strategy = rlzoo.DeepSpeed(timeout=TIMEOUT)
+    trainer = make_trainer(folder, devices=[*map(int, gpus)], strategy=strategy)
+    trainer.fit(algo, datamodule=make_data())
+    validate_and_save(trainer, algo, make_data(), folder)
+
+
+class MedianBaseline(rlzoo.GRPO):
+    def compute_advantages(self, rollouts):
+        return rollouts.rewards - rollouts.rewards.median()
+
+
+def fit_subclass(folder, model):
+    algo = MedianBaseline(model, lr=1e-5, updates=1, scheduler=None)
+    data = make_data(max_prompt_tokens=96)
+    trainer = make_trainer(folder, devices=1)
+    trainer.fit(algo, datamodule=data)
+    assert_trained(validate_and_save(trainer, algo, data, folder), model)
+
+
+def train_with_lora(folder):
+    """A small checkpoint and `run.model` both build the class of the policy again."""
+    run = train(folder / "run", 1, engine="vllm", lora={"r": 2}, lr=1e-3, **ENGINE_SETTINGS)
+    assert (run.path / LAST).stat().st_size < (TINY / "model.safetensors").stat().st_size / 2
+    assert_trained(run.model, "tiny")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,37 @@
+"""Commands on the simulated GPUs. Each is a real process, since its exit is tested too."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from tests.helpers.warm import ROOT
+from tests.simulated_gpu.device.pools import RELEASED_TWICE
+from tests.simulated_gpu.patches import NUM_GPUS, gpu_names
+
+
+def run_module(module: str, *arguments: object, gpus: int = NUM_GPUS) -> None:
+    """Runs `python -m MODULE ARGUMENTS`, which must succeed and print no stack trace."""
+    if torch.backends.cuda.is_built():
+        pytest.skip("the simulated GPU needs a CPU build of PyTorch")
+    process = subprocess.Popen(
+        [sys.executable, "-m", "tests.simulated_gpu", module, *map(str, arguments)],
+        cwd=ROOT,
+        env=os.environ | {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": gpu_names(gpus)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    )
+    try:
+        output, _ = process.communicate(timeout=1800)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)  # ranks that hang
+    print(output)
+    assert process.returncode == 0, output
+    assert not any(text in output for text in ("Traceback", "frame #0", RELEASED_TWICE)), output
