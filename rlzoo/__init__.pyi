@@ -25,6 +25,8 @@ from rlzoo.api.train import load as load
 from rlzoo.api.train import train as train
 from rlzoo.api.trained_run import TrainedRun as TrainedRun
 from rlzoo.config.assembly.rewards import as_reward as as_reward
+from rlzoo.learning.accuracy import AvgAtK as AvgAtK
+from rlzoo.learning.accuracy import PassAtK as PassAtK
 from rlzoo.rewards.incentives.runs import why as why
 from rlzoo.rollouts.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.samplers import GRESO as GRESO

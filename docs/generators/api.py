@@ -37,6 +37,7 @@ SECTIONS = {
     " callbacks.StopAtLimits callbacks.StepTable callbacks.WeightSync callbacks.state.Run",
     "Engines": "engines.base.Engine engines.base.Request engines.base.Response"
     " engines.base.SamplingParams",
+    "Metrics": "AvgAtK PassAtK",
     "Strategies": "",
 }
 PACKAGES = {"algos": "Algorithms", "samplers": "Samplers", "strategies": "Strategies"}
@@ -51,6 +52,7 @@ MEMBERS = {  # the methods and properties that users call or override
     "ResponseGenerator": "generate from_responses new_prompt",
     "RolloutBatch": "given_mask",
     "OPSD": "hints",
+    "AvgAtK": "update",
     "Rollouts": "correct lengths masks excluded is_stored is_added is_given sources prompt_ids at"
     " join without_added store",
     "Sampler": "choose allocate observe done keep weigh estimates metrics bounds state_dict"

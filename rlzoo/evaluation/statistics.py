@@ -49,7 +49,7 @@ def question_scores(correct: Tensor) -> dict[str, Tensor]:
         `avg_at_k`: the share of correct responses; `pass_at_j`, for j = 2, 4, 8 ... and k: the
         probability that j of them include a correct one (`pass_at_k`).
     """
-    from rlzoo.callbacks.validation import pass_at_k
+    from rlzoo.learning.accuracy import pass_at_k
 
     k = correct.shape[1]
     num_correct = correct.double().nansum(1)

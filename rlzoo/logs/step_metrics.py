@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from lightning import LightningModule
 from torch import Tensor
-from torch.nn import Module
 from torchmetrics import Metric
 
 from rlzoo.errors import UserError
+from rlzoo.logs.metric_states import MetricState, compute_and_reset, load_state, save_state
 from rlzoo.utils.ranks import all_gather
 
 REDUCTIONS = ("mean", "sum", "min", "max")
@@ -35,6 +36,13 @@ class Logged:
     batch_size: int
 
 
+class LoggedMetric(NamedTuple):
+    """A call of `self.log` with a metric of torchmetrics, whose value is computed later."""
+
+    metric: Metric
+    call: Logged
+
+
 class StepMetrics:
     """Reduces the calls of `self.log` in a rollout step to one value for each name.
 
@@ -45,27 +53,34 @@ class StepMetrics:
 
     def __init__(self) -> None:
         self.calls: dict[str, list[Logged]] = defaultdict(list)
+        self.metrics: dict[str, LoggedMetric] = {}  # of this rollout step
+        self.epoch_metrics: dict[str, LoggedMetric] = {}  # with `on_epoch`
+        self.epoch_states: dict[str, list[MetricState]] = defaultdict(list)
         self.is_active = False  # whether `self.log` comes here, and not to Lightning
-        self.discards = False
+        self.is_in_microbatch = False
         self.is_validating = False
         self.computed: list[Metric] = []  # in the hooks of a validation
 
     @contextmanager
-    def recording(self, discard: bool = False) -> Iterator[None]:
+    def recording(self, discard: bool = False, microbatch: bool = False) -> Iterator[None]:
         """Takes the calls of `self.log` within the block.
 
         Args:
-            discard: drops them, since the block computes something that is no part of the step.
+            discard: undoes them, since the block computes something that is no part of the step.
+            microbatch: whether each rank has its own data in the block.
         """
         was_active = self.is_active
-        discarded = self.discards
+        was_in_microbatch = self.is_in_microbatch
+        undo = self.mark() if discard else None
         self.is_active = True
-        self.discards = discard or discarded
+        self.is_in_microbatch = microbatch
         try:
             yield
         finally:
             self.is_active = was_active
-            self.discards = discarded
+            self.is_in_microbatch = was_in_microbatch
+            if undo is not None:
+                undo()
 
     @contextmanager
     def recording_validation(self) -> Iterator[None]:
@@ -79,11 +94,6 @@ class StepMetrics:
             self.is_validating = False
             while self.computed:
                 self.computed.pop().reset()
-
-    def takes(self, value: Any, hook: str | None) -> bool:
-        """Whether a call of `self.log` comes here. Within a `hook` of its own, Lightning keeps the
-        metrics of torchmetrics, which reduce themselves."""
-        return self.is_validating or (self.is_active and not (hook and isinstance(value, Module)))
 
     def record(
         self,
@@ -112,7 +122,7 @@ class StepMetrics:
                 self.computed.append(value)
                 value = value.compute()
         call = Logged(
-            value=as_scalar(name, value),
+            value=math.nan if isinstance(value, Metric) else as_scalar(name, value),
             prog_bar=prog_bar,
             logger=logger is not False,
             on_step=on_step is not False,
@@ -121,23 +131,53 @@ class StepMetrics:
             sync_dist=sync_dist,
             batch_size=batch_size or 1,
         )
-        if not self.discards:
+        if isinstance(value, Metric):
+            call.sync_dist = sync_dist or (self.is_in_microbatch and value.sync_on_compute)
+            self.metrics[name] = LoggedMetric(value, call)
+        else:
             self.calls[name].append(call)
 
-    def truncate(self, counts: Mapping[str, int]) -> None:
-        """Keeps so many of the first calls of each name, and no other name."""
-        kept = {name: self.calls[name][:count] for name, count in counts.items()}
-        self.calls = defaultdict(list, kept)
+    def mark(self) -> Callable[[], None]:
+        """A function that undoes the later calls, and the updates of the metrics that they log."""
+        counts = {name: len(calls) for name, calls in self.calls.items()}
+        metrics = dict(self.metrics)
+        states = [(metric, save_state(metric)) for metric, _ in metrics.values()]
+
+        def undo() -> None:
+            kept = {name: self.calls[name][:count] for name, count in counts.items()}
+            self.calls = defaultdict(list, kept)
+            for metric, _ in self.metrics.values():
+                metric.reset()
+            for metric, state in states:
+                load_state(metric, state)
+            self.metrics = dict(metrics)
+
+        return undo
 
     def take(self) -> dict[str, Logged]:
         """The value of each name over the calls of all ranks since the last time; collective."""
         own = {name: reduce_calls(calls) for name, calls in self.calls.items()}
+        own_states = {name: (call, save_state(x)) for name, (x, call) in self.metrics.items()}
         self.calls.clear()
         by_name: dict[str, list[Logged]] = defaultdict(list)
-        for of_rank in all_gather(own):
-            for name, call in of_rank.items():
+        states: dict[str, list[MetricState]] = defaultdict(list)
+        for rank_calls, rank_states in all_gather((own, own_states)):
+            for name, call in rank_calls.items():
                 by_name[name].append(call)
-        return {name: reduce_ranks(calls) for name, calls in by_name.items()}
+            for name, (call, state) in rank_states.items():
+                if call.sync_dist or name not in states:  # what ranks share counts once
+                    states[name].append(state)
+                    if call.on_epoch:
+                        self.epoch_states[name].append(state)
+        values = {name: reduce_ranks(calls) for name, calls in by_name.items()}
+        return values | self.take_metrics(states)
+
+    def take_metrics(self, states: dict[str, list[MetricState]]) -> dict[str, Logged]:
+        """The step's values of the metrics. `report_epoch` computes those of the epoch."""
+        self.epoch_metrics |= {name: x for name, x in self.metrics.items() if x.call.on_epoch}
+        values = compute_metrics(self.metrics, states)
+        self.metrics.clear()
+        return {name: replace(call, on_epoch=False) for name, call in values.items()}
 
     def report(self, module: LightningModule) -> dict[str, float]:
         """Ends a rollout step within a hook of Lightning; collective.
@@ -149,7 +189,6 @@ class StepMetrics:
         columns = {}
         for name, call in self.take().items():
             value = float(call.value)
-            options: dict[str, Any] = {"prog_bar": call.prog_bar, "batch_size": call.batch_size}
             if call.on_step and call.logger:
                 columns[name] = value
             if call.on_step:  # not by `module.log`, which refuses on_step at the end of an epoch
@@ -157,10 +196,46 @@ class StepMetrics:
             if call.on_step and call.prog_bar:
                 module.trainer.progress_bar_metrics[name] = value
             if call.on_epoch:
-                options |= {"logger": None if call.logger else False, "reduce_fx": call.reduce_fx}
-                epoch_name = f"{name}_epoch" if call.on_step else name
-                module.log(epoch_name, value, on_step=False, on_epoch=True, **options)
+                log_on_epoch(module, name, call)
         return columns
+
+    def report_epoch(self, module: LightningModule) -> None:
+        """Logs the metrics with `on_epoch`, computed over all steps of the epoch; collective."""
+        for name, call in compute_metrics(self.epoch_metrics, self.epoch_states).items():
+            log_on_epoch(module, name, call)
+        self.epoch_metrics.clear()
+        self.epoch_states.clear()
+
+
+def log_on_epoch(module: LightningModule, name: str, call: Logged) -> None:
+    module.log(
+        f"{name}_epoch" if call.on_step else name,
+        float(call.value),
+        prog_bar=call.prog_bar,
+        logger=None if call.logger else False,
+        on_step=False,
+        on_epoch=True,
+        reduce_fx=call.reduce_fx,
+        batch_size=call.batch_size,
+    )
+
+
+def compute_metrics(
+    metrics: dict[str, LoggedMetric], states: dict[str, list[MetricState]]
+) -> dict[str, Logged]:
+    """The values of the metrics that any rank has logged; collective if there are any.
+
+    Args:
+        metrics: those of this rank, which are reset.
+        states: of all ranks.
+    """
+    if not states:
+        return {}
+    own = {}
+    for name, (metric, call) in metrics.items():
+        value = as_scalar(name, compute_and_reset(metric, states[name]))
+        own[name] = replace(call, value=float(value))
+    return {name: call for of_rank in all_gather(own) for name, call in of_rank.items()}
 
 
 def as_scalar(name: str, value: Any) -> Tensor | float:
@@ -170,8 +245,8 @@ def as_scalar(name: str, value: Any) -> Tensor | float:
         return float(value)
     found = f"has shape {[*value.shape]}" if hasattr(value, "shape") else f"is {value!r}"
     raise UserError(
-        f"self.log({name!r}, ...) takes one number, but the value {found}. Log its mean(), or the"
-        " compute() of a metric of torchmetrics."
+        f"self.log({name!r}, ...) takes one number, but the value {found}. Log its mean(), or each"
+        " of its numbers under a name of its own."
     )
 
 

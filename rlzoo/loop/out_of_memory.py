@@ -204,13 +204,13 @@ class MemoryGuard:
         algo = self.algo
         means = algo.means.copy()
         num_compared = len(algo.mismatch.logprobs)
-        logged = {name: len(calls) for name, calls in self.step_metrics.calls.items()}
+        drop_logged = self.step_metrics.mark()
 
         def drop() -> None:
             algo.zero_grad()
             algo.means = means
             algo.mismatch.truncate(num_compared)
-            self.step_metrics.truncate(logged)
+            drop_logged()
 
         return drop
 

@@ -7,7 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlzoo.callbacks.validation import held_out_metrics, pass_at_k
+from rlzoo.callbacks.validation import held_out_metrics
+from rlzoo.learning.accuracy import AvgAtK, PassAtK, pass_at_k
 from rlzoo.learning.optimization import WeightedMeans
 from tests.helpers import forked
 
@@ -92,3 +93,16 @@ def test_metrics_are_equal_on_a_rank_without_data(tmp_path: Path):
     forked.on_ranks(compute_on_a_rank, (str(tmp_path),), 2)
     for rank in range(2):
         assert torch.load(tmp_path / f"{rank}.pt", weights_only=True) == {"a": 2.0, "b": 0.5}
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_metrics_take_unequal_groups_in_several_updates(seed):
+    generator = torch.Generator().manual_seed(seed)
+    correct = (torch.rand(9, 4, generator=generator) < 0.4).float()
+    correct[torch.rand(9, 4, generator=generator) < 0.4] = torch.nan
+    expected = held_out_metrics(correct)
+    for name, metric in {"avg_at_4": AvgAtK(), "pass_at_2": PassAtK(2)}.items():
+        for part in correct.split(4):
+            graded = ~part.isnan()
+            metric.update(part[graded].bool(), graded.nonzero()[:, 0])
+        assert float(metric.compute()) == pytest.approx(expected[name], abs=1e-12)

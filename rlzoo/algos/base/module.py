@@ -63,6 +63,11 @@ from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature, converting
 from rlzoo.utils.values import LearningRate
 
+if TYPE_CHECKING:
+
+    class TrainerWithData(lightning.Trainer):
+        datamodule: Any  # Lightning sets this attribute, and does not declare it
+
 
 def refuse_compiled(policy: torch.nn.Module) -> None:
     """Raises a UserError if `torch.compile` has wrapped the policy or a part of it."""
@@ -111,6 +116,13 @@ class PolicyModule(lightning.LightningModule):
     optimizer_factory: OptimizerFactory
     auto_lr: AutoLR | None
     traits = Traits()
+
+    if TYPE_CHECKING:
+
+        @property  # type: ignore[override]
+        def trainer(self) -> TrainerWithData: ...
+        @trainer.setter
+        def trainer(self, trainer: lightning.Trainer | None) -> None: ...
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -364,7 +376,7 @@ class PolicyModule(lightning.LightningModule):
         default their mean; see docs/extending.md.
         """
         settings["batch_size"] = settings.get("batch_size") or 1  # an update has no batch size
-        if self.loop is not None and self.loop.step_metrics.takes(value, self._current_fx_name):
+        if self.loop is not None and self.loop.step_metrics.is_active:
             self.loop.step_metrics.record(name, value, *args, **settings)
         else:
             super().log(name, value, *args, **settings)

@@ -160,7 +160,7 @@ class LogprobPasses:
         if self.algo.loop is None:
             return nullcontext()
         is_empty = not batch.response_mask.any()
-        return self.algo.loop.step_metrics.recording(is_empty)
+        return self.algo.loop.step_metrics.recording(is_empty, microbatch=True)
 
     def counting_extra(
         self, batch: RolloutBatch | None = None, num_planned: float = 0

@@ -1,0 +1,102 @@
+"""avg@k and pass@k as metrics of torchmetrics."""
+
+import math
+from abc import abstractmethod
+from typing import Any
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric
+
+from rlzoo.errors import UserError
+
+
+class PromptMean(Metric):
+    """The mean over prompts of a score of their responses."""
+
+    full_state_update = False
+    higher_is_better = True
+    is_differentiable = False
+    total: Tensor
+    num_prompts: Tensor
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self.add_state("total", torch.zeros((), dtype=torch.float64), dist_reduce_fx="sum")
+        self.add_state("num_prompts", torch.tensor(0), dist_reduce_fx="sum")
+
+    @abstractmethod
+    def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
+        """[P] scores from the counts [P] of each prompt."""
+
+    def update(self, correct: Tensor, group_ids: Tensor | None = None) -> None:
+        """Adds prompts, each with all of its responses.
+
+        Args:
+            correct: [P, n], or [N] with `group_ids`. NaN leaves a response out, and a prompt
+                without responses does not count.
+            group_ids: [N] the index of each response's prompt, for groups of any size.
+        """
+        scores = self.prompt_scores(*count_responses(correct, group_ids))
+        self.total += scores.sum().to(self.total.device)
+        self.num_prompts += len(scores)
+
+    def compute(self) -> Tensor:
+        return self.total / self.num_prompts
+
+
+class AvgAtK(PromptMean):
+    """avg@k: the share of a prompt's k responses that are correct, averaged over prompts."""
+
+    def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
+        return num_correct / num_responses
+
+
+class PassAtK(PromptMean):
+    """pass@k: the probability that k responses include a correct one, averaged over prompts.
+
+    The estimate has no bias if each prompt has at least k responses.
+    """
+
+    def __init__(self, k: int, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        if k < 1:
+            raise UserError(f"PassAtK: k={k} is a number of responses. Set it to 1 or more.")
+        self.k = k
+
+    def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
+        return pass_at_k(num_responses, num_correct, self.k)
+
+
+def count_responses(correct: Tensor, group_ids: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """[P] float64 numbers of graded and of correct responses, of the prompts that have any."""
+    correct = correct.double()
+    if group_ids is None and correct.ndim == 2:
+        num_responses = (~correct.isnan()).double().sum(1)
+        num_correct = correct.nansum(1)
+    elif group_ids is not None and correct.ndim == 1 and correct.shape == group_ids.shape:
+        num_responses = group_ids.bincount((~correct.isnan()).double())
+        num_correct = group_ids.bincount(correct.nan_to_num())
+    else:
+        raise UserError(
+            f"`correct` has shape {[*correct.shape]}. Pass [prompts, responses], or one value for"
+            " each response together with `group_ids`."
+        )
+    has_responses = num_responses > 0
+    return num_responses[has_responses], num_correct[has_responses]
+
+
+def pass_at_k(num_responses: Tensor, num_correct: Tensor, k: int) -> Tensor:
+    """[P] probability that k random responses of a prompt include a correct one, without bias: 1 -
+    C(n - c, k) / C(n, k) for c correct ones of n >= k (arXiv:2107.03374 Eq. 1).
+
+    Of fewer than k responses, whether any is correct, which is a lower bound; NaN of none.
+    """
+
+    def log_falling_factorial(n: Tensor) -> Tensor:  # log(n! / (n - k)!); unused where n < k
+        return torch.lgamma(n + 1) - torch.lgamma((n - k).clamp(min=0) + 1)
+
+    num_wrong = num_responses - num_correct
+    all_wrong = (log_falling_factorial(num_wrong) - log_falling_factorial(num_responses)).exp()
+    passes = 1 - torch.where(num_wrong >= k, all_wrong, (num_correct == 0).double())
+    return passes.masked_fill(num_responses == 0, math.nan)

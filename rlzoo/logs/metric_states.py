@@ -1,0 +1,82 @@
+"""Saves, restores and merges the state of a metric of torchmetrics.
+
+A metric's own synchronization needs every rank to compute it, and always adds all ranks up. In a
+rollout step, a rank may have no microbatch, and all ranks update on the same rollouts.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torchmetrics import Metric
+
+from rlzoo.utils.private_names import set_private
+
+
+class PartState(NamedTuple):
+    num_updates: int
+    values: dict[str, Any]  # tensors or lists of them, by the names given to `add_state`
+
+
+MetricState = list[PartState]  # in the order of `parts`
+
+
+def parts(metric: Metric) -> list[Metric]:
+    """The metric and those that it wraps."""
+    return [module for module in metric.modules() if isinstance(module, Metric)]
+
+
+def copy_to(values: Any, device: torch.device | str) -> Any:
+    if isinstance(values, dict):
+        return {name: copy_to(x, device) for name, x in values.items()}
+    if isinstance(values, list):
+        return [copy_to(x, device) for x in values]
+    return values.detach().to(device, copy=True) if isinstance(values, Tensor) else values
+
+
+def save_state(metric: Metric) -> MetricState:
+    return [PartState(x.update_count, copy_to(x.metric_state, "cpu")) for x in parts(metric)]
+
+
+def load_state(metric: Metric, state: MetricState) -> None:
+    for part, saved in zip(parts(metric), state, strict=True):
+        set_private(part, "_computed", None, "torchmetrics")
+        set_private(part, "_update_count", saved.num_updates, "torchmetrics")
+        for name, value in copy_to(saved.values, part.device).items():
+            setattr(part, name, value)
+
+
+def merge_values(values: Sequence[Any], reduce: Callable[[Any], Any] | None) -> Any:
+    """Reduces the values of one state by its `dist_reduce_fx`."""
+    if isinstance(values[0], list):
+        return [item for items in values for item in items]
+    stacked = torch.stack([*values])
+    return stacked if reduce is None else reduce(stacked)
+
+
+def merge_states(metric: Metric, states: Sequence[MetricState]) -> MetricState:
+    if len(states) == 1:
+        return states[0]
+    merged = []
+    for part, *saved in zip(parts(metric), *states, strict=True):
+        values = {
+            name: merge_values([x.values[name] for x in saved], reduce)
+            for name, reduce in part._reductions.items()
+        }
+        merged.append(PartState(sum(x.num_updates for x in saved), values))
+    return merged
+
+
+def compute_and_reset(metric: Metric, states: Sequence[MetricState]) -> Any:
+    """The metric's value over all of these states, without a collective."""
+    load_state(metric, merge_states(metric, states))
+    originals = [part.distributed_available_fn for part in parts(metric)]
+    for part in parts(metric):
+        part.distributed_available_fn = lambda: False
+    try:
+        return metric.compute()
+    finally:
+        for part, original in zip(parts(metric), originals, strict=True):
+            part.distributed_available_fn = original
+        metric.reset()
