@@ -3,7 +3,7 @@
 import pytest
 from omegaconf import OmegaConf
 
-from docs.generators import files
+from docs.generators import files, kwargs
 from docs.generators.docstrings import to_markdown
 from docs.generators.markdown import escape, table
 from docs.generators.pages import FOLDER, PAGES
@@ -21,6 +21,11 @@ from rlzoo.utils.values import leaves
 def test_page_is_up_to_date(name):
     is_equal = (FOLDER / name).read_text("utf-8") == PAGES[name]()  # pytest's diff takes minutes
     assert is_equal, f"docs/reference/{name} is out of date: run `python docs/generate.py`."
+
+
+@pytest.mark.slow
+def test_names_for_editors_are_up_to_date():
+    assert kwargs.FILE.read_text("utf-8") == kwargs.module(), "Run `python docs/generate.py`."
 
 
 def test_every_page_of_the_reference_is_generated():

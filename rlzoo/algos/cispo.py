@@ -1,5 +1,5 @@
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Unpack
 
 from torch import Tensor
 
@@ -13,6 +13,7 @@ from rlzoo.learning.losses import (
 )
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch
+from rlzoo.types.kwargs import CISPOKwargs
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate
 
 
@@ -44,7 +45,7 @@ class CISPO(GRPO):
         clip_low: ClipLow = None,
         clip_high: ClipHigh = 4.0,
         dual_clip: DualClip = None,
-        **shared: Any,
+        **shared: Unpack[CISPOKwargs],
     ) -> None:
         super().__init__(
             policy,

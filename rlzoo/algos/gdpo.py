@@ -10,7 +10,7 @@ from rlzoo.logs.scores import AGENT, is_agent_column
 from rlzoo.rewards.agent_outcomes import comparable_scores, reward_without_agent
 from rlzoo.rewards.failures import counted_scores
 from rlzoo.rewards.weighted import UNNAMED
-from rlzoo.types import Rollouts
+from rlzoo.types import Overridable, Rollouts
 
 
 class GDPO(GRPO):
@@ -40,7 +40,7 @@ class GDPO(GRPO):
             self._warn_of_ignored_settings()
         return rollouts.rewards
 
-    def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Returns [N] advantages, for which each part of the reward is standardized separately."""
         parts = counted_parts(rollouts, self.part_weights)
         if not parts:

@@ -1,6 +1,6 @@
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import Tensor
@@ -8,7 +8,8 @@ from torch import Tensor
 from rlzoo.algos.grpo import GRPO
 from rlzoo.learning.advantages import group_advantages, group_stats
 from rlzoo.models.source import Policy
-from rlzoo.types import OptimizerFactory, Rollouts, Turn
+from rlzoo.types import OptimizerFactory, Overridable, Rollouts, Turn
+from rlzoo.types.kwargs import GiGPOKwargs
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
 log = logging.getLogger(__name__)
@@ -45,13 +46,13 @@ class GiGPO(GRPO):
         lora: Mapping[str, Any] | None = None,
         gamma: Share = 0.95,
         turn_coef: NonNegative = 1.0,
-        **shared: Any,
+        **shared: Unpack[GiGPOKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.gamma = gamma
         self.turn_coef = turn_coef
 
-    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:  # type: ignore[override]
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token has its episode's plus its turn's."""
         episodes = [turns or () for turns in rollouts.turns]
         has_states = any(turn.state is not None for turns in episodes for turn in turns)

@@ -1,5 +1,5 @@
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Unpack
 
 from torch import Tensor
 
@@ -13,6 +13,7 @@ from rlzoo.learning.losses import (
 from rlzoo.learning.microbatching import Aggregation
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch
+from rlzoo.types.kwargs import GSPOKwargs
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate
 
 
@@ -43,7 +44,7 @@ class GSPO(GRPO):
         clip_high: ClipHigh = 4e-4,
         dual_clip: DualClip = None,
         aggregation: Aggregation = "seq_mean_token_mean",
-        **shared: Any,
+        **shared: Unpack[GSPOKwargs],
     ) -> None:
         super().__init__(
             policy,

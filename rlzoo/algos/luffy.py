@@ -1,6 +1,6 @@
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import Tensor
@@ -13,6 +13,7 @@ from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Prompt, RolloutBatch, Rollouts
+from rlzoo.types.kwargs import LUFFYKwargs
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate, Positive
 
 
@@ -57,7 +58,7 @@ class LUFFY(GRPO):
         clip_low: ClipLow = None,
         clip_high: ClipHigh = None,
         dual_clip: DualClip = None,
-        **shared: Any,
+        **shared: Unpack[LUFFYKwargs],
     ) -> None:
         super().__init__(
             policy,

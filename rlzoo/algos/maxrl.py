@@ -3,7 +3,7 @@ from torch import Tensor
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.learning.advantages import group_stats
-from rlzoo.types import Rollouts
+from rlzoo.types import Overridable, Rollouts
 
 
 class MaxRL(PolicyAlgorithm):
@@ -26,7 +26,7 @@ class MaxRL(PolicyAlgorithm):
 
     smallest_group = 2
 
-    def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
         mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
         return torch.where(mean > 0, (rollouts.rewards - mean) / mean.clamp(min=1e-6), 0.0)

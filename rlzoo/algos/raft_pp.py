@@ -1,5 +1,5 @@
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Literal, Unpack
 
 import torch
 from torch import Tensor
@@ -8,7 +8,8 @@ from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.base.needs import ignores
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
-from rlzoo.types import OptimizerFactory, Rollouts, SchedulerFactory
+from rlzoo.types import OptimizerFactory, Overridable, Rollouts, SchedulerFactory
+from rlzoo.types.kwargs import RAFTPlusPlusKwargs
 from rlzoo.utils.values import LearningRate
 
 
@@ -43,17 +44,17 @@ class RAFTPlusPlus(PolicyAlgorithm):
         lr: LearningRate | None = None,
         lora: Mapping[str, Any] | None = None,
         rejected: Literal["drop", "zero"] = "drop",
-        **shared: Any,
+        **shared: Unpack[RAFTPlusPlusKwargs],
     ) -> None:
         super().__init__(
             policy, optimizer, scheduler, lr=lr, lora=lora, rejected=rejected, **shared
         )
 
     @ignores("clip_low", "dual_clip")  # which act only on negative advantages
-    def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Gives every response the advantage 1."""
         return torch.ones(len(rollouts))
 
-    def select(self, rollouts: Rollouts) -> Tensor:
+    def select(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Selects the correct responses."""
         return rollouts.correct

@@ -1,5 +1,5 @@
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import Tensor
@@ -10,7 +10,8 @@ from rlzoo.learning.advantages import group_advantages
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
-from rlzoo.types import OptimizerFactory, Rollouts
+from rlzoo.types import OptimizerFactory, Overridable, Rollouts
+from rlzoo.types.kwargs import TreeRLKwargs
 from rlzoo.utils.values import AtLeast1, LearningRate
 
 CHAIN = "tree_chain"  # score of a token: the number of the chain that sampled it, from 1; else 0
@@ -48,7 +49,7 @@ class TreeRL(PolicyAlgorithm):
         lora: Mapping[str, Any] | None = None,
         num_forks: AtLeast1 = 2,
         num_branches: AtLeast1 = 2,
-        **shared: Any,
+        **shared: Unpack[TreeRLKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.num_forks = num_forks
@@ -75,7 +76,7 @@ class TreeRL(PolicyAlgorithm):
         """A branch continues a response from its middle, on average."""
         return AddedResponses(self.num_forks * self.num_branches, length=0.5)
 
-    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token has that of its node."""
         # In a replay of another algorithm's run, responses share no token.
         chains = rollouts.scores.get(CHAIN) or [torch.zeros(size) for size in rollouts.sizes]

@@ -3,7 +3,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import accumulate
-from typing import Any
+from typing import Any, Unpack
 
 import torch
 from torch import Tensor
@@ -16,7 +16,8 @@ from rlzoo.learning.traits import Traits, kl_in_reward
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
-from rlzoo.types import OptimizerFactory, Rollouts
+from rlzoo.types import OptimizerFactory, Overridable, Rollouts
+from rlzoo.types.kwargs import VinePPOKwargs
 from rlzoo.utils.values import AtLeast1, LearningRate, Text
 
 HAS_VALUE = "has_mc_value"  # score of a token: 1 if the state before it has an estimate, else 0
@@ -61,7 +62,7 @@ class VinePPO(PolicyAlgorithm):
         step_pattern: Text = r"\n+",
         max_reasoning_steps: AtLeast1 = 25,
         whiten_advantages: bool = True,
-        **shared: Any,
+        **shared: Unpack[VinePPOKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         try:
@@ -130,7 +131,7 @@ class VinePPO(PolicyAlgorithm):
             means[included.group_ids] = stats.mean.float()
         return means
 
-    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token has that of its step."""
         # A replay of another algorithm's run has no estimates.
         zeros = [torch.zeros(size) for size in rollouts.sizes]

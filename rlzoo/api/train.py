@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast, overload
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from rlzoo.algos import PolicyAlgorithm
     from rlzoo.api.trained_run import TrainedRun
     from rlzoo.samplers import Sampler
+    from rlzoo.types.kwargs import TrainKwargs
 
 INPUTS = "inputs"  # folder of a run with the data and the model that a program passed to `train`
 _in_use = threading.Lock()
@@ -59,11 +60,17 @@ _in_use = threading.Lock()
 log = logging.getLogger(__name__)
 
 
+# Editors complete the names of the first overload. The second takes dotted names, and the arguments
+# of a user's classes.
+@overload
+def train(*overrides: str, **settings: Unpack[TrainKwargs]) -> TrainedRun: ...
+@overload
+def train(*overrides: str, **settings: Any) -> TrainedRun: ...
 def train(
     *overrides: str,
     algo: str | type[PolicyAlgorithm] | None = None,
     sampler: str | type[Sampler] | Sampler | None = None,
-    model: str | os.PathLike[str] | PreTrainedModel | None = None,
+    model: str | os.PathLike[str] | PreTrainedModel | TrainedRun | None = None,
     tokenizer: PreTrainedTokenizerBase | None = None,
     data: Any = None,
     reward: Any = None,

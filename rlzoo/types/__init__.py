@@ -9,7 +9,13 @@ workers, start without it.
 Begin with `rollouts.py`, then `batches.py`.
 """
 
-from rlzoo.types.aliases import NormOf, OptimizerFactory, PolicyFactory, SchedulerFactory
+from rlzoo.types.aliases import (
+    NormOf,
+    OptimizerFactory,
+    Overridable,
+    PolicyFactory,
+    SchedulerFactory,
+)
 from rlzoo.types.batches import (
     BatchRow,
     Credit,
@@ -45,6 +51,7 @@ __all__ = [
     "NoSuchScore",
     "NormOf",
     "OptimizerFactory",
+    "Overridable",
     "PolicyFactory",
     "Prompt",
     "RolloutBatch",

@@ -1,7 +1,7 @@
 """Types of arguments that several packages take."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 if TYPE_CHECKING:
     import torch
@@ -12,3 +12,8 @@ NormOf = Literal["head", "embed_tokens", "lm_head", "last_layer", "full"]
 PolicyFactory = Callable[[], "PreTrainedModel"]
 OptimizerFactory = Callable[[Iterable[dict[str, Any]]], "torch.optim.Optimizer"]
 SchedulerFactory = Callable[["torch.optim.Optimizer"], Any]  # builds a learning-rate schedule
+
+T = TypeVar("T")
+# A hook returns T here, which callers of `super()` may rely on. A type checker lets an override
+# return the other types that `PolicyAlgorithm` allows.
+Overridable = T | Any

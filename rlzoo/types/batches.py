@@ -119,17 +119,22 @@ class RolloutBatch:
         NoSuchScore: from reading a score that was not computed.
     """
 
-    ALWAYS = (
-        "input_ids",  # [B, S] int64, prompt then response, padded on the right
-        "prompt_lengths",  # [B] int64
-        "prompt_rows",  # [B] int64, the first row whose prompt has the same `input_key`
-        "response_lengths",  # [B] int64
-        "response_ids",  # [B, T] int64, padded on the right
-        "response_mask",  # [B, T] bool, tokens that the policy generated, end-of-sequence included
-        "weights",  # [B, T] float32, 0 off the response
-        "advantages",  # [B, T] float32
-        "engine_logprobs",  # [B, T] float32 nats
-    )
+    input_ids: Tensor  # [B, S] int64, prompt then response, padded on the right
+    prompt_lengths: Tensor  # [B] int64
+    prompt_rows: Tensor  # [B] int64, the first row whose prompt has the same `input_key`
+    response_lengths: Tensor  # [B] int64
+    response_ids: Tensor  # [B, T] int64, padded on the right
+    response_mask: Tensor  # [B, T] bool, tokens that the policy generated, end-of-sequence included
+    weights: Tensor  # [B, T] float32, 0 off the response
+    advantages: Tensor  # [B, T] float32
+    engine_logprobs: Tensor  # [B, T] float32 nats
+    ALWAYS = tuple(__annotations__)  # the tensors above
+
+    rewards: Tensor
+    correct: Tensor
+    old_logprobs: Tensor  # this and the following ones exist if the algorithm's `scores` has them
+    ref_logprobs: Tensor
+    entropy: Tensor
 
     sampler_logprobs = renamed_attribute("engine_logprobs")
     prompt_images: Sequence[Images | None] = ()  # [B] if a row has any

@@ -9,7 +9,7 @@ independent of the number of microbatches and ranks.
 import logging
 import warnings
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Never
 
 import torch
 from torch import Tensor
@@ -158,7 +158,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         max_skipped_updates: Annotated[CountLimit, Effect.EXECUTION] = 10,
         pad_token_id: int | None = None,
         seed: Seed | None = None,
-        **unknown: Any,
+        **unknown: Never,
     ) -> None:
         """The arguments that all algorithms share. The signature of a class has its defaults.
 
@@ -562,7 +562,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             path = self.policy_source.find_path()
             vision("training").prepare_models(self, self.policy, self.frozen, context, path)
         if self.teachers is not None:
-            self.teachers.connect(self.trainer.datamodule.tokenizer)  # type: ignore[attr-defined]
+            self.teachers.connect(self.trainer.datamodule.tokenizer)
         # With "auto" it depends on the memory of each rank's machine.
         self.tokens_per_microbatch = min(all_gather(self.tokens_per_microbatch))
 

@@ -1,5 +1,5 @@
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Unpack
 
 from torch import Tensor
 
@@ -7,7 +7,8 @@ from rlzoo.algos.distillation.opsd import OPSD, hint_advantages
 from rlzoo.learning.advantages import group_advantages
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
-from rlzoo.types import OptimizerFactory, Rollouts
+from rlzoo.types import OptimizerFactory, Overridable, Rollouts
+from rlzoo.types.kwargs import HDPOKwargs
 from rlzoo.utils.values import LearningRate, NonNegative
 
 
@@ -38,7 +39,7 @@ class HDPO(OPSD):
         lr: LearningRate | None = None,
         lora: Mapping[str, Any] | None = None,
         teacher_coef: NonNegative = 1.0,
-        **shared: Any,
+        **shared: Unpack[HDPOKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.teacher_coef = teacher_coef
@@ -49,7 +50,7 @@ class HDPO(OPSD):
         groups = rollouts.group_ids.tolist()
         return [None if g in solved else rollouts.prompts[g].solution for g in groups]
 
-    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times the hint's."""
         by_reward = group_advantages(rollouts.rewards, rollouts.group_ids)
         taught = hint_advantages(rollouts)

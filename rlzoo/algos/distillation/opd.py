@@ -1,5 +1,5 @@
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Unpack
 
 import torch
 from torch import Tensor
@@ -16,7 +16,8 @@ from rlzoo.models.frozen import within_vocabulary
 from rlzoo.models.gather import run_as_forward
 from rlzoo.models.logprobs import response_hidden, response_scores, scatter
 from rlzoo.models.source import Policy
-from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
+from rlzoo.types import OptimizerFactory, Overridable, RolloutBatch, Rollouts
+from rlzoo.types.kwargs import OPDKwargs
 from rlzoo.utils.values import AtLeast1, LearningRate, Positive, Text
 
 
@@ -64,7 +65,7 @@ class OPD(PolicyAlgorithm):
             AtLeast1 | None, Needs("divergence", ("reverse", "forward", "mixed"))
         ] = None,
         updates: AtLeast1 = 1,
-        **shared: Any,
+        **shared: Unpack[OPDKwargs],
     ) -> None:
         if divergence != "sampled":
             self.uses_advantages = False  # before `check_options` reads it
@@ -82,7 +83,7 @@ class OPD(PolicyAlgorithm):
                     " algo.teacher to a directory or hub name, or algo.divergence=sampled."
                 )
 
-    def compute_advantages(self, rollouts: Rollouts) -> Tensor:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         return torch.zeros(len(rollouts))  # the teacher's are added
 
     @token_level

@@ -2,7 +2,7 @@ import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
 from os.path import commonprefix
-from typing import Any, Literal
+from typing import Any, Literal, Unpack
 
 from torch import Tensor
 
@@ -14,8 +14,9 @@ from rlzoo.models.loading import longest_sequence
 from rlzoo.models.source import Policy
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.math.extraction import without_thoughts
-from rlzoo.types import BatchRow, OptimizerFactory, Prompt, Rollouts
+from rlzoo.types import BatchRow, OptimizerFactory, Overridable, Prompt, Rollouts
 from rlzoo.types.images import IMAGE
+from rlzoo.types.kwargs import OPSDKwargs
 from rlzoo.utils.values import LearningRate
 
 log = logging.getLogger(__name__)
@@ -55,7 +56,7 @@ class OPSD(PolicyAlgorithm):
         lr: LearningRate | None = None,
         lora: Mapping[str, Any] | None = None,
         reference: Literal["current", "initial"] = "current",
-        **shared: Any,
+        **shared: Unpack[OPSDKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.reference = reference
@@ -68,7 +69,7 @@ class OPSD(PolicyAlgorithm):
 
     def hinted_ids(self, prompt: Prompt, hint: str | Tensor) -> tuple[int, ...]:
         """The prompt with a hint, as tokens."""
-        data = self.trainer.datamodule  # type: ignore[attr-defined]
+        data = self.trainer.datamodule
         if isinstance(hint, Tensor):
             solution = without_thoughts(response_text(data.tokenizer, hint))
             hint = without_special_tokens(data.tokenizer, solution).strip()
@@ -128,7 +129,7 @@ class OPSD(PolicyAlgorithm):
         pairs = zip(logprobs, rows, strict=True)
         return [x if row.generated is None else x * row.generated for x, row in pairs]
 
-    def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
+    def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token's log-prob with the hint minus without it."""
         return hint_advantages(rollouts)
 
