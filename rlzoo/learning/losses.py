@@ -6,12 +6,13 @@ Letters in shapes are those of `rlzoo.types`: B rollouts, T response tokens (pad
 
 import math
 from collections.abc import Callable
-from typing import Literal, NamedTuple, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
 import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
+from rlzoo.errors import UserError
 from rlzoo.types import RolloutBatch
 
 MAX_LOG_RATIO = 20.0  # nats; log-ratios are clamped to it so that exp does not overflow
@@ -24,6 +25,30 @@ Method = TypeVar("Method", bound=Callable[..., object])
 class LossOutput(NamedTuple):
     loss_sum: Tensor  # []  weighted sum over response tokens, carries the graph
     metrics: dict[str, Tensor]  # each []  weighted sums over response tokens, detached
+
+
+def as_loss_output(result: Any, algo: object, hook: str) -> LossOutput:
+    """What a loss hook of an algorithm returned, which may be the sum alone.
+
+    Raises:
+        UserError: the loss or a metric is not one number.
+    """
+    is_pair = isinstance(result, tuple | list) and len(result) == 2
+    loss_sum, metrics = result if is_pair else (result, {})
+    for name, value in (("the loss", loss_sum), *metrics.items()):
+        if value is None or (isinstance(value, Tensor) and value.numel() != 1):
+            raise UserError(
+                f"{type(algo).__name__}.{hook} returned {describe_result(value)} as {name}. Return"
+                " LossOutput(loss, metrics) with sums, such as (batch.weights * losses).sum()."
+            )
+    return LossOutput(loss_sum, metrics)
+
+
+def describe_result(result: object) -> str:
+    """What a hook returned, for a message."""
+    if isinstance(result, Tensor):
+        return f"a tensor {list(result.shape)} of {str(result.dtype).removeprefix('torch.')}"
+    return "None" if result is None else f"a {type(result).__name__}"
 
 
 def zero_without_advantage(method: Method) -> Method:

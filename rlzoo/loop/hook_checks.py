@@ -44,6 +44,12 @@ LOGGING_VALIDATION_HOOKS = (
 )
 
 
+def user_classes(instance: object) -> list[type]:
+    """The classes of an object that belong neither to rlzoo nor to the libraries below it."""
+    libraries = ("rlzoo", "lightning", "torch", "builtins")
+    return [x for x in type(instance).__mro__ if x.__module__.partition(".")[0] not in libraries]
+
+
 def overrides(instance: object, hook: str) -> bool:
     """Whether a hook is defined by a class outside of rlzoo and Lightning."""
     for kind in type(instance).__mro__:

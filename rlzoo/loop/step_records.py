@@ -17,6 +17,17 @@ if TYPE_CHECKING:
     from rlzoo.types import RolloutBatch, Rollouts, Update
 
 
+def restore_rewards(
+    rollouts: Rollouts, batch: Rollouts, indices: list[int], rewards: Tensor
+) -> None:
+    """Gives the logs the [N] `rewards` from before the hooks. If a hook has changed those of
+    `batch` in place, they count as shaped rewards; see `record_results`."""
+    is_changed = not torch.equal(batch.rewards[: len(indices)], rewards[indices])
+    if is_changed and batch.shaped_rewards is None:
+        batch.shaped_rewards = batch.rewards
+    rollouts.rewards = rewards
+
+
 def record_results(
     rollouts: Rollouts, batch: Rollouts, indices: list[int], advantages: Tensor
 ) -> None:

@@ -25,9 +25,10 @@ from rlzoo.learning.selection import (
 )
 from rlzoo.logs.early_ends import early_ends
 from rlzoo.loop.hook_checks import overrides
+from rlzoo.loop.mistakes import hook_results
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.replay import detach_scores, restore_step, training_record
-from rlzoo.loop.step_records import at_indices, record_costs, record_results
+from rlzoo.loop.step_records import at_indices, record_costs, record_results, restore_rewards
 from rlzoo.loop.stored_responses import add_stored_responses, get_stored_responses
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, DeclaredScores, NoSuchScore, RolloutBatch, Rollouts, Update
@@ -60,7 +61,7 @@ def prepare_updates(
         detach_scores(rollouts, passes.read_scores)
 
     # The responses: those whose reward counts, then stored ones.
-    batch, indices = collect_responses(rollouts, algo, sampler, score_groups)
+    batch, indices, rewards = collect_responses(rollouts, algo, sampler, score_groups)
     begin_step(algo, batch)
 
     # Those that train, and their weights.
@@ -69,26 +70,22 @@ def prepare_updates(
     rollouts.training_record = training_record(rollouts, batch, algo, sampler)
 
     # Scores, such as old log-probs, and advantages.
-    if passes.advantages_need_scores:
-        repeat(SCORING, partial(compute_scores, algo, batch, groups, on_progress))
-        credit = compute_advantages(algo, batch)
-    else:  # responses without an advantage may need no score
-        credit = compute_advantages(algo, batch)
-        to_score = passes.groups_to_score(batch, groups, credit)
-        repeat(SCORING, partial(compute_scores, algo, batch, to_score, on_progress))
+    credit = scores_and_advantages(algo, batch, groups, on_progress, repeat)
 
     # Microbatches of the responses that have a gradient.
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
     batch.needs_forward[sorted(passes.with_gradient(groups, credit))] = True
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    make = partial(make_updates, algo, batch, groups, credit, rank=rank, world_size=world_size)
+    trained = dataclasses.replace(batch)  # keeps the rewards that a hook has changed in place
+    make = partial(make_updates, algo, trained, groups, credit, rank=rank, world_size=world_size)
     updates = make()
     for update in updates:
         update.repack = partial(microbatches_of, make, update.index)
 
     # For logs and ledger.
     advantages = response_advantages(batch, credit if algo.uses_advantages else None)
+    restore_rewards(rollouts, batch, indices, rewards)
     record_results(rollouts, batch, indices, advantages)
     record_costs(rollouts, batch, indices, groups, updates, algo)
     return updates
@@ -96,14 +93,17 @@ def prepare_updates(
 
 def collect_responses(
     rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler, score_groups: ScoreGroups | None
-) -> tuple[Rollouts, list[int]]:
-    """The result of `filter_rollouts`, with the algorithm's stored responses after the new ones."""
+) -> tuple[Rollouts, list[int], Tensor]:
+    """The result of `filter_rollouts`, with the algorithm's stored responses after the new ones;
+    and a copy of `rollouts.rewards`, which the hooks may change."""
     batch, indices = filter_rollouts(rollouts, algo, sampler)
+    rewards = rollouts.rewards.clone()
     stored = get_stored_responses(algo, batch)
     if stored and score_groups:  # they change the rewards of the groups that they join
         score_groups([rollouts, stored])
         batch, indices = filter_rollouts(rollouts, algo, sampler)
-    return add_stored_responses(algo, batch, stored), indices
+        rewards = rollouts.rewards.clone()
+    return add_stored_responses(algo, batch, stored), indices, rewards
 
 
 def filter_rollouts(
@@ -157,7 +157,9 @@ def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]
         algo.warn_once(warning, kind="single responses")
     with algo.logprob_passes.counting_extra():
         selection = algo.select(rollouts) if len(rollouts) else []
+    selection = hook_results.checked_selection(algo, selection, len(rollouts))
     groups = selected_groups(selection, excluded_responses(rollouts, algo.overlong_filter))
+    hook_results.compare_selections(algo, groups)
     rollouts.selected = torch.zeros(len(rollouts), dtype=torch.bool)
     rollouts.selected[[i for group in groups for i in group]] = True
     return add_unselected(groups, rollouts) if algo.rejected == "zero" else groups
@@ -168,6 +170,25 @@ def apply_sampler_weights(rollouts: Rollouts, sampler: Sampler) -> None:
     weights = sampler.weigh(rollouts) if len(rollouts) else None
     if weights is not None:
         rollouts.weights = weights if rollouts.weights is None else rollouts.weights * weights
+
+
+def scores_and_advantages(
+    algo: PolicyAlgorithm,
+    rollouts: Rollouts,
+    groups: Sequence[Sequence[int]],
+    on_progress: Callable[[int], None] = ignore_progress,
+    repeat: Repeat = run_once,
+) -> Credit:
+    """Computes both. Advantages come first if they can, since responses without one may then need
+    no score."""
+    passes = algo.logprob_passes
+    if passes.advantages_need_scores:
+        repeat(SCORING, partial(compute_scores, algo, rollouts, groups, on_progress))
+        return compute_advantages(algo, rollouts)
+    credit = compute_advantages(algo, rollouts)
+    to_score = passes.groups_to_score(rollouts, groups, credit)
+    repeat(SCORING, partial(compute_scores, algo, rollouts, to_score, on_progress))
+    return credit
 
 
 @honors_override("credit")
@@ -183,7 +204,9 @@ def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
     source = f"{type(algo).__name__}.compute_advantages"
     with algo.logprob_passes.counting_extra():
         shaped = dataclasses.replace(scored, rewards=algo.shape_rewards(scored))
+        hook_results.check_shaped_rewards(algo, shaped.rewards, len(rollouts))
         credit = as_credit(algo.compute_advantages(shaped), len(rollouts), source)
+    hook_results.compare_advantages(algo, credit)
     if shaped.rewards is not rollouts.rewards or algo.extends_rollouts:
         rollouts.shaped_rewards = shaped.rewards
     if algo.rejected == "zero":
@@ -227,6 +250,7 @@ def make_updates(
     world_size: int = 1,
 ) -> list[Update]:
     """This rank's microbatches of each optimizer step of a rollout step."""
+    hook_results.check_token_values(algo, rollouts, credit)
     steps = microbatching.assign_microbatches(
         groups,
         rollouts.lengths,

@@ -13,7 +13,7 @@ class WarnOnce:
 
     def __init__(self, log: logging.Logger) -> None:
         self.log = log
-        self.kinds: set[Hashable] = set()
+        self.kinds: dict[Hashable, str] = {}  # with the message that was logged
 
     def __call__(self, message: str, kind: Hashable = None) -> None:
         """Logs a message, unless one of its kind has been logged.
@@ -23,7 +23,7 @@ class WarnOnce:
         """
         kind = message if kind is None else kind
         if kind not in self.kinds:
-            self.kinds.add(kind)
+            self.kinds[kind] = message
             self.log.warning(message, stacklevel=2)
 
     def __contains__(self, kind: Hashable) -> bool:

@@ -161,7 +161,7 @@ def with_stored(loop: RolloutLoop, rollouts: Rollouts, pool: list) -> Rollouts:
     ids = {prompt.id for prompt in rollouts.prompts}
     loop.algo.stored_responses = lambda batch: [x for x in pool if x["prompt_id"] in ids]
     score_groups = loop.run.generator.score_groups
-    batch, indices = updates.collect_responses(rollouts, loop.algo, loop.sampler, score_groups)
+    batch, indices, _ = updates.collect_responses(rollouts, loop.algo, loop.sampler, score_groups)
     assert batch.rewards[: len(indices)].equal(rollouts.rewards[indices])
     pool += [rollouts.store(i) for i in range(0, len(rollouts), 2)]
     return batch.at(range(len(indices), len(batch)))

@@ -9,7 +9,7 @@ from rlzoo.algos.base.passes import LogprobPasses
 from rlzoo.algos.base.protocols import ScoringAlgorithm
 from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning.dependents import Dependents
-from rlzoo.learning.losses import LossOutput, correct_off_policy
+from rlzoo.learning.losses import LossOutput, as_loss_output, correct_off_policy
 from rlzoo.learning.optimization import WeightedMeans
 from rlzoo.types import RolloutBatch, Update
 
@@ -41,12 +41,18 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         if update.index == 0 and index == 0:  # once in each rollout step, since it takes time
             loss = loss_with_entropy_check(algo, scores, batch)
         else:
-            loss = algo.total_loss(scores, batch)
+            loss = checked_loss(algo, scores, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
     # The divisor is the sum of weights over all microbatches and ranks, and the strategy
     # averages over ranks: so an optimizer step has a weighted mean over all its tokens.
     scale = algo.trainer.world_size / batch.divisor if batch.divisor else 0.0
     return loss.loss_sum * scale
+
+
+def checked_loss(
+    algo: TrainedAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
+) -> LossOutput:
+    return as_loss_output(algo.total_loss(scores, batch), algo, "total_loss")
 
 
 def loss_with_entropy_check(
@@ -56,9 +62,9 @@ def loss_with_entropy_check(
     warn_once = algo.logprob_passes.warn_once
     is_constant = "entropy" in scores and not scores["entropy"].requires_grad
     if not is_constant or algo.entropy_gradient or "entropy" in warn_once:
-        return algo.total_loss(scores, batch)
+        return checked_loss(algo, scores, batch)
     with Dependents(scores["entropy"]) as dependents:
-        loss = algo.total_loss(scores, batch)
+        loss = checked_loss(algo, scores, batch)
     if loss.loss_sum in dependents and algo.trainer.global_rank == 0:
         warn_once(
             f'The loss of {type(algo).__name__} uses scores["entropy"], which has no gradient. To'

@@ -29,6 +29,7 @@ from rlzoo.learning.losses import (
     KLEstimator,
     LossOutput,
     TISMode,
+    as_loss_output,
     clipped_surrogate_loss,
     kl_to_reference,
     token_level,
@@ -411,8 +412,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         logprobs = scores["logprobs"]
         weights = batch.weights
         batch = corrected_batch(self, batch, logprobs.detach())
-        loss = self.policy_loss(logprobs, batch)  # a subclass may return the sum alone
-        loss_sum, metrics = (loss, {}) if isinstance(loss, Tensor) else loss
+        loss_sum, metrics = as_loss_output(self.policy_loss(logprobs, batch), self, "policy_loss")
         if "approx_kl" not in metrics and "old_logprobs" in self.scores:  # KL(pi_old || pi)
             approx_kl = kl_to_reference(batch.old_logprobs, logprobs.detach(), weights)
             metrics = metrics | {"approx_kl": approx_kl}
@@ -426,6 +426,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             loss_sum = loss_sum - self.entropy_coef * entropy
         metrics = metrics | {"entropy": entropy.detach()}
         if (auxiliary := self.auxiliary_loss(scores, batch)) is not None:
+            auxiliary = as_loss_output(auxiliary, self, "auxiliary_loss")
             loss_sum = loss_sum + auxiliary.loss_sum
             metrics = metrics | auxiliary.metrics
         metrics["loss"] = loss_sum.detach()

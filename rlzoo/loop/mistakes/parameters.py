@@ -1,0 +1,61 @@
+"""Finds the parameters of a subclass that get a gradient, but that no optimizer has."""
+
+from collections.abc import Iterator
+from itertools import chain
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.models.gather import local_shard
+
+
+class UnoptimizedParameters:
+    """Watches the parameters outside of the policy and of the optimizer. They are sound if the
+    loss gives them no gradient, as in a moving average, or if the algorithm changes them itself."""
+
+    def __init__(self, algo: PolicyAlgorithm) -> None:
+        self.algo = algo
+        optimized = {id(x) for x in chain(*map(optimized_parameters, algo.trainer.optimizers))}
+        self.parameters = {
+            name: parameter
+            for name, parameter in own_parameters(algo).items()
+            if id(parameter) not in optimized
+        }
+        self.checksums = {name: checksum(x) for name, x in self.parameters.items()}
+
+    def check(self) -> None:
+        """Called after the updates of a rollout step."""
+        for name, parameter in list(self.parameters.items()):
+            if parameter.grad is None or not local_shard(parameter.grad).any():
+                continue
+            del self.parameters[name]
+            if checksum(parameter) == self.checksums[name]:
+                warn_of_mistake(
+                    self.algo,
+                    Mistake("parameters", name.partition(".")[0]),
+                    f"{type(self.algo).__name__}.{name} has a gradient, but the optimizer does not"
+                    " have it, so it never trains. Add it in `parameter_groups`, or freeze it with"
+                    " requires_grad_(False).",
+                )
+
+
+def own_parameters(algo: PolicyAlgorithm) -> dict[str, nn.Parameter]:
+    """The trainable parameters that an algorithm has beside those of its policy."""
+    of_policy = {*map(id, algo.policy.parameters())}
+    return {
+        name: parameter
+        for name, parameter in algo.named_parameters()
+        if parameter.requires_grad and id(parameter) not in of_policy
+    }
+
+
+def optimized_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
+    """ZeRO puts flat copies into `param_groups`, and has its own lists of the parameters."""
+    of_zero = getattr(optimizer, "bit16_groups", None) or getattr(optimizer, "fp16_groups", None)
+    return chain(*(of_zero or [group["params"] for group in optimizer.param_groups]))
+
+
+def checksum(parameter: Tensor) -> float:
+    return float(local_shard(parameter).detach().double().square().sum())

@@ -1,0 +1,141 @@
+"""What a run says of a subclass's mistakes, and that it says nothing of sound classes."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from rlzoo import GRPO
+from rlzoo.errors import UserError
+from rlzoo.learning.losses import LossOutput
+from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.loop.mistakes.hook_names import HOOKS, misnamed_hooks
+from rlzoo.loop.mistakes.parameters import UnoptimizedParameters
+from rlzoo.rewards.base import Verdict
+from rlzoo.types import Credit
+from tests.helpers.doc_pages import ROOT
+from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.zoo import build, gradient, prepared
+from tests.testing.mistakes import InPlace, InPlaceShaping
+
+REWARDS = [1.0, 0.0, 0.0, 1.0, 0.0]
+
+
+def subclass(base=GRPO, configure=True, **members):
+    algo = build("grpo", configure=configure)
+    algo.__class__ = type("Mine", (base,), {"__module__": __name__, **members})
+    return algo
+
+
+def step():
+    return judged(recorded_rollouts((3, 2)), REWARDS)
+
+
+def method(self, *arguments):
+    """Has no body that could use a name."""
+
+
+@pytest.mark.parametrize(
+    "name, hook",
+    [
+        ("compute_advantage", "compute_advantages"),
+        ("_compute_advantages", "compute_advantages"),
+        ("get_advantages", "compute_advantages"),
+        ("compute_loss", "policy_loss"),
+        ("compute_policy_loss", "policy_loss"),
+        ("auxillary_loss", "auxiliary_loss"),
+        ("on_save_checkpoints", "on_save_checkpoint"),
+        *((x, None) for x in ("value_loss", "log_advantages", "parameter_count", "selected")),
+        *((x, None) for x in ("score", "forward", "test_step", "get_extra_state", "_setup_data")),
+    ],
+)
+def test_method_with_nearly_a_hooks_name(name, hook):
+    assert misnamed_hooks(subclass(configure=False, **{name: method})).get(name) == hook
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"policy_loss": method},
+        {"total_loss": lambda self, *inputs: [self.compute_loss(x) for x in inputs]},
+        {"total_loss": torch.no_grad()(lambda self: self.compute_loss())},
+        {"value": property(lambda self: self.compute_loss())},
+    ],
+)
+def test_helper_is_no_misnamed_hook(members):
+    parent = type("Parent", (GRPO,), {"compute_loss": method})
+    assert not misnamed_hooks(subclass(parent, configure=False, **members))
+
+
+def test_hooks_of_the_manual_are_known():
+    rows = (ROOT / "docs/extending.md").read_text().split("## All hooks")[1].splitlines()
+    cells = [row.split("|")[2] for row in rows if row.startswith("|") and "`" in row]
+    names = {name.partition("(")[0] for cell in cells for name in cell.split("`")[1::2]}
+    assert "select" in names and names <= {*HOOKS} <= {*dir(GRPO)}
+
+
+@pytest.mark.parametrize(
+    "hook, function",
+    [
+        ("select", lambda self, rollouts: None),
+        ("select", lambda self, rollouts: [0, 1]),
+        ("select", lambda self, rollouts: torch.ones(9, dtype=torch.bool)),
+        ("compute_advantages", lambda self, rollouts: torch.ones(5, 40)),
+        ("compute_advantages", lambda self, x: Credit(x.rewards, {"extra": torch.ones(5, 40)})),
+        ("policy_loss", lambda self, logprobs, batch: None),
+        ("policy_loss", lambda self, logprobs, batch: logprobs.sum(1)),
+        ("policy_loss", lambda self, logprobs, batch: LossOutput(logprobs.sum(), {"x": logprobs})),
+        ("auxiliary_loss", lambda self, scores, batch: LossOutput(scores["logprobs"], {})),
+        ("total_loss", lambda self, scores, batch: LossOutput(scores["logprobs"], {})),
+        ("score_batch", lambda self, batch: {"entropy": torch.ones(*batch.weights.shape, 3)}),
+    ],
+)
+def test_wrong_shape_is_an_error_with_the_hooks_name(hook, function):
+    algo = subclass(scores=("old_logprobs", "entropy"), **{hook: function})
+    with pytest.raises(UserError, match=f"Mine.{hook}"):
+        gradient(algo, step())
+
+
+@pytest.mark.parametrize(
+    "selection, warns",
+    [([0, 3], True), ([4, 3, 2, 1, 0], True), ([True, True], True), ([1, 0, 1, 1, 0], False)],
+)
+def test_selection_that_is_no_mask_trains_with_a_warning(selection, warns, caplog):
+    prepared(subclass(select=lambda self, rollouts: torch.tensor(selection)), step())
+    assert ("Mine.select returned" in caplog.text) == warns
+
+
+def penalize_in(hook):
+    def penalize(self, rollouts):
+        rollouts.rewards -= 0.01 * rollouts.lengths
+        return getattr(GRPO, hook)(self, rollouts)
+
+    return type(hook, (GRPO,), {hook: penalize})
+
+
+@pytest.mark.parametrize("excludes_one", [False, True])
+@pytest.mark.parametrize(
+    "base",
+    [InPlace, InPlaceShaping, *map(penalize_in, ("stored_responses", "select", "add_scores"))],
+)
+def test_rewards_changed_in_place_are_logged_as_shaped(base, excludes_one):
+    rollouts = step()
+    if excludes_one:
+        rollouts.verdicts[1] = int(Verdict.UNVERIFIABLE)
+    (batch,) = prepared(subclass(base), rollouts)
+    shaped = (torch.tensor(REWARDS) - 0.01 * rollouts.lengths)[~rollouts.excluded]
+    assert rollouts.rewards.tolist() == REWARDS
+    assert rollouts.shaped_rewards[~rollouts.excluded].equal(shaped)
+    assert sorted(batch.rewards[:, 0].tolist()) == sorted(shaped.tolist())
+
+
+def test_only_a_parameter_with_an_unused_gradient_is_named():
+    algo = subclass()
+    for name in ("forgotten", "optimized", "averaged", "stepped"):
+        setattr(algo, name, torch.nn.Parameter(torch.ones(2)))
+    algo.trainer = SimpleNamespace(optimizers=[torch.optim.SGD([algo.optimized])], global_rank=0)
+    watch = UnoptimizedParameters(algo)
+    sum(x.sum() for x in algo.parameters() if x is not algo.averaged).backward()
+    algo.stepped.data -= 0.1
+    watch.check()
+    assert [*logged_mistakes(algo)] == [("parameters", "forgotten")]
