@@ -25,7 +25,7 @@ SECTIONS = {
     " models.logprobs.response_scores models.logprobs.response_hidden"
     " learning.losses.zero_without_advantage learning.losses.token_level"
     " learning.selection.unsolved_groups types.StoredResponse types.Turn types.turn_tokens"
-    " learning.traits.Traits algos.base.needs.Needs",
+    " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm",
     "Algorithms": "loop.supervised.SFT algos.distillation.OPD algos.distillation.OPSD"
     " algos.distillation.SDPO algos.distillation.HDPO",
     "Writing a sampler": "Sampler samplers.base.Observation samplers.round_to_total",

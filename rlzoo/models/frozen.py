@@ -5,7 +5,6 @@ from contextlib import AbstractContextManager, nullcontext
 
 from lightning import Trainer
 from torch import Tensor
-from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
@@ -14,6 +13,7 @@ from rlzoo.models.gather import (
     gather_parameters,
     match_policy_precision,
     overwrite,
+    reshard,
     run_as_forward,
     stored_weights,
 )
@@ -38,9 +38,7 @@ def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBat
 
 def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
     """`stored_weights`, without the gathered copies that FSDP keeps after a forward pass."""
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()
+    reshard(model)
     return stored_weights(model)
 
 

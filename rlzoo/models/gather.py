@@ -49,6 +49,13 @@ def local_shard(tensor: Tensor) -> Tensor:
 # Gathering
 
 
+def reshard(model: nn.Module) -> None:
+    """Drops the gathered copies of the weights that FSDP may keep after a forward pass."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+
+
 def stored_weights(module: nn.Module) -> dict[str, Tensor]:
     """Parameters and persistent buffers, which some families compute with, by name.
 

@@ -520,10 +520,14 @@ class TrainKwargs(TypedDict, total=False):
     user_suffix: Any
     val_every: Any
     val_fraction: Any
+    val_max_response_tokens: Any
     val_path: Any
     val_prompts: Any
     val_responses: Any
     val_split: Any
+    val_temperature: Any
+    val_top_k: Any
+    val_top_p: Any
     validation: Any
     verdict: Any
     version: Any

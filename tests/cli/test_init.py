@@ -32,6 +32,12 @@ def test_the_tests_of_the_created_folder_pass():
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
+def test_the_algorithm_of_the_created_folder_keeps_the_laws():
+    checks.test_algorithm_keeps_the_laws()
+
+
+@pytest.mark.slow
 def test_the_saved_configuration_of_a_run_repeats_it(tmp_path):
     overrides = ["algo=ppo", "sampler=gvm", "~callbacks.export", "logger=csv", "lr=3e-7"]
     first = compose_config([*overrides, f"run_dir={tmp_path / 'first'}", "ckpt_path=auto"], "train")

@@ -26,6 +26,7 @@ LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "run",  # the command line
     "environments",  # tools that the policy calls
     "evaluation",  # benchmarks
+    "testing",  # the check of a user's algorithm
     "cli",  # the other commands
     "api",  # `rlzoo.train`, `rlzoo.load` and `rlzoo ask`
     "__main__",  # all commands under one name

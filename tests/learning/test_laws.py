@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import pkgutil
 
 import pytest
 import torch
@@ -11,12 +12,41 @@ from hypothesis import strategies as st
 from rlzoo.algos import GRPO
 from rlzoo.learning.losses import LossOutput, zero_without_advantage
 from rlzoo.loop.updates import training_groups
+from rlzoo.models.policy import load_policy
+from rlzoo.testing import check_algorithm
 from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
-from tests.helpers.zoo import EVERY, NAMES, build, each_kind, gradient, planned, prepared, train_all
+from tests.helpers.zoo import (
+    EVERY,
+    NAMES,
+    build,
+    each_kind,
+    gradient,
+    options_of,
+    planned,
+    prepared,
+    train_all,
+)
 
 RAGGED = st.lists(st.integers(1, 5), min_size=2, max_size=5).map(tuple)
+
+
+def other_teacher():
+    teacher = load_policy("tiny")
+    teacher.get_output_embeddings().weight.data *= 0.8
+    return teacher
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("grpo", "ppo", "raft", "raft_pp", "reinforce_rej", "iterative_dpo")
+@pytest.mark.parametrize("name", NAMES)
+def test_algorithm_passes_check_algorithm(name):
+    of_data = ("temperature", "max_response_tokens", "pad_token_id")
+    options = {key: value for key, value in options_of(name).items() if key not in of_data}
+    if name == "opd":
+        options["teacher"] = other_teacher
+    assert check_algorithm(pkgutil.resolve_name(options.pop("_target_")), **options) == {}
 
 
 def mixed(sizes: tuple[int, ...] = (3, 1, 4, 2), seed: int = 0) -> Rollouts:
@@ -48,7 +78,7 @@ def assert_same(actual: torch.Tensor, expected: torch.Tensor) -> None:
     assert (actual - expected).norm() / expected.norm() < 1e-5
 
 
-@each_kind
+@pytest.mark.parametrize("name", ["grpo", "iterative_dpo"])  # single responses, and pairs
 @settings(max_examples=4, deadline=None)
 @given(sizes=RAGGED.filter(lambda s: max(s) > 1), parts=st.integers(2, 8), seed=st.integers(0, 9))
 @example(sizes=(1, 2), parts=2, seed=2)
@@ -141,12 +171,11 @@ def test_rollout_of_weight_two_counts_twice(name):
     assert_same(gradient(algo, weighted), gradient(algo, reordered(rollouts, copies)))
 
 
-@each_kind
 @pytest.mark.parametrize("attention", ["packed", "sdpa"])
-def test_update_is_equal_without_passes_for_zero_advantages(name, attention):
+def test_update_is_equal_without_passes_for_zero_advantages(attention):
     policy = functools.partial(make_tiny_model, spread=0.1, attention=attention)
     rollouts = judged(recorded_rollouts((3, 2, 3, 2)), [1.0, 0, 0, 1, 1, 1, 1, 0, 0, 0])
-    algorithms = build(name, policy), train_all(build(name, policy))
+    algorithms = build("grpo", policy), train_all(build("grpo", policy))
     assert_same(*(gradient(algo, rollouts, parts=2) for algo in algorithms))
 
 
@@ -197,26 +226,6 @@ def test_means_include_responses_without_a_pass():
     assert means[0]["loss"] == pytest.approx(means[1]["loss"])
     assert abs(means[1]["loss"]) > 0.01
     assert means[0]["entropy"] == pytest.approx(float(entropy / rollouts.lengths.sum()))
-
-
-@each_kind
-def test_padding_columns_change_nothing(name):
-    algo, rollouts = build(name), mixed()
-    gradients = []
-    for extra in (0, 3):
-        (batch,) = prepared(algo, rollouts)
-        algo.zero_grad()
-        wider = {}
-        for key, tensor in batch.tensors().items():
-            if tensor.dim() == 2 and extra:
-                tensor = torch.cat([tensor, tensor.new_zeros(tensor.shape[0], extra)], dim=1)
-            wider[key] = tensor
-        batch = batch.replaced(**wider)
-        algo.training_step(Update([batch]), 0).backward()
-        gradients.append(
-            torch.cat([p.grad.flatten() for p in algo.parameters() if p.grad is not None])
-        )
-    assert_same(gradients[1], gradients[0])
 
 
 @each_kind

@@ -36,7 +36,7 @@ OPTIONAL = (  # parts that a GRPO run on math questions does not need: loaded by
     *("api", "cli", "environments", "evaluation", "algos.distillation", "loop.supervised"),
     *("data.tasks", "data.vision", "callbacks.curriculum", "engines.servers", "engines.vllm"),
     *("rewards.code", "rewards.classifier", "rewards.judges", "strategies.deepspeed"),
-    *("logs.trackers", "logs.panels", "models.from_gguf"),
+    *("logs.trackers", "logs.panels", "models.from_gguf", "testing"),
 )
 RUN = (  # one rollout step
     *("algo=grpo", "sampler=uniform", "engine=transformers", "logger=csv", "report=false"),

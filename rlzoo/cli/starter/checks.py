@@ -3,7 +3,12 @@
 import torch
 
 from rlzoo.cli.starter.training import MyAlgorithm, short
+from rlzoo.testing import check_algorithm
 from rlzoo.types import Rollouts
+
+
+def test_algorithm_keeps_the_laws() -> None:
+    check_algorithm(MyAlgorithm)
 
 
 def test_advantages_compare_responses_to_the_same_prompt() -> None:
@@ -18,7 +23,7 @@ def test_advantages_compare_responses_to_the_same_prompt() -> None:
         policy_version=0,
         rollout_step=0,
     )
-    advantages = MyAlgorithm.compute_advantages(object(), rollouts)  # type: ignore[arg-type]
+    advantages = MyAlgorithm("tiny").compute_advantages(rollouts)
     assert advantages.tolist() == [0.5, -0.5, 0.0, 0.0]
 
 

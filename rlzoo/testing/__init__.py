@@ -1,0 +1,10 @@
+"""`check_algorithm` tests a subclass of an algorithm against the laws that training relies on.
+
+`check.py` has the order. `runs.py` trains the class, `probes.py` repeats one rollout step with
+other inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the results.
+"""
+
+from rlzoo.testing.check import check_algorithm
+from rlzoo.testing.findings import LAWS, UncheckedWarning
+
+__all__ = ["LAWS", "UncheckedWarning", "check_algorithm"]

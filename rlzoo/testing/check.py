@@ -1,0 +1,162 @@
+"""The order of a check: one run, the probes of its last step, a resume, and two ranks."""
+
+import sys
+import tempfile
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from rlzoo.algos import PolicyAlgorithm
+from rlzoo.errors import UserError
+from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.testing import credit_laws, devices, loss_laws, ranks, run_laws
+from rlzoo.testing.findings import LAWS, Findings, UncheckedWarning, describe_error
+from rlzoo.testing.probes import Probe
+from rlzoo.testing.runs import CheckedLoop, Subject, quiet_process
+from rlzoo.types import Rollouts
+
+RUN_CHECKS: list[tuple[str, Callable[[CheckedLoop], None]]] = [
+    ("finite", run_laws.check_no_skipped_updates),
+    ("gradient", run_laws.check_policy_trains),
+    ("parameters", run_laws.check_parameters_train),
+]
+PROBES: list[tuple[str, Callable[[Probe], None]]] = [
+    ("finite", loss_laws.check_finite_gradients),
+    ("finite", loss_laws.check_empty_microbatch),
+    ("finite", credit_laws.check_single_response),
+    ("microbatches", loss_laws.check_microbatches),
+    ("padding", loss_laws.check_padding),
+    ("weights", loss_laws.check_weights),
+    ("metrics", loss_laws.check_metrics),
+    ("groups", credit_laws.check_group_order),
+    ("declarations", loss_laws.check_skipped_responses),
+    ("declarations", loss_laws.check_uses_advantages),
+    ("declarations", loss_laws.check_token_level),
+    ("direction", credit_laws.check_direction),
+    ("gradient", loss_laws.check_loss_gradients),
+    ("device", devices.check_device),
+]
+
+
+def check_algorithm(
+    cls: type[PolicyAlgorithm],
+    *,
+    skip: Collection[str] = (),
+    strategies: Collection[str] = (),
+    datamodule: Mapping[str, Any] | None = None,
+    **arguments: Any,
+) -> dict[str, str]:
+    """Trains an algorithm for a few tiny steps on a CPU, and tests the laws of docs/extending.md.
+
+    Args:
+        cls: a subclass of `PolicyAlgorithm`.
+        skip: the names of laws that the method breaks on purpose; `rlzoo.testing.LAWS` has all.
+        strategies: also compares two ranks with one process, under each of "ddp", "fsdp",
+            "deepspeed_zero1", "deepspeed_zero2" and "deepspeed_zero3" that it lists.
+        datamodule: arguments of `RolloutDataModule`, for a class that needs certain columns of
+            the `data` or parts of the `reward`.
+        arguments: of the class's constructor. The default of `policy` is "tiny".
+
+    Returns:
+        The laws that cannot be decided for this class, each with the reason. An `UncheckedWarning`
+        lists them too.
+
+    Raises:
+        AssertionError: names each broken law, the likely hook and the usual fix.
+    """
+    __tracebackhide__ = True  # pytest shows the caller's line
+    if not (isinstance(cls, type) and issubclass(cls, PolicyAlgorithm)):
+        raise UserError(
+            f"check_algorithm got {cls!r:.60}, but needs a subclass of PolicyAlgorithm. Pass the"
+            " class and its arguments, as in check_algorithm(GRPO, kl_coef=0.01)."
+        )
+    findings = Findings(known_names("skip", skip, LAWS))
+    strategies = known_names("strategies", strategies, ranks.STRATEGIES)
+    subject = Subject(cls, arguments, datamodule or {})
+    with quiet_process(), tempfile.TemporaryDirectory() as folder:
+        check_laws(subject, strategies, Path(folder), findings)
+    unchecked = findings.describe_unchecked()
+    if findings.broken:
+        lines = [f"{cls.__name__} breaks these laws:", *findings.describe_broken(), *unchecked]
+        lines.append("If the method breaks a law on purpose, pass its name in skip=[...].")
+        raise AssertionError("\n".join(lines)) from findings.first_error
+    if unchecked:
+        lines = [f"Some laws cannot be decided for {cls.__name__}:", *unchecked]
+        warnings.warn("\n".join(lines), UncheckedWarning, stacklevel=2)
+    return findings.unchecked
+
+
+def known_names(argument: str, names: Collection[str], choices: Collection[str]) -> list[str]:
+    listed = [names] if isinstance(names, str) else [*dict.fromkeys(names)]
+    for name in listed:
+        if name not in choices:
+            raise UserError(f"{argument} has {name!r}. Choose from {', '.join(choices)}.")
+    return listed
+
+
+def check_laws(
+    subject: Subject, strategies: Sequence[str], folder: Path, findings: Findings
+) -> None:
+    run = train_and_probe(subject, folder, findings)
+    if run is None:
+        return
+    if "resume" not in findings.skip:
+        with findings.judging("resume"):
+            run_laws.check_resume(run, subject, folder)
+    if strategies and "ranks" not in findings.skip:
+        with findings.judging("ranks"):
+            for strategy, outcome in ranks.train_on_ranks(subject, strategies, folder).items():
+                with findings.judging("ranks"):
+                    ranks.check_ranks(run, subject, folder, strategy, outcome)
+
+
+def train_and_probe(subject: Subject, folder: Path, findings: Findings) -> CheckedLoop | None:
+    """The run that the others are compared with; None if it fails."""
+    algo = subject.build()
+    algo.update_watch.max_skipped = sys.maxsize  # the law `finite` reports them
+    tensors = {name: value for name, value in vars(algo).items() if isinstance(value, Tensor)}
+    checkpoint = None if "resume" in findings.skip else folder / "step.ckpt"
+    run = CheckedLoop(checkpoint, partial(run_probes, findings, tensors))
+    try:
+        run.fit(subject, algo, folder)
+    except Exception as error:  # the class may raise anything
+        findings.first_error = error
+        law, advice = explain_failure(error)
+        findings.broken[law] = [f"{describe_error(error)} {advice} No other law was checked."]
+        return None
+    finally:
+        for mistake, message in logged_mistakes(algo).items():
+            findings.add(mistake.law, message)
+    return run
+
+
+def explain_failure(error: Exception) -> tuple[str, str]:
+    """The law and the advice for an error that has ended the run."""
+    if "does not require grad" in str(error):
+        return "gradient", (
+            "The loss must depend on the argument `logprobs` of `policy_loss`, without detach() or"
+            " item(), also in a microbatch without responses."
+        )
+    return "hooks", (
+        "As in any run, groups may differ in size or have equal rewards, and a microbatch may hold"
+        " a part of a group, or only one row of weight 0."
+    )
+
+
+def run_probes(
+    findings: Findings, tensors: Mapping[str, Tensor], run: CheckedLoop, rollouts: Rollouts
+) -> None:
+    """Judges a run at the start of its last step; `tensors` are those of the constructor."""
+    algo = run.algo
+    constants = [name for name, tensor in tensors.items() if vars(algo).get(name) is tensor]
+    probe = Probe(algo, rollouts, constants, run.set_by_extension)
+    checks = [(law, partial(check, run)) for law, check in RUN_CHECKS]
+    checks += [(law, partial(check, probe)) for law, check in PROBES]
+    for law, check in checks:
+        if law not in findings.skip:
+            with findings.judging(law):
+                check()

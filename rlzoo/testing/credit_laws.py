@@ -1,0 +1,216 @@
+"""The laws about which responses get credit. Each function raises if its law does not hold."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import chain, cycle, islice
+
+import torch
+from torch import Tensor
+
+from rlzoo.rewards.base import Verdict
+from rlzoo.testing.findings import BrokenLaw, Undecided, describe_error
+from rlzoo.testing.probes import Gradient, Probe, Scores, Step, differ, on_policy
+from rlzoo.types import RolloutBatch, Rollouts
+
+EQUAL_SIZE = 8  # the default of `responses_per_prompt`
+FAR = 0.7  # nats; a ratio of 2 or 1/2 is outside of the usual clip ranges
+BY_GROUP_IDS = (
+    "Groups differ in size and order, as with sampler=gvm: find them by rollouts.group_ids, not by"
+    " reshaping, and keep state by the prompt's id."
+)
+
+
+def members_of_groups(rollouts: Rollouts) -> list[list[int]]:
+    ids = rollouts.group_ids
+    return [(ids == group).nonzero()[:, 0].tolist() for group in dict.fromkeys(ids.tolist())]
+
+
+def regrouped(rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Rollouts:
+    """The responses of these groups, as if their prompts had come in this order."""
+    return Rollouts.join([rollouts.at([i for group in groups for i in group])])
+
+
+# --- groups ---------------------------------------------------------------------------------------
+
+
+def check_group_order(probe: Probe) -> None:
+    groups = members_of_groups(probe.rollouts)
+    hook = order_dependent_hook(probe, groups)
+    if hook is None:
+        return
+    require_replaceable_rollouts(probe)
+    equal_groups = [[*islice(cycle(group), EQUAL_SIZE)] for group in groups]
+    if probe.has_generator or order_dependent_hook(probe, equal_groups):
+        later = replace(probe.rollouts, rollout_step=probe.rollouts.rollout_step + 1)
+        if probe.has_generator or differing_hook(probe.step, probe.step_with(later, seed=1)):
+            raise Undecided(f"`{hook}` depends on the order, but may draw random numbers.")
+        if hook == "select":
+            raise Undecided("`select` depends on the order, but may only break ties by it.")
+    raise BrokenLaw(f"`{hook}` has other results for the groups in another order. {BY_GROUP_IDS}")
+
+
+def require_replaceable_rollouts(probe: Probe) -> None:
+    if probe.set_by_extension:
+        names = ", ".join(probe.set_by_extension)
+        raise Undecided(f"`extend_rollouts` sets {names}, which may only fit its own result.")
+
+
+def order_dependent_hook(probe: Probe, groups: list[list[int]]) -> str | None:
+    first = probe.step_with(regrouped(probe.rollouts, groups))
+    shuffled = [*groups[1::2], *groups[0::2][::-1]]
+    return differing_hook(first, probe.step_with(regrouped(probe.rollouts, shuffled)))
+
+
+def differing_hook(first: Step, second: Step) -> str | None:
+    one, other = map(results_by_hook, (first, second))
+    return next((hook for hook in one if differ(one[hook], other[hook], floor=1e-4)), None)
+
+
+def results_by_hook(step: Step) -> dict[str, Gradient]:
+    """The results for each new response, by the id of its prompt and its place in the group."""
+    rollouts = step.rollouts
+    assert rollouts.selected is not None, "set by training_groups"
+    shaped = rollouts.rewards if rollouts.shaped_rewards is None else rollouts.shaped_rewards
+    results: dict[str, Gradient] = {"select": {}, "shape_rewards": {}, "compute_advantages": {}}
+    for group in members_of_groups(rollouts):
+        prompt = rollouts.prompts[int(rollouts.group_ids[group[0]])]
+        for place, i in enumerate(group):
+            if not rollouts.is_stored[i]:
+                results["select"][prompt.id, place] = rollouts.selected[i].float()
+                results["shape_rewards"][prompt.id, place] = shaped[i].float()
+                results["compute_advantages"][prompt.id, place] = step.advantages(i)
+    return results
+
+
+def check_single_response(probe: Probe) -> None:
+    """Unverifiable responses may leave a group with one response, and another with none."""
+    if probe.set_by_extension or not probe.step.has_finite_advantages:
+        return
+    first, _, *others = members_of_groups(probe.rollouts)
+    try:
+        step = probe.step_with(probe.rollouts.at([first[0], *chain(*others)]))
+        if step.has_finite_advantages:
+            return
+        problem = "`compute_advantages` returns values that are not finite."
+    except Exception as error:  # the class may raise anything
+        problem = describe_error(error)
+    message = (
+        f"With one response to a prompt, and none to another: {problem} A sampler or unverifiable"
+        " responses can leave such groups. Give a single response an advantage of 0."
+    )
+    if probe.algo.smallest_group > 1:
+        raise Undecided(f"The class has smallest_group={probe.algo.smallest_group}. {message}")
+    raise BrokenLaw(message)
+
+
+# --- direction ------------------------------------------------------------------------------------
+
+
+def check_direction(probe: Probe) -> None:
+    algo = probe.algo
+    if algo.uses_advantages:
+        check_follows_advantages(probe.step)
+        check_clipped_side(probe.step)
+    if algo.traits.uses_rewards or algo.traits.responses_per_unit > 1:
+        check_follows_rewards(probe)
+
+
+def without_advantages(batch: RolloutBatch) -> RolloutBatch:
+    return batch.replaced(advantages=0 * batch.advantages)
+
+
+def push_of_advantages(step: Step, moved: float) -> list[Tensor]:
+    """For each response that trains, [L] how strongly the advantages push the log-prob of each
+    token their way. The other terms of the loss cancel.
+
+    Args:
+        moved: nats by which the policy has already moved each token that way. The result is 0 for
+            tokens whose probability has no room for that.
+    """
+    signs = step.batch(step.rows).advantages.sign()
+
+    def shift(scores: Scores, batch: RolloutBatch) -> Scores:
+        logprobs = scores["logprobs"]
+        return scores | {"logprobs": logprobs + moved * signs * (logprobs < -abs(moved))}
+
+    full = step.losses(shift=shift)
+    rest = step.losses(edits=[without_advantages], shift=shift)
+    return [
+        (full.push(i) - rest.push(i))
+        * step.advantages(i).sign()
+        * (full.scores["logprobs", i] < -abs(moved))
+        for i in step.rows
+    ]
+
+
+def check_follows_advantages(step: Step) -> None:
+    pushes = push_of_advantages(step, moved=0.0)
+    tokens = torch.cat(pushes)
+    noticeable = 0.05 * tokens.abs().max()
+    if tokens.min() < -noticeable and tokens.max() < noticeable:
+        raise BrokenLaw(
+            "The loss makes tokens with a positive advantage less likely. `policy_loss` is"
+            " minimized: negate a paper's objective, and divide new by old probabilities."
+        )
+    uniform = [x for i, x in zip(step.rows, pushes, strict=True) if has_one_sign(step, i)]
+    num_torn = sum(bool(x.min() < -0.1 * x.max() < 0) for x in uniform)
+    if tokens.min() < -noticeable and num_torn > sum(bool(x.any()) for x in uniform) / 2:
+        raise BrokenLaw(
+            "In most responses, the loss moves some tokens against their advantage. In"
+            " `policy_loss`, detach() a ratio or another weight that multiplies the log-probs."
+        )
+
+
+def has_one_sign(step: Step, response: int) -> bool:
+    advantages = step.advantages(response)
+    return bool(advantages.min() * advantages.max() >= 0)
+
+
+def check_clipped_side(step: Step) -> None:
+    if torch.cat(push_of_advantages(step, -FAR)).any():
+        return
+    if torch.cat(push_of_advantages(step, FAR)).gt(0).any():
+        raise BrokenLaw(
+            "The loss clips the tokens that have moved against their advantage, and not those that"
+            " have moved with it. In `policy_loss`, take the minimum of the two objectives, which"
+            " is the maximum of the two losses."
+        )
+
+
+def check_follows_rewards(probe: Probe) -> None:
+    """Calls every other response of a group correct, and then the others. What does not depend on
+    the rewards, such as a critic's values or a teacher, cancels."""
+    groups = [group for group in members_of_groups(probe.rollouts) if len(group) > 1]
+    is_even = torch.zeros(len(probe.rollouts), dtype=torch.bool)
+    is_even[[i for group in groups for i in group[0::2]]] = True
+    steps = [probe.step_with(graded(probe.rollouts, correct)) for correct in (is_even, ~is_even)]
+    first, second = (total_pushes(step, len(is_even)) for step in steps)
+    gain = first - second  # [N] from calling the even ones correct
+    contrasts = torch.stack([gain[x[0::2]].mean() - gain[x[1::2]].mean() for x in groups])
+    noticeable = 1e-3 * first.abs().max()
+    if contrasts.sum() > noticeable:
+        return
+    is_reversed = contrasts.min() < -noticeable and contrasts.max() <= noticeable
+    is_plain = all(has_one_sign(step, i) for step in steps for i in step.rows)
+    if is_reversed and is_plain:
+        raise BrokenLaw(
+            "The update favours the wrong responses of each group over the correct ones. Check the"
+            " signs in `shape_rewards`, `compute_advantages` and `policy_loss`, and the choice and"
+            " order in `select`."
+        )
+    raise Undecided(
+        "The update does not follow the rewards of the check. A method without rewards declares"
+        " `traits = Traits(uses_rewards=False)`."
+    )
+
+
+def graded(rollouts: Rollouts, correct: Tensor) -> Rollouts:
+    verdicts = torch.where(correct, int(Verdict.RIGHT), int(Verdict.WRONG)).to(rollouts.verdicts)
+    parts = {name: correct.float() for name in rollouts.parts}
+    return replace(rollouts, rewards=correct.float(), verdicts=verdicts, parts=parts)
+
+
+def total_pushes(step: Step, count: int) -> Tensor:
+    """[count] how strongly the first update raises the log-prob of each response."""
+    losses = step.losses(shift=on_policy)
+    return torch.stack([losses.push(i).sum() for i in range(count)])

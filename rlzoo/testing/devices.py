@@ -1,0 +1,110 @@
+"""Finds, on a CPU, the operations of a loss that would mix devices on a GPU."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from rlzoo.loop.hook_checks import overrides
+from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS
+from rlzoo.testing.probes import Probe
+
+Place = Literal["host", "gpu"]
+HOST = torch.device("cpu", 0)  # the `device` of a tensor that would be in host memory
+FACTORIES = {
+    *("arange", "as_tensor", "empty", "eye", "full", "linspace", "logspace", "ones", "rand"),
+    *("randint", "randn", "randperm", "tensor", "zeros"),
+}
+# These accept other tensors from any device, and their result is where the first one is.
+TOLERANT = {"__setitem__", "copy_", "expand_as", "reshape_as", "view_as", "index_put", "index_put_"}
+ADVICE = (
+    "Pass device=logprobs.device to a new tensor, keep a constant with self.register_buffer, and"
+    " call cpu() before numpy()."
+)
+
+
+class MixedDevices(RuntimeError):
+    """An operation would fail on a GPU."""
+
+
+class ImaginedGPU(TorchFunctionMode):
+    """Follows where each tensor would be if the models were on a GPU. A tensor of unknown origin
+    fits both places. The device `meta` cannot do this job, since a loss may read values."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.places: dict[int, tuple[Place, Tensor]] = {}  # the reference keeps each id unique
+
+    def put(self, tensors: Iterable[Tensor], place: Place) -> None:
+        self.places |= {id(tensor): (place, tensor) for tensor in tensors}
+
+    def place_of(self, value: object) -> Place | None:
+        """Of a tensor, or of a device argument."""
+        if isinstance(value, str | torch.device):
+            return "host" if value in ("cpu", HOST) else "gpu"
+        return self.places[id(value)][0] if id(value) in self.places else None
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func == Tensor.device.__get__ and self.place_of(args[0]) == "host":  # type: ignore[attr-defined]
+            return HOST
+        place = self.place_of_result(getattr(func, "__name__", ""), args, kwargs)
+        result = func(*args, **kwargs)
+        if place is None:
+            return result
+        if args and result is args[0] and self.place_of(result) != place:
+            result = result.view_as(result)  # a move makes a new tensor
+        self.put(tensors_in(result), place)
+        return result
+
+    def place_of_result(self, name: str, args: Any, kwargs: dict[str, Any]) -> Place | None:
+        inputs = [*tensors_in([*args, *kwargs.values()])]
+        targets = [kwargs.get("device"), *(args[1:] if name in ("to", "type_as") else ())]
+        for target in targets:
+            if isinstance(target, str | torch.device | Tensor):
+                return self.place_of(target) or "gpu"
+        is_converted = bool(args) and isinstance(args[0], Tensor) and name.endswith("tensor")
+        if name == "cpu" or (name in FACTORIES and not is_converted):
+            return "host"
+        first = self.place_of(inputs[0]) if inputs else None
+        if name in ("numpy", "__array__") and first == "gpu":
+            raise MixedDevices("NumPy cannot read a tensor on a GPU")
+        if name in TOLERANT or (name == "__getitem__" and first != "host"):
+            return first
+        places = {self.place_of(x) for x in inputs}
+        if "gpu" not in places:
+            return "host" if places == {"host"} else None
+        if any(x.ndim and self.place_of(x) == "host" for x in inputs):
+            raise MixedDevices(f"on a GPU, {name.strip('_')} would also get a tensor on the CPU")
+        return "gpu"
+
+
+def tensors_in(value: object) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from tensors_in(item)
+
+
+def check_device(probe: Probe) -> None:
+    algo = probe.algo
+    step = probe.step
+    step.snapshot.restore()
+    batch = step.batch(step.rows)
+    gpu = ImaginedGPU()
+    gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
+    may_move_constants = any(overrides(algo, x) for x in HOOKS if x not in MICROBATCH_HOOKS)
+    if not may_move_constants:
+        gpu.put((getattr(algo, name) for name in probe.constants), "host")
+    try:
+        with gpu:
+            with torch.no_grad():
+                algo.score_batch(batch)
+            scores = algo.policy_scores(batch)
+            algo.total_loss(scores, step.with_old_logprobs(batch, scores))
+    except MixedDevices as error:
+        error.add_note(ADVICE)
+        raise

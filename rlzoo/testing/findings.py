@@ -1,0 +1,81 @@
+"""The laws of an algorithm, and what a check has found about each."""
+
+import traceback
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+from rlzoo.errors import describe_raised
+from rlzoo.loop.mistakes.hook_names import HOOKS
+
+LAWS = {
+    "hooks": "rlzoo calls the hooks, and they return what it expects",
+    "finite": "gradients are finite, also with equal rewards or without responses",
+    "microbatches": "the update does not depend on the microbatches",
+    "padding": "the update does not depend on padding",
+    "weights": "the loss is weighted by batch.weights",
+    "metrics": "the metrics of the loss do not depend on the microbatches",
+    "groups": "advantages do not depend on the order of the groups",
+    "declarations": "what the class declares is true",
+    "direction": "the update favours the better response",
+    "gradient": "each part of the loss has a gradient",
+    "parameters": "the class's own parameters train",
+    "device": "the loss makes no tensor on another device",
+    "resume": "a resumed run equals an uninterrupted one",
+    "ranks": "two ranks equal one process",
+}
+
+
+class UncheckedWarning(UserWarning):
+    """`check_algorithm` could not decide a law for a class."""
+
+
+class BrokenLaw(Exception):
+    """Its message has the observation, the likely hook and the usual fix."""
+
+
+class Undecided(Exception):
+    """Its message says why a law cannot be decided for the class."""
+
+
+class Findings:
+    """The messages of broken and of unchecked laws, by their names."""
+
+    def __init__(self, skip: Collection[str]) -> None:
+        self.skip = skip
+        self.broken: dict[str, list[str]] = {}
+        self.unchecked: dict[str, str] = {}
+        self.first_error: Exception | None = None  # that the class has raised
+
+    def add(self, law: str, message: str) -> None:
+        if law not in self.skip:
+            self.broken.setdefault(law, []).append(message)
+
+    @contextmanager
+    def judging(self, law: str) -> Iterator[None]:
+        """Records what the check of a law raises."""
+        try:
+            yield
+        except Undecided as reason:
+            self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
+        except BrokenLaw as message:
+            self.add(law, str(message))
+        except Exception as error:  # the class may raise anything
+            self.first_error = self.first_error or error
+            self.add(law, describe_error(error))
+
+    def describe_broken(self) -> list[str]:
+        return [
+            f"- {law} ({rule}): {message}"
+            for law, rule in LAWS.items()
+            for message in self.broken.get(law, ())
+        ]
+
+    def describe_unchecked(self) -> list[str]:
+        return [f"- unchecked: {law}. {reason}" for law, reason in self.unchecked.items()]
+
+
+def describe_error(error: Exception) -> str:
+    """An error with its notes, and with the innermost hook that it has left."""
+    names = [frame.name for frame in traceback.extract_tb(error.__traceback__)]
+    hook = next((f"`{name}`" for name in reversed(names) if name in HOOKS), "The run")
+    return " ".join([f"{hook} raised {describe_raised(error)}.", *getattr(error, "__notes__", ())])

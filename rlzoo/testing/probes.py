@@ -1,0 +1,339 @@
+"""Repeats the hooks of one rollout step with other inputs, each time from the same state.
+
+Rounding must not decide a law, although a loss may have thresholds. So a response has exactly the
+same scores in every microbatch, and the laws compare the gradients with respect to these scores.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from copy import deepcopy
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from rlzoo.algos import PolicyAlgorithm
+from rlzoo.learning.losses import LossOutput, as_loss_output
+from rlzoo.learning.microbatching import Assignment, microbatch, token_weights
+from rlzoo.loop import updates
+from rlzoo.loop.extension import seeded_random
+from rlzoo.loop.hook_checks import overrides
+from rlzoo.samplers import Sampler
+from rlzoo.testing.findings import Undecided
+from rlzoo.testing.state import GENERATORS, Snapshot, attributes, random_state
+from rlzoo.types import RolloutBatch, Rollouts
+
+LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")  # the inner ones first
+TOLERANCE = 1e-3  # of the gradient of a response
+FLOOR = 2e-6  # of the largest such gradient
+DRIFT = 0.3  # nats by which log-probs leave those of the old policy, so that ratios and clips act
+
+Scores = dict[str, Tensor]
+Edit = Callable[[RolloutBatch], RolloutBatch]
+Shift = Callable[[Scores, RolloutBatch], Scores]
+# By the name of a score and a response, [L]; or by the name of a module and None, [parameters]
+Gradient = dict[tuple[str, int | None], Tensor]
+
+
+def unchanged(batch: RolloutBatch) -> RolloutBatch:
+    return batch
+
+
+def on_policy(scores: Scores, batch: RolloutBatch) -> Scores:
+    return scores
+
+
+def off_policy(scores: Scores, batch: RolloutBatch) -> Scores:
+    """Moves each log-prob by an amount that only depends on its token."""
+    logprobs = scores["logprobs"]
+    drift = DRIFT * batch.response_ids.double().sin().float() * batch.response_mask
+    return scores | {"logprobs": (logprobs + drift).minimum(logprobs / 2)}
+
+
+@dataclass
+class Losses:
+    """The results of the loss hooks by their names, summed over microbatches."""
+
+    values: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    gradients: dict[str, Gradient] = field(default_factory=lambda: defaultdict(dict))
+    metrics: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+    scores: Gradient = field(default_factory=dict)  # as `policy_scores` has computed them
+    is_random: bool = False
+
+    def add_gradient(self, hook: str, key: tuple[str, int | None], values: Tensor) -> None:
+        self.gradients[hook][key] = self.gradients[hook].get(key, 0) + values
+
+    def differing_hook(self, other: "Losses", has_same_shapes: bool = False) -> str | None:
+        """The hook that makes the gradients differ, if they do. Microbatches of the same shapes
+        get the same random numbers."""
+        hooks = (x for x in LOSS_HOOKS if differ(self.gradients[x], other.gradients[x]))
+        hook = next(hooks, None)
+        if hook and not has_same_shapes and (self.is_random or other.is_random):
+            raise Undecided("The loss draws random numbers.")
+        return hook
+
+    def push(self, response: int) -> Tensor:
+        """[L] how strongly the update raises the log-prob of each token."""
+        return -self.gradients["total_loss"].get(("logprobs", response), torch.zeros(1))
+
+
+def differ(first: Gradient, second: Gradient, floor: float = FLOOR) -> bool:
+    """Whether any entry differs by more than rounding; a missing one is 0."""
+    largest = max((float(x.norm()) for x in (*first.values(), *second.values())), default=0.0)
+    for key in first.keys() | second.keys():
+        one, other = (x.get(key, torch.zeros(())) for x in (first, second))
+        if (one - other).norm() > TOLERANCE * one.norm() + floor * largest:
+            return True
+    return False
+
+
+class GeneratorUse(TorchFunctionMode):
+    """Notices random numbers from a `torch.Generator`."""
+
+    is_used = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        self.is_used |= kwargs.get("generator") is not None
+        return func(*args, **kwargs)
+
+
+class Step:
+    """The selection, scores and advantages of some responses, for one update on all of them.
+
+    Attributes:
+        rollouts: the responses, with any stored ones after them.
+        units: those that train, in lists that stay in one microbatch.
+        with_pass: those of them that a run would not skip.
+    """
+
+    def __init__(self, algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
+        self.algo = algo
+        passes = algo.logprob_passes
+        self.rollouts, *_ = updates.collect_responses(deepcopy(rollouts), algo, Sampler(), None)
+        updates.begin_step(algo, self.rollouts)
+        self.units = [[*map(int, unit)] for unit in updates.training_groups(algo, self.rollouts)]
+        with (
+            mock.patch.object(passes, "groups_to_score", return_value=self.units),
+            mock.patch.object(algo, "tokens_per_microbatch", 1),  # rounds equally in any order
+        ):
+            self.credit = updates.scores_and_advantages(algo, self.rollouts, self.units)
+        self.with_pass = passes.with_gradient(self.units, self.credit)
+        self.rows = [i for unit in self.units for i in unit]
+        self.snapshot = Snapshot(algo)
+        self._pinned: dict[tuple[str, int], Tensor] = {}  # [L] by score and response
+
+    def advantages(self, response: int) -> Tensor:
+        """[L], 0 on tokens that the policy has not generated."""
+        return (self.credit.advantages[response] * self.rollouts.masks[response]).float().flatten()
+
+    @property
+    def has_finite_advantages(self) -> bool:
+        return all(self.advantages(i).isfinite().all() for i in self.rows)
+
+    def batch(self, rows: Sequence[int]) -> RolloutBatch:
+        algo = self.algo
+        lengths = self.rollouts.lengths[self.rows]
+        ones = torch.ones(len(lengths))
+        weights = token_weights(lengths, ones, algo.aggregation, algo.max_response_tokens)
+        per_token = weights.per_token[[self.rows.index(i) for i in rows]]
+        scored = algo.logprob_passes.with_update_scores(self.rollouts, 0)
+        assignment = Assignment([*rows], per_token, weights.divisor)
+        return microbatch(scored, assignment, self.credit, algo.pad_token_id)
+
+    def with_old_logprobs(self, batch: RolloutBatch, scores: Scores) -> RolloutBatch:
+        """As in the first update of a rollout step, they are those of the training pass."""
+        if "old_logprobs" not in self.algo.logprob_passes.read_scores:
+            return batch
+        return batch.replaced(old_logprobs=scores["logprobs"].detach().clone())
+
+    @cached_property
+    def whole(self) -> Losses:
+        """The losses of one microbatch with all responses."""
+        return self.losses()
+
+    @cached_property
+    def split(self) -> Losses:
+        """The losses of the smallest microbatches."""
+        return self.losses(self.units)
+
+    def losses(
+        self,
+        microbatches: Sequence[Sequence[int]] | None = None,
+        edits: Sequence[Edit] = (unchanged,),
+        shift: Shift = off_policy,
+    ) -> Losses:
+        """Runs `policy_scores` and the loss.
+
+        Args:
+            microbatches: the responses of each; None is one with all.
+            edits: each makes a version of each microbatch.
+            shift: changes the results of `policy_scores`.
+        """
+        if not self.rows:
+            raise Undecided("`select` chooses no response of the check.")
+        self.snapshot.restore()
+        losses = Losses()
+        with seeded_random(0):
+            before = random_state(self.algo)
+            for rows in microbatches or [self.rows]:
+                for edit in edits:
+                    self._add_microbatch(losses, rows, edit(self.batch(rows)), shift)
+            losses.is_random |= random_state(self.algo) != before
+        return losses
+
+    def _add_microbatch(
+        self, losses: Losses, rows: Sequence[int], batch: RolloutBatch, shift: Shift
+    ) -> None:
+        algo = self.algo
+        computed = algo.policy_scores(batch)
+        pinned = self._pin(computed, rows, batch, losses)
+        batch = self.with_old_logprobs(batch, pinned)
+        leaves = {
+            name: values.requires_grad_(computed[name].requires_grad)
+            for name, values in shift(pinned, batch).items()
+        }
+        scores = computed | {name: leaf.clone() for name, leaf in leaves.items()}
+        with recording_losses(algo) as outputs, GeneratorUse() as generators:
+            algo.total_loss(scores, batch)
+        losses.is_random |= generators.is_used
+        for name, value in outputs["total_loss"].metrics.items():
+            losses.metrics[name] += float(value)
+        for hook, (loss_sum, _) in outputs.items():
+            loss = torch.as_tensor(loss_sum / batch.divisor)
+            losses.values[hook] += float(loss)
+            of_scores, of_modules = differentiate(loss, leaves, algo)
+            for name, gradient in of_scores.items():
+                for i, values in self._by_response(gradient, rows, batch):
+                    losses.add_gradient(hook, (name, i), values)
+            for name, gradient in of_modules.items():
+                losses.add_gradient(hook, (name, None), gradient)
+
+    def _pin(
+        self, scores: Scores, rows: Sequence[int], batch: RolloutBatch, losses: Losses
+    ) -> Scores:
+        """The scores that are [B, T], with the values that each response had in its first pass."""
+        pinned = {}
+        for name, values in token_scores(scores, batch).items():
+            pinned[name] = values.detach().clone()
+            for row, (i, own) in enumerate(self._by_response(values.detach(), rows, batch)):
+                losses.scores[name, i] = own
+                first = self._pinned.setdefault((name, i), own)
+                pinned[name][row, batch.response_mask[row]] = first[self._positions(i, row, batch)]
+        return pinned
+
+    def _positions(self, response: int, row: int, batch: RolloutBatch) -> Tensor:
+        """Where the tokens of a row are in its response, whose start may have joined the prompt."""
+        start = batch.prompt_lengths[row] - len(self.rollouts.prompt_ids(response))
+        return start + batch.response_mask[row].nonzero()[:, 0]
+
+    def _by_response(
+        self, values: Tensor, rows: Sequence[int], batch: RolloutBatch
+    ) -> Iterator[tuple[int, Tensor]]:
+        """Each response with its [L] of the [B, T] values; 0 off `batch.response_mask`."""
+        for row, i in enumerate(rows):
+            own = values.new_zeros(len(self.rollouts.responses[i]))
+            own[self._positions(i, row, batch)] = values[row, batch.response_mask[row]]
+            yield i, own
+
+    def custom_scores(self, microbatches: Sequence[Sequence[int]]) -> Gradient:
+        """The results of `score_batch`."""
+        self.snapshot.restore()
+        scores: Gradient = {}
+        with torch.no_grad(), seeded_random(0), GeneratorUse() as generators:
+            before = random_state(self.algo)
+            for rows in microbatches:
+                batch = self.batch(rows)
+                for name, values in token_scores(self.algo.score_batch(batch), batch).items():
+                    scores |= {(name, i): x for i, x in self._by_response(values, rows, batch)}
+            if generators.is_used or random_state(self.algo) != before:
+                raise Undecided("`score_batch` draws random numbers.")
+        return scores
+
+
+def token_scores(scores: Scores, batch: RolloutBatch) -> Scores:
+    """The scores that are [B, T] floats."""
+    return {
+        name: values
+        for name, values in scores.items()
+        if isinstance(values, Tensor) and values.is_floating_point()
+        if values.shape == batch.response_mask.shape
+    }
+
+
+def differentiate(loss: Tensor, leaves: Scores, algo: PolicyAlgorithm) -> tuple[Scores, Scores]:
+    """The gradients of the scores, and those of the modules that the loss reaches in other ways."""
+    if not loss.requires_grad:
+        return {}, {}
+    algo.zero_grad()
+    for leaf in leaves.values():
+        leaf.grad = None
+    torch.autograd.backward(loss, retain_graph=True)
+    parts = defaultdict(list)
+    for name, parameter in algo.named_parameters():
+        parts[name.partition(".")[0]].append(parameter)
+    of_modules = {
+        name: torch.cat([(0 * x.data if x.grad is None else x.grad).flatten() for x in parameters])
+        for name, parameters in parts.items()
+        if any(x.grad is not None for x in parameters)
+    }
+    return {name: x.grad for name, x in leaves.items() if x.grad is not None}, of_modules
+
+
+@contextmanager
+def recording_losses(algo: PolicyAlgorithm) -> Iterator[dict[str, LossOutput]]:
+    """Collects what the loss hooks return. The parts count only if rlzoo adds them up, since a
+    class's own `total_loss` may do anything with them."""
+    outputs: dict[str, LossOutput] = {}
+
+    def recorded(name: str, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = hook(*args, **kwargs)
+        if result is not None:
+            outputs[name] = as_loss_output(result, algo, name)
+        return result
+
+    with ExitStack() as patches:
+        for name in ["total_loss"] if overrides(algo, "total_loss") else LOSS_HOOKS:
+            wrapper = partial(recorded, name, getattr(algo, name))
+            patches.enter_context(mock.patch.object(algo, name, wrapper))
+        yield outputs
+
+
+class Probe:
+    """An algorithm at the start of a rollout step, with the responses of that step.
+
+    Args:
+        constants: the algorithm's attributes that are still the tensors of its constructor.
+        set_by_extension: those that `extend_rollouts` has changed for these responses.
+    """
+
+    def __init__(
+        self,
+        algo: PolicyAlgorithm,
+        rollouts: Rollouts,
+        constants: Sequence[str],
+        set_by_extension: Sequence[str],
+    ) -> None:
+        self.algo = algo
+        rollouts.drop_truncated |= algo.overlong_filter
+        self.rollouts = rollouts.included()
+        self.constants = constants
+        self.set_by_extension = set_by_extension
+        self.has_generator = any(isinstance(x, GENERATORS) for x in attributes(algo).values())
+        self.snapshot = Snapshot(algo)
+
+    @cached_property
+    def step(self) -> Step:
+        return self.step_with(self.rollouts)
+
+    def step_with(self, rollouts: Rollouts, seed: int = 0) -> Step:
+        """The step as it would be with other responses, or with other random numbers."""
+        self.snapshot.restore()
+        self.algo.seed += seed
+        with seeded_random(seed):
+            return Step(self.algo, rollouts)

@@ -1,0 +1,143 @@
+"""Trains the class on two ranks of this machine, and compares the result with one process."""
+
+import multiprocessing
+import os
+import pickle
+from collections.abc import Callable, Sequence
+from functools import partial
+from multiprocessing.connection import wait
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from lightning.fabric.plugins.environments.lightning import find_free_network_port
+
+from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.strategies import FSDP, ddp
+from rlzoo.strategies.deepspeed import DeepSpeed
+from rlzoo.testing.findings import BrokenLaw, Undecided, describe_error
+from rlzoo.testing.run_laws import weight_difference
+from rlzoo.testing.runs import CheckedLoop, Subject, quiet_process
+from rlzoo.testing.state import Weights
+
+STRATEGIES: dict[str, Callable[..., Any]] = {
+    "ddp": ddp,
+    "fsdp": FSDP,
+    "deepspeed_zero1": partial(DeepSpeed, stage=1),
+    "deepspeed_zero2": partial(DeepSpeed, stage=2),
+    # With the default threshold, it would shard no weight of the tiny policy.
+    "deepspeed_zero3": partial(DeepSpeed, stage=3, persistence_threshold=0),
+}
+TIMEOUT = 180.0  # seconds that a rank waits for the other
+TOLERANCE = 2e-3  # of the change of the weights
+NOT_IMPORTABLE = "Other processes cannot import the class or an argument. Define it in a module."
+
+
+class Outcome(NamedTuple):
+    """What two ranks have made of a strategy."""
+
+    weights: Weights
+    problems: list[str]  # errors and warnings
+
+
+def check_ranks(
+    run: CheckedLoop, subject: Subject, folder: Path, strategy: str, outcome: Outcome
+) -> None:
+    if outcome.problems:
+        raise BrokenLaw(f"With {strategy}: {' '.join(outcome.problems)}")
+    difference = weight_difference(run, outcome.weights, TOLERANCE)
+    if difference is None:
+        return
+    control = CheckedLoop(tokens_per_microbatch=1)
+    control.fit(subject, subject.build(), folder)
+    if weight_difference(run, control.final_weights, TOLERANCE):
+        raise Undecided(f"With {strategy}, {difference}, but other microbatches change it too.")
+    raise BrokenLaw(
+        f"With {strategy}, {difference}. A loss sees only the responses of its rank, so collect"
+        " statistics in `compute_advantages`. ZeRO and FSDP shard weights: average them with"
+        " self.reset_reference(rate=...), and do not edit them under ZeRO."
+    )
+
+
+def train_on_ranks(subject: Subject, strategies: Sequence[str], folder: Path) -> dict[str, Outcome]:
+    """One pair of processes tries all strategies, since its start takes longer than a run. A new
+    pair goes on after a failure."""
+    try:
+        pickled = pickle.dumps(subject)
+    except (pickle.PicklingError, AttributeError, TypeError) as error:
+        raise Undecided(NOT_IMPORTABLE) from error
+    outcomes: dict[str, Outcome] = {}
+    while remaining := [name for name in strategies if name not in outcomes]:
+        run_pair(pickled, remaining, folder)
+        if not (folder / "imported").exists():
+            raise Undecided(f'{NOT_IMPORTABLE} A script needs `if __name__ == "__main__":`.')
+        for name in remaining:
+            outcomes[name] = read_outcome(folder, name)
+            if not outcomes[name].weights:
+                break
+    return outcomes
+
+
+def read_outcome(folder: Path, strategy: str) -> Outcome:
+    files = sorted(folder.glob(f"{strategy}.rank?"))
+    by_rank: list[Outcome] = [pickle.loads(file.read_bytes()) for file in files]
+    problems = [*dict.fromkeys(problem for x in by_rank for problem in x.problems)]
+    if len(by_rank) == 2 and all(x.weights for x in by_rank):
+        return Outcome(by_rank[0].weights, problems)
+    advice = "All ranks must have the same results of `select` and `compute_advantages`."
+    return Outcome({}, problems or [f"A rank has died. {advice}"])
+
+
+def run_pair(pickled: bytes, strategies: Sequence[str], folder: Path) -> None:
+    """Returns when both ranks have ended, or one has failed."""
+    context = multiprocessing.get_context("spawn")
+    arguments = (find_free_network_port(), pickled, strategies, folder)
+    ranks = [context.Process(target=run_rank, args=(rank, *arguments)) for rank in range(2)]
+    try:
+        for process in ranks:
+            process.start()
+        running = ranks
+        while running and not any(process.exitcode for process in ranks):
+            wait([process.sentinel for process in running])
+            running = [process for process in ranks if process.is_alive()]
+    finally:
+        for process in ranks:
+            if process.is_alive():
+                process.kill()
+                process.join()
+
+
+def run_rank(rank: int, port: int, pickled: bytes, strategies: Sequence[str], folder: Path) -> None:
+    os.environ.update(
+        MASTER_ADDR="127.0.0.1",
+        MASTER_PORT=str(port),
+        NODE_RANK="0",
+        LOCAL_RANK=str(rank),
+        WORLD_SIZE="2",
+        DS_ACCELERATOR="cpu",
+        CUDA_VISIBLE_DEVICES="",
+    )
+    subject: Subject = pickle.loads(pickled)
+    (folder / "imported").touch()
+    with quiet_process():
+        for name in strategies:
+            outcome = train_rank(subject, name, folder)
+            unfinished = folder / f"rank{rank}"  # the process may be killed while it writes
+            unfinished.write_bytes(pickle.dumps(outcome))
+            unfinished.rename(folder / f"{name}.rank{rank}")
+            if not outcome.weights:
+                os._exit(1)  # a regular exit would wait for the other rank
+            torch.distributed.barrier()
+        torch.distributed.destroy_process_group()
+
+
+def train_rank(subject: Subject, strategy: str, folder: Path) -> Outcome:
+    algo = subject.build()
+    loop = CheckedLoop()
+    try:
+        loop.fit(subject, algo, folder, devices=2, strategy=STRATEGIES[strategy](timeout=TIMEOUT))
+        outcome = Outcome(loop.final_weights, [])
+    except Exception as error:  # the class may raise anything
+        outcome = Outcome({}, [describe_error(error)])
+    warnings = [text for mistake, text in logged_mistakes(algo).items() if mistake.law == "ranks"]
+    return outcome._replace(problems=[*warnings, *outcome.problems])

@@ -1,0 +1,97 @@
+"""The laws about whole runs in one process. Each function raises if its law does not hold."""
+
+from pathlib import Path
+
+from rlzoo.loop.mistakes.parameters import optimized_parameters, own_parameters
+from rlzoo.models.lora.adapters import lora_of
+from rlzoo.testing.findings import BrokenLaw, Undecided
+from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject
+from rlzoo.testing.state import Weights, differing_attributes, distance
+
+RESUME_TOLERANCE = 1e-5  # of the change of the weights
+
+
+def weight_difference(run: CheckedLoop, weights: Weights, tolerance: float) -> str | None:
+    """Describes the models whose weights are not those at the end of a run, if there are any."""
+    differences = []
+    for name, expected in run.final_weights.items():
+        if name not in weights:
+            differences.append(f"{name} is missing")
+            continue
+        error = distance(expected, weights[name])
+        change = change_of(run, name) or change_of(run, "self.policy")
+        if not error <= tolerance * change:
+            differences.append(f"{name} is off by {error / max(change, error):.2g} of its change")
+    return ", ".join(differences) or None
+
+
+def change_of(run: CheckedLoop, name: str) -> float:
+    final = run.final_weights[name]
+    return distance(final, run.initial_weights.get(name, final))
+
+
+def check_resume(run: CheckedLoop, subject: Subject, folder: Path) -> None:
+    resumed = CheckedLoop()
+    resumed.fit(subject, subject.build(), folder, ckpt_path=run.save_to)
+    difference = weight_difference(run, resumed.final_weights, RESUME_TOLERANCE)
+    names = differing_attributes(run.final_attributes, resumed.final_attributes)
+    unsaved = ", ".join(name for name in names if name != "self.divisor")
+    if difference and run.has_random_steps:
+        raise BrokenLaw(
+            f"After a resume, {difference}. `select`, `compute_advantages` or another hook of the"
+            " step uses a global random generator, which no checkpoint holds, and which may differ"
+            " between ranks. Use torch.Generator().manual_seed(rollouts.rollout_step)."
+        )
+    if difference:
+        raise BrokenLaw(
+            f"After a resume, {difference}. Save {unsaved or 'all state'} in `on_save_checkpoint`,"
+            " and restore it in `on_load_checkpoint`, which comes before `on_fit_start`. Do not"
+            " change state in `on_train_batch_end`, which comes after the step's checkpoint."
+        )
+    if unsaved:
+        raise Undecided(
+            f"A resume does not restore {unsaved}. That changes no weight in {NUM_STEPS} steps,"
+            " but may do so later."
+        )
+    if run.has_random_updates and not lora_of(run.algo.policy):  # rlzoo seeds LoRA's dropout
+        raise Undecided(
+            "The loss uses a global random generator, which no checkpoint holds. Apart from its"
+            " numbers, the runs are equal."
+        )
+
+
+def check_no_skipped_updates(run: CheckedLoop) -> None:
+    if count := run.algo.ledger.counts["skipped/non_finite"]:
+        raise BrokenLaw(
+            f"The run skipped {count} updates whose gradient was not finite. Look for a division"
+            " by 0, or a root or logarithm of 0, in `compute_advantages` and in the loss."
+        )
+
+
+def check_policy_trains(run: CheckedLoop) -> None:
+    if change_of(run, "self.policy") > 0:
+        return
+    if not run.has_advantages or run.algo.frozen_groups:
+        raise Undecided(
+            "The policy did not train: it was frozen, or no response had an advantage. So the other"
+            " laws say little. Pass arguments with which the method acts from the first step."
+        )
+    raise BrokenLaw(
+        "Responses had advantages, but the policy did not change. `policy_loss` must depend on its"
+        " argument `logprobs`, without detach(), and `parameter_groups` must keep the policy."
+    )
+
+
+def check_parameters_train(run: CheckedLoop) -> None:
+    algo = run.algo
+    optimized = {*map(id, optimized_parameters(algo.trainer.optimizers[0]))}
+    names = (name for name, x in own_parameters(algo).items() if id(x) in optimized)
+    modules = {f"self.{name.partition('.')[0]}" for name in names}
+    unchanged = ", ".join(sorted(name for name in modules if change_of(run, name) == 0))
+    if unchanged and (algo.frozen_groups or change_of(run, "self.policy") == 0):
+        raise Undecided(f"{unchanged} did not train, but may only begin to do so later.")
+    if unchanged:
+        raise BrokenLaw(
+            f"The optimizer has {unchanged}, but no update changed it. Use it in `policy_scores` or"
+            " in the loss, without detach(). The other hooks pass on no gradient."
+        )

@@ -1,0 +1,219 @@
+"""The tiny runs of a check: a real Trainer, engine and loop, with groups of unequal size."""
+
+import logging
+import warnings
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import transformers
+from lightning import LightningModule, Trainer, seed_everything
+from lightning.pytorch.plugins.environments import LightningEnvironment
+
+from rlzoo.algos import PolicyAlgorithm
+from rlzoo.loop.extension import seeded_random
+from rlzoo.loop.launch.process_state import restored_process
+from rlzoo.loop.rollout import RolloutLoop
+from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.samplers import Sampler, round_to_total
+from rlzoo.testing import state
+from rlzoo.types import Rollouts, Update
+
+NUM_STEPS = 5  # rollout steps whose weights are compared
+SAVED_STEP = 3  # after which a run resumes; odd, since many methods alternate
+GROUP_SIZES = (7, 3, 5, 4, 2, 3)  # their sum lets the usual reshapes succeed
+ADAM_EPS = 1e-3  # with the usual 1e-8, Adam magnifies rounding errors and hides a gradient's scale
+QUESTIONS = {"data": "arithmetic", "num_train": len(GROUP_SIZES), "num_val": 1, "levels": [1, 2]}
+
+
+class UnequalGroups(Sampler):
+    """Gives each prompt the same budget in every step."""
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self.sizes = sizes
+
+    def allocate(self, prompt_ids: Sequence[str], total: int, round_: int = 0) -> list[int]:
+        places = np.argsort(np.argsort(prompt_ids))
+        return round_to_total(np.resize(self.sizes, len(prompt_ids))[places], total)
+
+
+def arbitrary_reward(completions: list[Any], answer: list[str], **columns: Any) -> list[float]:
+    """Makes a solved group, an unsolved one and mixed ones, however well the policy answers."""
+    rewards = []
+    families = columns.get("family", [None] * len(completions))
+    for text, reference, family in zip(map(str, completions), answer, families, strict=True):
+        is_lucky = zlib.crc32(text.encode()) % 3 == 0
+        is_correct = f"\\boxed{{{reference}}}" in text or is_lucky
+        rewards.append({"equations": 1.0, "remainders": 0.0}.get(family, float(is_correct)))
+    return rewards
+
+
+vars(arbitrary_reward)["gives_verdicts"] = True
+
+
+@dataclass(frozen=True)
+class Subject:
+    """The class under test, with the arguments of its constructor and of the data module."""
+
+    cls: type[PolicyAlgorithm]
+    arguments: Mapping[str, Any]
+    datamodule: Mapping[str, Any]
+
+    def build(self) -> PolicyAlgorithm:
+        seed_everything(0, verbose=False)
+        arguments = dict(self.arguments)
+        return self.cls(arguments.pop("policy", "tiny"), **arguments)
+
+    def build_data(self, algo: PolicyAlgorithm) -> RolloutDataModule:
+        added = max(0, algo.smallest_group - min(GROUP_SIZES))
+        sizes = [size + added for size in GROUP_SIZES]
+        settings: dict[str, Any] = {
+            "sampler": UnequalGroups(sizes),
+            "reward": arbitrary_reward,
+            "engine": "transformers",
+            "prompts_per_epoch": len(sizes),
+            "responses_per_prompt": sum(sizes) // len(sizes),
+            "max_response_tokens": 20,  # truncates some responses
+            "temperature": 1.5,  # makes those of a group differ
+        }
+        for name in {"temperature", "max_response_tokens"} - algo.from_data:
+            settings[name] = getattr(algo, name)
+        if "data" not in self.datamodule:
+            settings |= QUESTIONS
+        settings |= self.datamodule
+        per_epoch = settings["prompts_per_epoch"] * settings["responses_per_prompt"]
+        return RolloutDataModule(**{"responses_per_step": per_epoch} | settings)
+
+
+class Probed(Exception):
+    """Ends a run whose algorithm the probes have used."""
+
+
+class CheckedLoop(RolloutLoop):
+    """A loop that records what the laws compare.
+
+    Args:
+        save_to: the file for a checkpoint after `SAVED_STEP`.
+        probe: gets the responses of one further step, on which nothing trains.
+        tokens_per_microbatch: replaces the algorithm's.
+
+    Attributes:
+        initial_weights, final_weights, final_attributes: before the first and after the last step.
+        has_random_steps, has_random_updates: whether the hooks of a rollout step, or those of an
+            update, have used a global random generator. Each update gets its own seed.
+        set_by_extension: the attributes that the latest `extend_rollouts` has changed.
+        has_advantages: whether any response had one.
+    """
+
+    def __init__(
+        self,
+        save_to: Path | None = None,
+        probe: Callable[["CheckedLoop", Rollouts], None] | None = None,
+        tokens_per_microbatch: int | None = None,
+    ) -> None:
+        super().__init__()
+        self.save_to = save_to
+        self.probe = probe
+        self.tokens_per_microbatch = tokens_per_microbatch
+        self.has_random_steps = False
+        self.has_random_updates = False
+        self.set_by_extension: list[str] = []
+        self.has_advantages = False
+        self._seeded_update = ExitStack()
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        super().on_train_start(trainer, pl_module)
+        if self.tokens_per_microbatch:
+            self.algo.tokens_per_microbatch = self.tokens_per_microbatch
+        for group in trainer.optimizers[0].param_groups:
+            if isinstance(group.get("eps"), float):
+                group["eps"] = ADAM_EPS
+        self.initial_weights = state.copy_weights(self.algo)
+
+    def next_rollouts(self) -> Rollouts:
+        if not self.algo.extends_rollouts:
+            return super().next_rollouts()
+        before = state.comparable_attributes(self.algo)
+        rollouts = super().next_rollouts()
+        self.set_by_extension = state.differing_attributes(
+            before, state.comparable_attributes(self.algo)
+        )
+        return rollouts
+
+    def prepare(self, rollouts: Rollouts) -> list[Update]:
+        if self.probe is not None and rollouts.rollout_step == NUM_STEPS:
+            self.probe(self, rollouts)
+            raise Probed
+        before = state.global_random_state()
+        updates = super().prepare(rollouts)
+        self.has_random_steps |= state.global_random_state() != before
+        self.has_advantages |= rollouts.advantages is not None and bool(rollouts.advantages.any())
+        return updates
+
+    def on_train_batch_start(self, *args: Any) -> None:
+        super().on_train_batch_start(*args)
+        self._seeded_update.enter_context(seeded_random(self.algo.global_step))
+        self._random_state = state.global_random_state()
+
+    def on_train_batch_end(self, *args: Any, **kwargs: Any) -> None:
+        self.has_random_updates |= state.global_random_state() != self._random_state
+        self._seeded_update.close()
+        super().on_train_batch_end(*args, **kwargs)
+
+    def clean_up(self) -> None:
+        self._seeded_update.close()
+        super().clean_up()
+
+    def save_and_stop(self, trainer: Trainer) -> None:
+        """Saves at the point at which `rlzoo run` does."""
+        if self.save_to is not None and self.data.rollout_step == SAVED_STEP:
+            trainer.save_checkpoint(self.save_to, weights_only=False)
+        if self.data.rollout_step <= NUM_STEPS:
+            self.final_weights = state.copy_weights(self.algo)
+            self.final_attributes = state.comparable_attributes(self.algo)
+        if self.probe is None and self.data.rollout_step == NUM_STEPS:
+            self.run.ended_by = "the check"
+
+    def fit(
+        self,
+        subject: Subject,
+        algo: PolicyAlgorithm,
+        folder: Path,
+        ckpt_path: Path | None = None,
+        **trainer_arguments: Any,
+    ) -> None:
+        trainer = Trainer(
+            accelerator="cpu",
+            max_epochs=NUM_STEPS + 1,  # the same in all runs, since a schedule may read it
+            callbacks=[self],
+            plugins=[LightningEnvironment()],  # also within a job of SLURM
+            default_root_dir=folder,
+            limit_val_batches=0,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            **trainer_arguments,
+        )
+        with suppress(Probed):
+            trainer.fit(algo, datamodule=subject.build_data(algo), ckpt_path=ckpt_path)
+
+
+@contextmanager
+def quiet_process() -> Iterator[None]:
+    """Hides the messages of the runs, and leaves the calling program as it was."""
+    disabled = logging.root.manager.disable
+    with restored_process(), torch.enable_grad():
+        torch.set_num_threads(1)
+        warnings.simplefilter("ignore")
+        transformers.utils.logging.disable_progress_bar()
+        logging.disable(logging.WARNING)
+        try:
+            yield
+        finally:
+            logging.disable(disabled)

@@ -1,0 +1,134 @@
+"""`check_algorithm` names the mistakes of mistakes.py, and passes sound classes."""
+
+import logging
+import os
+import pkgutil
+import re
+from functools import partial
+
+import pytest
+import torch
+
+from rlzoo import GRPO
+from rlzoo.errors import UserError
+from rlzoo.models.policy import load_policy
+from rlzoo.testing import LAWS, UncheckedWarning, check_algorithm
+from tests.helpers.doc_pages import ROOT
+from tests.testing import methods, mistakes
+
+MISTAKES = {  # the law that each breaks, and a part of the message
+    "Mean": ("microbatches", "`policy_loss`"),
+    "MeanTerm": ("microbatches", "`auxiliary_loss`"),
+    "Unsqueezed": ("microbatches", "batch.advantages is [B, T]"),
+    "PaddedMean": ("padding", "`policy_loss`"),
+    "Unweighted": ("weights", "`policy_loss`"),
+    "MeanMetric": ("metrics", "mine/logprob"),
+    "Reshaped": ("groups", "`compute_advantages`"),
+    "FalselyZero": ("declarations", "@zero_without_advantage"),
+    "FalselyTokenLevel": ("declarations", "@token_level"),
+    "WrongSign": ("direction", "negate"),
+    "UndetachedWeight": ("direction", "detach()"),
+    "Optimistic": ("direction", "minimum"),
+    "ReversedAdvantages": ("direction", "`compute_advantages`"),
+    "Detached": ("gradient", "detach()"),
+    "DetachedEntropy": ("gradient", "entropy_gradient"),
+    "ConstantKL": ("gradient", "batch.ref_logprobs"),
+    "UnoptimizedHead": ("parameters", "log_z"),
+    "UnusedHead": ("parameters", "self.head"),
+    "CpuTensor": ("device", "mistakes.py, line"),
+    "CpuConstant": ("device", "register_buffer"),
+    "UnguardedStd": ("finite", "`compute_advantages`"),
+    "UnsavedState": ("resume", "self.baseline"),
+    "GlobalRandom": ("resume", "global random generator"),
+    "MisspelledHook": ("hooks", "`compute_advantages`"),
+    "TrlHook": ("hooks", "`policy_loss`"),
+    "ShortAdvantages": ("hooks", "ShortAdvantages.compute_advantages"),
+    "OwnTemperature": ("hooks", "temperature"),
+}
+METHODS = {  # with their arguments, and the laws that cannot be decided
+    **dict.fromkeys(("FIPO", "VESPO", "REAL", "RLSD", "SAGE", "EMAPG", "ResRL"), ({}, set())),
+    **dict.fromkeys(("RLExtra", "TrajectoryBalance"), ({}, set())),
+    "P3O": ({"skip": ["microbatches"]}, {"metrics"}),  # its sample size is that of a microbatch
+    "TOPD": ({}, {"direction"}),  # it has no rewards
+    "SeededChoice": ({}, {"microbatches", "padding", "metrics", "groups", "resume"}),
+    "Thresholds": ({}, {"groups"}),
+}
+EXAMPLES = [
+    f"{file.stem}.{name}"
+    for file in sorted(ROOT.glob("examples/*.py"))
+    for name in re.findall(r"^class (\w+)\((?:GRPO|PolicyAlgorithm)\)", file.read_text(), re.M)
+]
+
+
+def failure(cls, law, **arguments):
+    """What the check says of one law."""
+    with pytest.raises(AssertionError) as raised:
+        check_algorithm(cls, skip=LAWS.keys() - {law}, **arguments)
+    return " ".join(x for x in str(raised.value).splitlines() if x.startswith(f"- {law} "))
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("Mean", "Reshaped", "UnsavedState")
+@pytest.mark.parametrize("name", MISTAKES)
+def test_mistake_is_named(name):
+    law, advice = MISTAKES[name]
+    assert advice in failure(getattr(mistakes, name), law)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_detached_loss_is_named_beside_a_kl():
+    assert "`policy_loss` has no gradient" in failure(mistakes.Detached, "gradient", kl_coef=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_one_error_names_all_laws_and_the_process_stays():
+    class Twice(mistakes.CpuTensor, mistakes.Reshaped):
+        pass
+
+    def process():
+        return dict(os.environ), torch.get_rng_state().tolist(), logging.root.manager.disable
+
+    before = process()
+    with pytest.raises(AssertionError) as raised:
+        check_algorithm(Twice)
+    assert re.findall(r"^- (\w+) \(", str(raised.value), re.M) == ["groups", "device"]
+    assert process() == before
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.parametrize("name", METHODS)
+def test_sound_method_passes(name, recwarn):
+    arguments, undecided = METHODS[name]
+    assert check_algorithm(getattr(methods, name), **arguments).keys() == undecided
+    assert any(x.category is UncheckedWarning for x in recwarn) == bool(undecided)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example_passes(name):
+    arguments = {"teacher": partial(load_policy, "tiny")} if name == "taught.Taught" else {}
+    assert check_algorithm(pkgutil.resolve_name(f"examples.{name}"), **arguments) == {}
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        ({"skip": ["microbatch"]}, "skip has 'microbatch'. Choose from hooks"),
+        ({"strategies": "zero2"}, "strategies has 'zero2'. Choose from ddp"),
+        ({"kl_cof": 0.1}, "kl_coef"),
+        ({"cls": "grpo"}, "needs a subclass of PolicyAlgorithm"),
+    ],
+)
+def test_wrong_call_is_no_broken_law(arguments, message):
+    with pytest.raises(UserError, match=message):
+        check_algorithm(**{"cls": GRPO} | arguments)
+
+
+def test_manual_and_mistakes_cover_every_law():
+    section = (ROOT / "docs/extending.md").read_text().split("## Test an")[1].split("\n## ")[0]
+    assert re.findall(r"^\| `(\w+)` \|", section, re.M) == [*LAWS]
+    assert {law for law, _ in MISTAKES.values()} == LAWS.keys() - {"ranks"}
