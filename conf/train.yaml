@@ -48,6 +48,9 @@ hydra:
   sweep:               # --multirun: a directory per job in run_dir, named by its settings
     dir: ${path:${run_dir}}
     subdir: ${job_name:${hydra.job.num},${hydra.job.override_dirname}}
+  callbacks:
+    rlzoo:             # lets a sweep list classes, and collects its failed jobs
+      _target_: rlzoo.config.sweeps.SweepCallback
   output_subdir: null  # config.yaml in run_dir is the resolved configuration
   job:
     chdir: false

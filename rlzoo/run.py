@@ -34,6 +34,13 @@ from rlzoo.config.composition import (
 )
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
+from rlzoo.config.sweeps import (
+    JobFailed,
+    is_search,
+    maximize_by_default,
+    read_failures,
+    recording_failures,
+)
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.loop.launch.inputs import check_start
@@ -44,7 +51,6 @@ INTERRUPTED = 130  # exit code of a run stopped by Ctrl-C
 READ_ONLY = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR)
 PREEMPTED = 143  # exit code of a run stopped by SIGTERM, SIGHUP or SLURM's SIGUSR1, once saved
 EXCLUDE_KEYS = "hydra.job.config.override_dirname.exclude_keys"
-failures: dict[str, str] = {}  # messages of a sweep's failed jobs, by run_dir
 PARTS = {  # optional parts, by what they are needed for
     "values": "rlzoo.config.config_file.expand_config_file",  # --config FILE, reward=[a,b]
     "help": "rlzoo.cli.usage.help_text",
@@ -86,11 +92,20 @@ def main() -> None:
                     return start(cfg)
     except UserError as error:
         fail(message_of(error))
-    failures.clear()
-    hydra.main(version_base="1.3", config_path=str(conf_dir()), config_name="train")(run)()
-    if failures:
-        jobs = "".join(f"\n  {job}: {message}" for job, message in failures.items())
-        fail(f"{len(failures)} of this sweep's jobs failed, the others ended:{jobs}")
+    start_with_hydra()
+
+
+def start_with_hydra() -> None:
+    """Lets Hydra read the command line, for its flags and for sweeps."""
+    maximize_by_default()
+    with recording_failures() as folder:
+        try:
+            hydra.main(version_base="1.3", config_path=str(conf_dir()), config_name="train")(run)()
+        except SystemExit as end:
+            if end.code in (INTERRUPTED, PREEMPTED) or not read_failures(folder):
+                raise
+        if failures := read_failures(folder):
+            fail("\n  ".join([f"{len(failures)} of this sweep's jobs failed:", *failures]))
 
 
 def expand_arguments(arguments: list[str]) -> list[str]:
@@ -106,8 +121,9 @@ def start(cfg: DictConfig) -> None:
     run_job(run, cfg, "hydra.run.dir", None, context).return_value  # noqa: B018 (may raise)
 
 
-def run(cfg: DictConfig) -> None:
-    """Trains. If a job of a sweep in this process fails, the others still run."""
+def run(cfg: DictConfig) -> float | None:
+    """Trains. A job of a sweep returns its best validation score, and if it fails, the sweeper
+    decides whether the others still run."""
     for handler in logging.getLogger().handlers:  # Hydra has just made them
         handler.addFilter(is_for_terminal)
     hydra_config = HydraConfig.get()
@@ -118,10 +134,24 @@ def run(cfg: DictConfig) -> None:
     sweep = multirun and not any("submitit" in base.__module__ for base in launcher)
     try:
         run_one(cfg, sweep)
+        return job_score(cfg) if multirun and is_first() else None
     except Failure as failure:
         if not sweep:
             raise
-        failures[str(cfg.run_dir)] = failure.message
+        raise JobFailed(failure.message) from None
+
+
+def job_score(cfg: DictConfig) -> float | None:
+    """The objective of a sweep; a failure if there is none and the sweeper optimizes it."""
+    from rlzoo.loop.launch.summary import best_score
+
+    score = best_score(cfg)
+    if score is None and is_search(HydraConfig.get().sweeper):
+        fail(
+            "The run has no validation score in metrics.csv for the sweeper to optimize. Keep"
+            " callbacks.validation, and a logger that writes this file, such as logger=csv."
+        )
+    return score
 
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:

@@ -24,6 +24,8 @@ from rlzoo.logs.scores import ScoreHistory, score_history
 
 log = logging.getLogger(__name__)
 
+VAL_LOSS = "val/loss"
+
 
 def summarize(
     run_dir: Path, cfg: DictConfig, run: Run, rollout_steps: int, exported: bool = True
@@ -246,6 +248,24 @@ def validation_scores(run_dir: Path) -> dict[str, ScoreHistory]:
         for name, first in first_rows.items()
     }
     return {name: history for name, history in histories.items() if history.scores}
+
+
+def best_score(cfg: DictConfig) -> float | None:
+    """The highest score of a run after training began; None if it has none.
+
+    The score is the first that the run has of: the column that chooses `best.ckpt`, avg@k, the
+    mean reward, and the negative loss of supervised training.
+    """
+    metrics = read_metrics(Path(cfg.run_dir))
+    monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor")
+    names = (monitor, f"{AVG}{cfg.datamodule.get('val_responses')}", VAL_REWARD, VAL_LOSS)
+    column = next((name for name in names if name in metrics), None)
+    if column is None:
+        return None
+    first = first_comparable_row(metrics, column)
+    history = score_history(metrics["rollout_step"][first:], metrics[column][first:])
+    sign = -1 if column == VAL_LOSS else 1
+    return max((sign * score for score in history.trained), default=None)
 
 
 def choices(cfg: DictConfig) -> dict[str, Any]:

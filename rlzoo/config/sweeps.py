@@ -1,0 +1,97 @@
+"""What rlzoo adds to Hydra's `--multirun`, for any sweeper and launcher."""
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+from hydra._internal.config_loader_impl import ConfigLoaderImpl, get_overrides_dirname
+from hydra.core.config_store import ConfigStore
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.plugins import Plugins
+from hydra.core.utils import JobReturn, JobStatus
+from hydra.errors import CompactHydraException
+from hydra.experimental.callback import Callback
+from hydra.plugins.config_source import ConfigLoadError
+from omegaconf import DictConfig, read_write
+
+from rlzoo.config.composition import expand_choices
+from rlzoo.errors import UserError
+
+_failure_folder: ContextVar[Path | None] = ContextVar("failure_folder", default=None)
+
+
+class JobFailed(CompactHydraException):
+    """The result of a failed job. Hydra prints it without a stack trace."""
+
+
+class JobLoader(ConfigLoaderImpl):
+    """Composes a job as a single run is composed, so that a sweep can list classes and paths."""
+
+    def load_sweep_config(
+        self, master_config: DictConfig, sweep_overrides: list[str]
+    ) -> DictConfig:
+        try:
+            expanded = [*expand_choices(sweep_overrides)]
+        except UserError as error:
+            raise JobFailed(str(error)) from error
+        cfg = super().load_sweep_config(master_config, expanded)
+        job = cfg.hydra.job
+        listed = OverridesParser.create().parse_overrides(sweep_overrides)
+        with read_write(cfg.hydra):  # its folder is named by what the user has written
+            job.override_dirname = get_overrides_dirname(listed, **job.config.override_dirname)
+            if is_search(cfg.hydra.sweeper):  # which may try the same values again
+                job.override_dirname = f"trial=${{hydra.job.num}},{job.override_dirname}"
+        return cfg
+
+
+class SweepCallback(Callback):
+    """Gives a sweep the `JobLoader`, and records its failed jobs; conf/train.yaml names it."""
+
+    folder: Path | None = None  # of `recording_failures`; launchers copy it with the callback
+
+    def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
+        self.folder = _failure_folder.get()
+        hydra = GlobalHydra.instance().hydra
+        assert hydra is not None
+        hydra.config_loader = JobLoader(hydra.config_loader.get_search_path())
+
+    def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
+        if job_return.status is JobStatus.FAILED and self.folder and self.folder.is_dir():
+            line = f"{config.hydra.runtime.output_dir}: {job_return._return_value}"
+            (self.folder / f"{config.hydra.job.num:09d}").write_text(line, "utf-8")
+
+
+@contextmanager
+def recording_failures() -> Iterator[Path]:
+    """A folder that gets a file for each failed job, since jobs may run in other processes. For a
+    job on another machine, the sweeper's own error ends the command."""
+    with tempfile.TemporaryDirectory(prefix="rlzoo-sweep-") as folder:
+        token = _failure_folder.set(Path(folder))
+        try:
+            yield Path(folder)
+        finally:
+            _failure_folder.reset(token)
+
+
+def read_failures(folder: Path) -> list[str]:
+    """The directory and the message of each failed job, in the order of the jobs."""
+    return [file.read_text("utf-8") for file in sorted(folder.iterdir())]
+
+
+def is_search(sweeper: DictConfig) -> bool:
+    """Whether a sweeper optimizes the result of its jobs, as Optuna's does."""
+    return "direction" in sweeper
+
+
+def maximize_by_default() -> None:
+    """Changes the default direction of Optuna's sweeper, since a job returns a score."""
+    Plugins.instance()  # the plugins store their defaults
+    store = ConfigStore.instance()
+    with suppress(ConfigLoadError):  # the plugin is not installed
+        sweeper = store.load("hydra/sweeper/optuna.yaml")
+        sweeper.node.direction = "maximize"
+        store.store(sweeper.name, sweeper.node, sweeper.group, sweeper.package, sweeper.provider)
