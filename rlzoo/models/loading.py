@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import torch
-from huggingface_hub import constants, hf_hub_download
+from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
 from huggingface_hub.errors import LocalEntryNotFoundError, RemoteEntryNotFoundError
 from safetensors import SafetensorError
 from transformers import (
@@ -88,12 +88,21 @@ def model_file(directory: str, name: str) -> Path | None:
         raise
 
 
+def is_cached(directory: str, name: str) -> bool:
+    """Whether the cache has a file of a hub model."""
+    return not Path(directory).is_dir() and isinstance(try_to_load_from_cache(directory, name), str)
+
+
 def weight_files(directory: str) -> list[Path]:
     """The files that transformers loads."""
     for name in FILE_NAMES:
-        if file := model_file(directory, name):
+        index_name = f"{name}.index.json"
+        # A hub that is down cannot say that a sharded model lacks the single file.
+        is_sharded = is_cached(directory, index_name) and not is_cached(directory, name)
+        index = model_file(directory, index_name) if is_sharded else None
+        if index is None and (file := model_file(directory, name)):
             return [file]
-        if index := model_file(directory, f"{name}.index.json"):
+        if index := index or model_file(directory, index_name):
             names = {*json.loads(index.read_bytes())["weight_map"].values()}
             shards = [model_file(directory, shard) for shard in sorted(names)]
             return [shard for shard in shards if shard is not None]

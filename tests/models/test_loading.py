@@ -9,10 +9,12 @@ from types import SimpleNamespace
 import huggingface_hub
 import pytest
 import torch
+from huggingface_hub.errors import LocalEntryNotFoundError
 from safetensors.torch import load_file, save_file
 
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
+from rlzoo.models import loading
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
@@ -269,3 +271,23 @@ def test_revision_of_a_hub_model_is_downloaded(tmp_path, monkeypatch):
     monkeypatch.setattr(huggingface_hub, "snapshot_download", snapshot_download)
     assert model_directory("owner/name@refs/pr/1") == str(tmp_path)
     assert calls == [("owner/name", "refs/pr/1")]
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_cached_weights_are_found_while_the_hub_is_down(is_sharded, tmp_path, monkeypatch):
+    repository = tmp_path / "models--someone--model"
+    snapshot = repository / "snapshots" / ("a" * 40)
+    make_tiny_model().save_pretrained(snapshot, max_shard_size="10KB" if is_sharded else "1GB")
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(snapshot.name)
+
+    def from_cache(model, name):
+        if not (snapshot / name).exists():
+            raise LocalEntryNotFoundError("no answer")
+        return snapshot / name
+
+    monkeypatch.setattr(loading, "hf_hub_download", from_cache)  # as after its last retry
+    monkeypatch.setattr(loading.constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(loading.constants, "HF_HUB_OFFLINE", False)
+    files = loading.weight_files("someone/model")
+    assert files == sorted(snapshot.glob("*.safetensors")) and (len(files) > 1) == is_sharded
