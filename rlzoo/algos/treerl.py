@@ -30,6 +30,9 @@ class TreeRL(PolicyAlgorithm):
     after the word "answer" or "conclusion"; and clips, aggregation and updates are GRPO's.
     docs/formulas.md 6.12 compares the advantage with that of the authors' code.
 
+    The defaults of a run differ too: the authors count a truncated response as wrong
+    (`reward.truncated=wrong`), and sample at `temperature=1.2` with `top_p=0.95`.
+
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.

@@ -37,6 +37,9 @@ class VinePPO(PolicyAlgorithm):
     advantages are whitened over the rollout step, not over each microbatch; and KL, dual clip and
     updates are GRPO's (they have a KL of 1e-4, no dual clip, and 2 passes of 8 updates).
 
+    The defaults of a run differ too: the authors give a truncated response the reward 0
+    (`reward.truncated=wrong`), and sample at `temperature=0.6` with `top_p=0.9`.
+
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
