@@ -1,7 +1,8 @@
 """`plan=true`: estimates the memory, responses and hours of a run without loading anything.
 
 The length of responses is unknown, so tokens and hours are given for three mean lengths. A run that
-does not fit is estimated too, with the settings that would fit.
+does not fit is estimated too, with the settings that would fit, and so is one that its start would
+refuse (`rlzoo.cli.plan_checks`).
 """
 
 import math
@@ -21,11 +22,17 @@ from rlzoo.algos.iterative_dpo import IterativeDPO
 from rlzoo.callbacks.validation import VALIDATION_SHARE, count_validations
 from rlzoo.cli.estimates import passing_seconds, read_config
 from rlzoo.cli.partial_gain import plan_note, reread_tokens, segment_tokens_of
+from rlzoo.cli.plan_checks import PlanChecks, has_local_data
 from rlzoo.cli.server_plan import plan_servers, server_notes
 from rlzoo.config.assembly.given import Assumptions
-from rlzoo.config.assembly.resolve import resolve
+from rlzoo.config.assembly.resolve import Resolved, resolve
 from rlzoo.config.assembly.sizes import count_prompts, measure_data
-from rlzoo.config.placeholders import automatic_passes, expected_length, is_supervised
+from rlzoo.config.placeholders import (
+    automatic_passes,
+    automatic_sizes,
+    expected_length,
+    is_supervised,
+)
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.sizes import DataSize
 from rlzoo.engines.auto import why_not_vllm
@@ -50,6 +57,7 @@ from rlzoo.memory.forecast import (
     quantization_note,
     queue_note,
 )
+from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import PROMPT_LENGTH, GenerationWork, responses_at_once, segment_length
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import flops
@@ -101,6 +109,8 @@ class Plan(NamedTuple):
     speedups: Sequence[float] = ()  # of a rollout step with partial rollouts, at each mean length
     segment_tokens: int | None = None  # of those partial rollouts
     added: AddedResponses | None = None  # None if the algorithm has no estimate
+    refusals: Sequence[str] = ()  # see `PlanChecks`
+    unchecked: Sequence[str] = ()
 
 
 def plan_run(cfg: DictConfig) -> Plan:
@@ -122,7 +132,27 @@ def plan_run(cfg: DictConfig) -> Plan:
     else:
         vllm = gpu.peak is not None  # engine=auto is transformers on a GPU without bfloat16
     assumed = Assumptions(total, vllm, read_config, size, gpu, host_bytes)
-    resolved = resolve(cfg, assumptions=assumed)
+    automatic = automatic_sizes(cfg)
+    refusals = []
+    try:
+        resolved = resolve(cfg, assumptions=assumed)
+    except CannotOffload as error:
+        refusals.append(str(error))
+        cfg.datamodule.offload_trainer = "auto"
+        resolved = resolve(cfg, assumptions=assumed)
+    checks = PlanChecks(resolved, model, vllm, automatic)
+    checks.run()
+    refusals += checks.refusals
+    plan = estimate(resolved, model, gpu, is_refused=bool(refusals))
+    return plan._replace(passes=passes, refusals=refusals, unchecked=checks.unchecked)
+
+
+def estimate(
+    resolved: Resolved, model: PreTrainedModel, gpu: flops.Gpu | None, is_refused: bool
+) -> Plan:
+    """The work and the hours of a run. One that is refused gets no advice on partial rollouts."""
+    cfg = resolved.settings
+    size = resolved.data_size
     forecast = resolved.forecast
     algo = cast(PolicyAlgorithm, resolved.algo)
     shares = () if is_supervised(cfg) else MEAN_LENGTHS
@@ -131,15 +161,16 @@ def plan_run(cfg: DictConfig) -> Plan:
     added = algo.estimate_added()
     updates = updates_per_step(algo)
     work = [count_work(cfg, share * longest, validated, updates, added) for share in shares]
-    tokens = None if exceeding_phase(forecast) or algo.extends_rollouts else segment_tokens_of(cfg)
+    can_start = not is_refused and not exceeding_phase(forecast)
+    tokens = segment_tokens_of(cfg) if can_start and not algo.extends_rollouts else None
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
-        return Plan(forecast, gpu, work, [{} for _ in work], passes, (), tokens, added)
+        return Plan(forecast, gpu, work, [{} for _ in work], segment_tokens=tokens, added=added)
     hours_of = partial(phase_hours, cfg, algo, forecast, model, gpu)
     hours = [hours_of(w, cfg.datamodule.partial_rollout_tokens) for w in work]
     speedups = []
     if tokens and "generation" in hours[0]:
         speedups = [step_hours(hours_of(w, None)) / step_hours(hours_of(w, tokens)) for w in work]
-    return Plan(forecast, gpu, work, hours, passes, speedups, tokens, added)
+    return Plan(forecast, gpu, work, hours, speedups=speedups, segment_tokens=tokens, added=added)
 
 
 def step_hours(hours: dict[str, float]) -> float:
@@ -149,10 +180,8 @@ def step_hours(hours: dict[str, float]) -> float:
 
 def local_data(cfg: DictConfig) -> DataSize | None:
     """The size of the data if they are files on this machine; None if they are not, or if they
-    cannot be read, which the run reports."""
-    values = [data.get("path") or () for data in data_nodes(cfg).values()]
-    paths = [path for value in values for path in ([value] if isinstance(value, str) else value)]
-    if not paths or not all(Path(file).expanduser().exists() for file in paths):
+    cannot be read, which `PlanChecks` reports."""
+    if not has_local_data(cfg):
         return None
     size = None
     with suppress(UserError):
@@ -293,7 +322,7 @@ def phase_hours(
             seconds[name] = responses and times * generating(at_once, gpu)
         if segment < limit:
             tokens = work.responses * reread_tokens(prompt, work.mean, segment)
-            operations = 2 * forecast.inputs.shape.parameters * tokens
+            operations = 2 * forecast.inputs.shape.active * tokens
             num_gpus = servers.split.num_gpus if servers else ranks
             seconds["generation"] += passing_seconds(operations, gpu, num_gpus)
     for name, operations in trainer_flops(cfg, algo, forecast, model, work, prompt).items():
@@ -313,7 +342,7 @@ def trainer_flops(
     setting = forecast.inputs.setting
     lengths = torch.tensor([prompt + work.mean]), torch.tensor([work.mean])
     training = flops.policy_flops(model, *lengths)  # as much as three forward passes
-    forward = (training or 6.0 * forecast.inputs.shape.parameters * float(lengths[0])) / 3
+    forward = (training or 6.0 * forecast.inputs.shape.active * float(lengths[0])) / 3
     responses = work.responses
     if isinstance(algo, IterativeDPO):  # a pair for each prompt
         responses = responses * 2 // cfg.datamodule.responses_per_prompt
@@ -325,7 +354,7 @@ def trainer_flops(
     scored = scored_updates + has_teacher + (models - 1)
     backward = 1 if setting.adapters is not None else 2  # frozen weights have no gradient
     passes = models * (1 + backward + setting.recompute) * algo.passes
-    teachers = sum(t.parameters for t in setting.teachers) / max(1, len(setting.teachers))
+    teachers = sum(t.active for t in setting.teachers) / max(1, len(setting.teachers))
     return {
         "scoring": forward * scored * responses,
         "teacher": 2 * teachers * float(lengths[0]) * responses,
@@ -343,6 +372,9 @@ def plan_lines(cfg: DictConfig) -> Iterator[str]:
     for rows in (work_rows(plan), memory_rows(plan.memory)):
         yield from ("", *table(list(rows)))
     yield ""
+    for refusal in plan.refusals:
+        yield f"The run would be refused: {refusal}"
+    yield f"Not checked until the run starts: {'; '.join(plan.unchecked)}."
     yield from notes(cfg, plan)
 
 
@@ -352,7 +384,8 @@ def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
     limits = cfg.limits
     phase = exceeding_phase(forecast)
     servers = plan_servers(cfg, forecast.inputs, plan.gpu)
-    fits = "It fits." if servers is None or servers.fits else "The trainer fits."
+    fits = "The memory would suffice." if plan.refusals else "It fits."
+    fits = fits if servers is None or servers.fits else "The trainer fits."
     yield fits if phase is None else explain(DoesNotFit(forecast, phase))
     yield from server_notes(cfg, servers)
     yield from memory_notes(forecast)

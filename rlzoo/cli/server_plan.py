@@ -13,7 +13,6 @@ from rlzoo.models.flops import Gpu
 from rlzoo.utils.server_split import (
     SERVER_SHARE,
     ServerSplit,
-    check_one_machine,
     configured_split,
     visible_gpus,
 )
@@ -38,10 +37,7 @@ class ServerPlan(NamedTuple):
 def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> ServerPlan | None:
     """None without own servers, and on a CPU."""
     split = configured_split(cfg.engine)
-    if split is None:
-        return None
-    check_one_machine(split, cfg.trainer.num_nodes)
-    if gpu is None:
+    if split is None or gpu is None:
         return None
     options = cfg.engine.get("options") or {}
     size = 4 if cfg.engine.get("dtype") == "float32" else 2

@@ -160,7 +160,11 @@ def check_strategy(strategy: strategies.Strategy) -> None:
 
 
 def check_lora_strategy(strategy: strategies.Strategy, lora: dict[str, Any] | None) -> None:
-    if lora and lora.get("experts") and zero_stage(strategy) == 3:
+    check_lora_stage(zero_stage(strategy), lora)
+
+
+def check_lora_stage(stage: int | None, lora: dict[str, Any] | None) -> None:
+    if lora and lora.get("experts") and stage == 3:
         refuse(
             "model.lora.experts=true under ZeRO-3",
             "peft reads the weights of the experts before ZeRO-3 gathers them. Set strategy=fsdp.",

@@ -14,6 +14,8 @@ A float32 element has 4 bytes, a bfloat16 element 2. `ComputeDtype` is one of:
 memory` those of `states` on several ranks.
 """
 
+import math
+import re
 from typing import Literal, NamedTuple
 
 from torch import nn
@@ -30,6 +32,7 @@ BUCKET = 500_000_000  # elements that DeepSpeed exchanges at once by default
 TILE = {device: 4 * n for device, n in TILE_ELEMENTS.items()}  # bytes of a tile of logits
 PACKED_BYTES = 0.5  # of a weight in 4 bits
 SCALE_BYTES = 4 / 64  # its share of the float32 scale of its block
+EXPERTS = re.compile("experts|moe")  # in the name of a weight that joins those of all experts
 TILES = 4  # at once: logits, probabilities, their gradient, and a temporary
 
 
@@ -49,6 +52,17 @@ class Shape(NamedTuple):
     tied: bool = True  # the head is the embedding
     row_states: int = 0  # recurrent and convolution states of a sequence, over all layers
     state_layers: int = 0  # of the layers, those without keys and values
+    experts: int = 0  # parameters of the routed experts of a mixture
+    expert_share: float = 1.0  # of these experts, that a token uses
+
+    @property
+    def active(self) -> float:
+        """Parameters that a token uses."""
+        return self.used_by(1)
+
+    def used_by(self, tokens: float) -> float:
+        """Expected parameters that some of so many tokens use, if they choose experts at random."""
+        return self.parameters - self.experts * math.pow(1 - self.expert_share, tokens)
 
     @property
     def head(self) -> int:
@@ -123,6 +137,8 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
     inner = read("intermediate_size", "n_inner", "ffn_dim", default=4 * width)
     if experts := read("num_experts_per_tok", default=0):
         inner = experts * read("moe_intermediate_size", default=inner)
+    routed = [p for name, p in model.named_parameters() if p.ndim == 3 and EXPERTS.search(name)]
+    chosen = read("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", default=0)
     return Shape(
         parameters=sum(sizes),
         linear=sum(m.weight.numel() for m in linear),
@@ -137,6 +153,8 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
         tied=getattr(output, "weight", None) is getattr(embedding, "weight", None),
         row_states=state_elements(model),
         state_layers=num_layers_without_keys(config),
+        experts=sum(weight.numel() for weight in routed),
+        expert_share=min(1.0, chosen / len(routed[0])) if routed and chosen else 1.0,
     )
 
 

@@ -45,8 +45,12 @@ def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
     return None
 
 
-def cannot_offload(obstacle: str) -> UserError:
-    return UserError(f"offload_trainer=true: {obstacle}. Set offload_trainer=auto.")
+class CannotOffload(UserError):
+    """`offload_trainer=true` in a run whose trainer must stay on its device."""
+
+
+def cannot_offload(obstacle: str) -> CannotOffload:
+    return CannotOffload(f"offload_trainer=true: {obstacle}. Set offload_trainer=auto.")
 
 
 class NoOffload:

@@ -61,9 +61,9 @@ def decoding_seconds(
 ) -> float:
     """Seconds that an engine needs to generate, with weights and cache in bfloat16.
 
-    Each decoding step reads all weights, and the keys and values of all active rows. It reads and
-    writes their recurrent states. There are as many steps as the longest response has tokens, or
-    more if not all rows fit at once.
+    Each decoding step reads the weights that its active rows use, and their keys and values. It
+    reads and writes their recurrent states. There are as many steps as the longest response has
+    tokens, or more if not all rows fit at once.
 
     Args:
         devices: GPUs of the engine.
@@ -74,8 +74,8 @@ def decoding_seconds(
     steps = max(work.responses * work.mean / at_once, work.longest)
     active = work.responses * work.mean / steps
     row_bytes = paged_token(shape, 2) * (work.prompt + work.mean / 2) + 2 * state_bytes(shape)
-    bytes_moved = 2 * shape.parameters + active * row_bytes
-    operations = 2 * shape.parameters * active
+    bytes_moved = 2 * shape.used_by(max(1.0, active)) + active * row_bytes
+    operations = 2 * shape.active * active
     assert gpu.bandwidth is not None and gpu.peak is not None
     step_seconds = max(bytes_moved / gpu.bandwidth, operations / gpu.peak)
     return steps * step_seconds / devices / DECODING_EFFICIENCY

@@ -4,7 +4,6 @@ import pytest
 
 from rlzoo.cli import plan
 from rlzoo.cli.partial_gain import Gain, steady_groups, trial_advice, trial_note
-from rlzoo.errors import UserError
 from tests.config.composed import compose
 from tests.helpers.recorded import recorded_rollouts
 
@@ -37,8 +36,8 @@ def test_planned_hours_follow_the_setting():
 @pytest.mark.slow
 def test_plan_does_not_advise_what_would_be_refused():
     assert "partial" not in "".join(plan.plan_lines(planned(256, "sampler=speed")))
-    with pytest.raises(UserError, match="partial_rollout_tokens=768: Speed adds responses"):
-        plan.plan_run(planned(256, "sampler=speed", SET))
+    (refusal,) = plan.plan_run(planned(256, "sampler=speed", SET)).refusals
+    assert "partial_rollout_tokens=768: Speed adds responses" in refusal
 
 
 def test_trial_advises_by_the_measured_seconds():

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import yaml
+from transformers import AutoConfig
 
 from rlzoo.cli import plan
 from rlzoo.cli.estimates import SIZES, passing_seconds, read_config
@@ -194,3 +195,26 @@ def test_generation_slows_with_fewer_rows_or_smaller_cache(shape):
 
     assert seconds(rows=64) > seconds(cache=10e9) > seconds()
     assert seconds(drawn._replace(longest=9000)) > 1.5 * seconds()
+
+
+@pytest.mark.quick("mixtral")
+@pytest.mark.parametrize(
+    "family, total, active",
+    [("mixtral", 46.7e9, 12.9e9), ("qwen2_moe", 14.3e9, 2.7e9)],  # 8x7B; A2.7B, with shared experts
+)
+def test_mixture_has_the_published_active_parameters(family, total, active):
+    config = AutoConfig.for_model(family)
+    shape = shape_of(config, empty_model(config))
+    assert (shape.parameters, shape.active) == pytest.approx((total, active), rel=0.01)
+    assert shape.used_by(1000) == pytest.approx(shape.parameters)
+
+
+@pytest.mark.slow
+def test_idle_experts_add_no_hours_of_training(tmp_path):
+    hours = []
+    for experts in (2, 8):
+        config = AutoConfig.for_model("mixtral", num_hidden_layers=1, num_local_experts=experts)
+        config.save_pretrained(tmp_path / str(experts))
+        model = ("model=hf", f"model.path={tmp_path / str(experts)}")
+        hours.append(plan.plan_run(compose(*model, "trainer=gpu", "plan=h100")).hours[0])
+    assert hours[1]["training"] == pytest.approx(hours[0]["training"], rel=1e-3)

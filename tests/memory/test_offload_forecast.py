@@ -62,8 +62,8 @@ def test_gpu_in_host_memory_keeps_a_quarter_free_and_never_offloads():
         assert "It fits" in "\n".join(plan.plan_lines(compose(*options)))
     forecast = forecasts.forecast_memory(*spy.call_args.args)
     assert 0.7 < max(forecast.phases.values()) / GPUS["gb10"].memory <= 0.75
-    with pytest.raises(UserError, match="shares its memory with the host"):
-        list(plan.plan_lines(compose(*options, FORCED)))
+    (refusal,) = plan.plan_run(compose(*options, FORCED)).refusals
+    assert "shares its memory with the host" in refusal
 
 
 def timed(model, *options, gpu=GPUS["a6000"], host_bytes=math.inf):

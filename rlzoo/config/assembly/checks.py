@@ -3,12 +3,12 @@
 import inspect
 import logging
 import math
-from typing import cast
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from rlzoo.config.assembly.connection import connect
 from rlzoo.config.assembly.protocols import Algorithm, AssembledData
-from rlzoo.engines.base import Engine
-from rlzoo.engines.capabilities import capabilities
+from rlzoo.engines.capabilities import capabilities, check_takes_episodes
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import kl_in_reward
 from rlzoo.logs.limits import Limits
@@ -16,21 +16,29 @@ from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler, Uniform
-from rlzoo.utils.introspection import VARIADIC
 
 log = logging.getLogger(__name__)
 
 
 def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
     """Raises a UserError if algorithm, sampler and data do not fit each other."""
-    rewards = trained_rewards(cast(WeightedReward, data.reward))
+    for check in part_checks(algo, data, limits):
+        check()
+
+
+def part_checks(
+    algo: Algorithm, data: AssembledData, limits: Limits
+) -> Iterator[Callable[[], None]]:
+    """The checks that apply to a run, in order. `plan=` goes on after one that fails."""
+    rewards = [] if data.reward is None else trained_rewards(data.reward)
     for reward in rewards:
-        check_reward(algo, reward)
-    check_same_scale(algo, rewards)
+        yield partial(check_reward, algo, reward)
+    yield partial(check_same_scale, algo, rewards)
     if algo.extends_rollouts and data.replay is None:
-        check_extension(algo, data)
+        yield partial(check_extension, algo, data)
     if data.partial_rollout_tokens is not None:
-        check_partial_rollouts(
+        yield partial(
+            check_partial_rollouts,
             data.partial_rollout_tokens,
             data.params.max_response_tokens,
             data.sampler,
@@ -39,12 +47,21 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
             replay=data.replay,
         )
     if data.prefetch:
-        check_prefetch(algo, data)
-    if data.max_staleness and (problem := staleness_obstacle(algo, data)):
-        raise UserError(f"max_staleness={data.max_staleness}: {problem}; or set max_staleness=0.")
-    check_groups(algo, data)
-    check_sampler(data, limits)
-    connect(algo, data)
+        yield partial(check_prefetch, algo, data)
+    if data.max_staleness:
+        yield partial(check_staleness, algo, data)
+    if data.environment is not None:
+        yield partial(check_takes_episodes, data.engine)
+    yield partial(check_groups, algo, data)
+    yield partial(check_sampler, data, limits)
+    yield partial(connect, algo, data)
+    yield partial(check_logprobs, algo, data)
+    if algo.teachers is not None:
+        yield partial(algo.teachers.check, data)
+
+
+def check_logprobs(algo: Algorithm, data: AssembledData) -> None:
+    """Raises a UserError if ratios would compare two distributions; warns of a scaled KL."""
     top_p = data.params.top_p
     top_k = data.params.top_k
     if algo.old_logprobs == "engine" and (top_p < 1 or top_k):
@@ -59,8 +76,6 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
             " correct, or all wrong, their rewards differ only in the KL, which is then scaled up"
             " whatever algo.kl_coef is. Use algo.kl_in=loss or algo.scale_by_std=false."
         )
-    if algo.teachers is not None:
-        algo.teachers.check(data)
 
 
 def check_extension(algo: Algorithm, data: AssembledData) -> None:
@@ -112,9 +127,10 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
     """Raises a UserError if `pipeline=one_step` cannot generate while the previous step trains."""
     name = type(algo).__name__
     problem = None
-    if not capabilities(data.engine).runs_in_own_process:
+    engine = capabilities(data.engine)
+    if not engine.runs_in_own_process:
         problem = (
-            f"{type(data.engine).__name__} generates in the trainer's process, not during training."
+            f"{engine.class_name} generates in the trainer's process, not during training."
             " Use engine=transformers_process (CPU), or engine=vllm_server on other devices"
         )
     elif not algo.uses_advantages:
@@ -143,9 +159,14 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
         raise UserError(f"pipeline=one_step: {problem}; or set pipeline=none.")
 
 
+def check_staleness(algo: Algorithm, data: AssembledData) -> None:
+    if problem := staleness_obstacle(algo, data):
+        raise UserError(f"max_staleness={data.max_staleness}: {problem}; or set max_staleness=0.")
+
+
 def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
     """Why a run cannot have a `max_staleness` above 0, with the fix; None if it can."""
-    engine = data.engine
+    engine = capabilities(data.engine)
     if data.prefetch:
         return "pipeline=one_step is another way to generate ahead. Set pipeline=none"
     if data.partial_rollout_tokens is not None:
@@ -162,23 +183,17 @@ def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
             f"{type(data.sampler).__name__} needs the rewards of a round before it generates the"
             " next, within one rollout step. Use sampler=auto, uniform or gvm"
         )
-    if (size := capabilities(engine).tensor_parallel) > 1:
+    if (size := engine.tensor_parallel) > 1:
         return (
             f"with engine.tensor_parallel={size}, the processes that share an engine would send it"
             " different requests. Use engine=vllm_server"
         )
-    if engine is not None and not takes_follow_ups(engine):
+    if not engine.takes_follow_ups:
         return (
-            f"{type(engine).__name__} takes no requests while it generates. Give it the parameter"
+            f"{engine.class_name} takes no requests while it generates. Give it the parameter"
             " `follow_ups` of rlzoo.engines.base.Engine"
         )
     return None
-
-
-def takes_follow_ups(engine: Engine) -> bool:
-    generate = getattr(engine, "sample_responses", engine.generate)  # the former of a `BaseEngine`
-    parameters = inspect.signature(generate).parameters
-    return "follow_ups" in parameters or any(x.kind in VARIADIC for x in parameters.values())
 
 
 def usual_segment_tokens(max_response_tokens: int) -> int:

@@ -47,8 +47,7 @@ def build_parts(
     if is_supervised(cfg):
         return Parts(tokenizer, source, environment)
     sampler = build(cfg.sampler) if given.sampler is None else given.sampler
-    default_reward = as_reward(cfg.reward) if given.reward is None else given.reward
-    reward = reward_by_source(default_reward, reward_nodes(cfg))
+    reward = build_reward(cfg, given)
     engine = build_engine(cfg, given, stop_ids, tokenizer.pad_token_id)
     return Parts(tokenizer, source, environment, sampler, reward, engine)
 
@@ -62,6 +61,11 @@ def build_tokenizer(cfg: Settings, given: Given = SETTINGS_ONLY) -> PreTrainedTo
 def build_source(cfg: Settings, given: Given = SETTINGS_ONLY) -> PromptSource:
     source: PromptSource = build(cfg.data) if given.source is None else given.source
     return source
+
+
+def build_reward(cfg: Settings, given: Given = SETTINGS_ONLY) -> WeightedReward:
+    default_reward = as_reward(cfg.reward) if given.reward is None else given.reward
+    return reward_by_source(default_reward, reward_nodes(cfg))
 
 
 def build_environment(

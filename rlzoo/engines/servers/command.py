@@ -82,7 +82,7 @@ class ServerSettings:
 
     def check(self, model: VLLMBase) -> None:
         """Raises a UserError for settings with which no server of this model would work."""
-        check_tensor_parallel(model, self.split.tensor_parallel)
+        check_tensor_parallel(model.config, self.split.tensor_parallel)
         if self.uses_nccl and not torch.cuda.is_available():
             raise UserError("engine.transfer=nccl needs GPUs. Set engine.transfer=folder.")
         words = serve_command(model.path, 0, 0) + serve_command(model.path, 0, 0, images=True)

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from transformers import PretrainedConfig
+
 from rlzoo.engines.transformers.states import has_states
 from rlzoo.engines.vllm.base import IMAGES_ALONE, VLLMBase
 from rlzoo.errors import UserError
@@ -70,9 +72,11 @@ def cpu_compilation_config() -> dict[str, Any]:
     return {"custom_ops": ["-rotary_embedding"]}
 
 
-def check_tensor_parallel(model: VLLMBase, size: int, processes: int | None = None) -> None:
+def check_tensor_parallel(
+    config: PretrainedConfig, size: int, processes: int | None = None
+) -> None:
     """Raises a UserError unless an engine can split the attention heads, and a node's ranks."""
-    heads = getattr(model.config.get_text_config(), "num_attention_heads", None)
+    heads = getattr(config.get_text_config(), "num_attention_heads", None)
     if (processes or 0) % size or (heads or 0) % size:
         devices = "" if processes is None else f"trainer.devices={processes} and "
         raise UserError(

@@ -128,11 +128,7 @@ class VLLMBase(BaseEngine):
     def sampling(self, params: SamplingParams) -> dict[str, Any]:
         """Arguments of vllm.SamplingParams. vLLM runs without a tokenizer, so it gets no stop
         strings: see `StreamedResponse`."""
-        if params.temperature > MAX_TEMPERATURE:
-            raise UserError(
-                f"temperature={params.temperature:g}: vLLM takes at most {MAX_TEMPERATURE}. Lower"
-                " it, or set engine=transformers."
-            )
+        check_temperature(params.temperature)
         return {
             "temperature": params.temperature,
             "top_p": params.top_p,
@@ -144,6 +140,14 @@ class VLLMBase(BaseEngine):
 
     def checksum(self) -> None:
         """None: vLLM packs its weights for its kernels, so they cannot be read."""
+
+
+def check_temperature(temperature: float) -> None:
+    if temperature > MAX_TEMPERATURE:
+        raise UserError(
+            f"temperature={temperature:g}: vLLM takes at most {MAX_TEMPERATURE}. Lower it, or set"
+            " engine=transformers."
+        )
 
 
 class StreamedResponse:

@@ -33,7 +33,7 @@ def check_start(cfg: DictConfig) -> None:
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:  # others follow the data
         check_epoch(*sizes)
-    if cfg.get("environment") is not None:
+    if cfg.get("environment") is not None and not cfg.plan:  # it may import optional packages
         check_target(cfg.environment)
     adapt_to_rewards(cfg)
     if not is_first():
@@ -65,6 +65,10 @@ def check_inputs(cfg: DictConfig) -> None:
     names = " ".join(file.name for file in folder.iterdir()) if folder.is_dir() else "on the hub"
     if cfg.tokenizer is None and not re.search(TOKENIZER_FILE, names):
         raise no_tokenizer(f"model.path={cfg.model.path}")
+    check_data(cfg)
+
+
+def check_data(cfg: DictConfig) -> None:
     for name, data in data_nodes(cfg).items():
         if "FilePrompts" in ancestors(data._target_) and not cfg.datamodule.get("rollouts"):
             with naming_source(name):

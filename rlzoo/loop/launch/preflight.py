@@ -53,6 +53,14 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
         log.warning("resume=weights has no effect without a checkpoint. Set ckpt_path too.")
 
 
+def check_supervised_replay(cfg: DictConfig) -> None:
+    if is_supervised(cfg) and cfg.replay is not None:
+        raise UserError(
+            f"replay={cfg.replay}: algo=sft does not read it. Use datamodule.rollouts to train on"
+            " the correct responses of a run."
+        )
+
+
 def warn_of_replaced_passes(cfg: DictConfig) -> None:
     """Warns if `sizes.max_responses` asks for passes over the data, but another limit applies."""
     passes = written_passes(cfg.sizes)

@@ -55,6 +55,7 @@ from rlzoo.loop.launch.overview import describe_run, log_memory
 from rlzoo.loop.launch.preflight import (
     check_optimizer,
     check_schedule,
+    check_supervised_replay,
     warn_of_unused_hooks,
     warn_unused,
 )
@@ -210,11 +211,7 @@ def build(cfg: DictConfig, algo: Algorithm | None = None) -> tuple[Any, Any, lis
     Args:
         algo: the one that `resolve` has constructed; None constructs it.
     """
-    if is_supervised(cfg) and cfg.replay is not None:
-        raise UserError(
-            f"replay={cfg.replay}: algo=sft does not read it. Use datamodule.rollouts to train on"
-            " the correct responses of a run."
-        )
+    check_supervised_replay(cfg)
     tokenizer = build_tokenizer(cfg)
     if algo is None:
         algo = build_algorithm(cfg, pad_token_id=tokenizer.pad_token_id)

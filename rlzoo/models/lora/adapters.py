@@ -139,11 +139,17 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
     Raises:
         UserError: wrong settings or targets, or peft is not installed.
     """
+    settings = check_lora_targets(lora, policy)
+    import_optional("peft", "peft", "model.lora")
+    return settings
+
+
+def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
+    """The part of `check_lora` that needs no package."""
     settings = lora_settings(lora)
     target_names(policy, settings["target_modules"])
     if settings.get("experts"):
         check_experts(policy, settings["dropout"])
-    import_optional("peft", "peft", "model.lora")
     return settings
 
 

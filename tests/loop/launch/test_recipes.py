@@ -114,7 +114,9 @@ def test_every_recipe_trains_two_rollout_steps(name, tmp_path):
 @pytest.mark.sweep("minimalist/ppo_qwen25_math_7b")
 @pytest.mark.parametrize("name", NAMED)
 def test_every_recipe_fits_eight_gpus_of_80_gb(name):
-    memory = plan_run(recipe(f"experiment={name}", "plan=h100")).memory
+    plan = plan_run(recipe(f"experiment={name}", "plan=h100"))
+    assert not plan.refusals
+    memory = plan.memory
     assert exceeding_phase(memory, usable_bytes(memory.inputs)) is None
 
 

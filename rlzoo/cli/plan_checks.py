@@ -1,0 +1,218 @@
+"""Runs the checks of a run's start for `plan=`, as far as they need only settings and the model's
+configuration. The plan is for any machine, so they ask for no GPU and no optional package."""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import cast
+
+from omegaconf import DictConfig
+from transformers import PreTrainedModel
+
+from rlzoo.callbacks.checkpoint import refuse_asynchronous
+from rlzoo.config.assembly.checks import part_checks
+from rlzoo.config.assembly.parts import build_reward
+from rlzoo.config.assembly.resolve import Resolved
+from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import is_supervised
+from rlzoo.config.source_nodes import all_reward_parts, data_nodes
+from rlzoo.data.environment import Environment
+from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.engines.base import Engine
+from rlzoo.engines.capabilities import capabilities
+from rlzoo.engines.vllm.arguments import check_tensor_parallel
+from rlzoo.engines.vllm.base import VLLMBase, check_temperature
+from rlzoo.errors import UserError
+from rlzoo.learning.traits import updates_per_step
+from rlzoo.logs.limits import Limits
+from rlzoo.loop.launch.inputs import check_data
+from rlzoo.loop.launch.preflight import check_schedule, check_supervised_replay
+from rlzoo.loop.supervised.data import SFTDataModule
+from rlzoo.loop.trainer_checks import check_lora_stage
+from rlzoo.memory.workload import configured_hardware
+from rlzoo.models.loading import TokenLimits, check_length, longest_sequence
+from rlzoo.models.lora.adapters import check_lora_targets
+from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.types import Prompt
+from rlzoo.utils.server_split import check_one_machine, configured_split
+from rlzoo.utils.targets import build, is_kind, target_of
+
+PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")  # their constructors load nothing
+
+
+class NoPrompts:
+    """Takes the place of the data."""
+
+    template = PromptTemplate()
+
+    def load(self, split: str) -> list[Prompt]:
+        return []
+
+
+class PlanChecks:
+    """Collects what a run would refuse at its start, and what only the run can check.
+
+    Args:
+        model: on the meta device.
+        has_vllm: whether engine=auto is vLLM.
+        automatic: the sizes that a run fits to its data.
+
+    Attributes:
+        refusals: the run's messages.
+        unchecked: the subjects that need a tokenizer, data or a part that a plan does not build.
+    """
+
+    def __init__(
+        self, resolved: Resolved, model: PreTrainedModel, has_vllm: bool, automatic: Collection[str]
+    ) -> None:
+        self.cfg = resolved.settings
+        self.algo = resolved.algo
+        self.data_size = resolved.data_size
+        self.model = model
+        self.automatic = automatic
+        self.engine = self.cfg.get("engine") or {}
+        if "vllm" in self.engine and "transformers" in self.engine:  # engine=auto
+            self.engine = self.engine["vllm" if has_vllm else "transformers"]
+        self.refusals: list[str] = []
+        self.unchecked = [
+            "the tokenizer and its chat template",
+            "the number and lengths of prompts",
+        ]
+
+    def run(self) -> None:
+        self.check_inputs()
+        self.check_trainer()
+        if is_supervised(self.cfg):
+            self.check_supervised()
+        else:
+            self.check_engine()
+            self.check_parts()
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Records the refusal that ends a block."""
+        try:
+            yield
+        except UserError as error:
+            self.refusals.append(str(error))
+
+    def check_inputs(self) -> None:
+        cfg = self.cfg
+        if has_local_data(cfg):
+            with self.collecting():
+                check_data(cfg)
+        else:
+            self.unchecked.append("the rows of the data")
+        if suites := cfg.get("eval"):
+            self.unchecked.append(f"the questions of {', '.join(suites)}")
+        self.unchecked += [key for key in ("environment", "init_from", "ckpt_path") if cfg.get(key)]
+        if self.algo.teachers is not None:
+            self.unchecked.append("the teacher's vocabulary")
+
+    def check_trainer(self) -> None:
+        cfg = self.cfg
+        with self.collecting():
+            check_schedule(cfg, updates_per_step(self.algo))
+        if cfg.model.get("lora") is not None:
+            with self.collecting():
+                lora = check_lora_targets(cfg.model.lora, self.model)
+                check_lora_stage(cfg.strategy.get("stage"), lora)
+        hardware = configured_hardware(cfg)
+        if hardware.saves_asynchronously and hardware.sharding != "ddp":
+            with self.collecting():
+                refuse_asynchronous(target_of(cfg.strategy).__name__)
+
+    def check_supervised(self) -> None:
+        with self.collecting():
+            check_supervised_replay(self.cfg)
+        with self.collecting():
+            updates = self.cfg.datamodule.updates_per_step
+            data = SFTDataModule(NoPrompts(), load_tokenizer("tiny"), updates_per_step=updates)
+            data.check_limits(Limits(**self.cfg.limits))
+
+    def check_engine(self) -> None:
+        data = self.cfg.datamodule
+        engine = self.engine
+        limits = TokenLimits(self.cfg.model.path, None, longest_sequence(self.model.config))
+        if not is_kind(target_of(engine), VLLMBase):
+            longest = self.data_size.longest if self.data_size else None
+            if longest or data.max_response_tokens >= (limits.longest or 0):
+                with self.collecting():
+                    check_length(limits, data.max_prompt_tokens, data.max_response_tokens, longest)
+            return
+        with self.collecting():
+            check_length(limits, engine["max_prompt_tokens"], engine["max_response_tokens"])
+        with self.collecting():
+            size = engine.get("tensor_parallel") or 1
+            check_tensor_parallel(self.model.config, size, engine.get("processes"))
+        with self.collecting():
+            check_temperature(highest_temperature(self.cfg))
+        if split := configured_split(engine):
+            with self.collecting():
+                check_one_machine(split, self.cfg.trainer.num_nodes)
+        self.unchecked.append("vLLM's support for the model")
+        self.unchecked += [f"engine.{key}" for key in ("options", "addresses") if engine.get(key)]
+
+    def check_parts(self) -> None:
+        data = None
+        if target_of(self.cfg.datamodule) is RolloutDataModule:
+            with self.collecting():
+                data = self.data_module()
+        if data is None:
+            self.unchecked.append("whether algorithm, sampler, reward and engine fit each other")
+            return
+        with self.collecting():
+            data.reward = self.plain_reward()
+        for check in part_checks(self.algo, data, Limits(**self.cfg.limits)):
+            with self.collecting():
+                check()
+
+    def data_module(self) -> RolloutDataModule:
+        """The run's data module without prompts. The checks ask only what its engine can do, and
+        whether it has an environment, so it gets descriptions of both."""
+        cfg = self.cfg
+        sampler = build(cfg.sampler)
+        arguments = to_container(cfg.datamodule, resolve=True)
+        del arguments["_target_"]
+        arguments["prefetch"] = cfg.pipeline == "one_step"
+        if self.data_size is None:
+            sizes = Sizes(*(arguments[name] for name in Sizes._fields))
+            steps = allocation_steps(sampler, arguments.get("refresh_every"))
+            group = arguments["responses_per_prompt"]
+            sizes = fit_steps(sizes, self.automatic, group, sizes.prompts_per_epoch, steps)
+            arguments |= sizes._asdict()
+        data = RolloutDataModule(NoPrompts(), load_tokenizer("tiny"), sampler, **arguments)
+        engine = capabilities(target_of(self.engine))
+        if not engine.runs_in_own_process:
+            engine = engine._replace(tensor_parallel=self.engine.get("tensor_parallel", 1))
+        data.engine = cast(Engine, engine)
+        data.environment = cast(Environment | None, cfg.get("environment"))
+        return data
+
+    def plain_reward(self) -> WeightedReward | None:
+        """The reward; None if a part may load a model, or need a key or a sandbox."""
+        node = all_reward_parts(self.cfg)
+        parts = (node.get("parts") or {"": node}).values() if node else ()
+        if all(str(part.get("_target_")).startswith(PLAIN_REWARDS) for part in parts if part):
+            return build_reward(self.cfg)
+        self.unchecked.append("the reward")
+        return None
+
+
+def highest_temperature(cfg: DictConfig) -> float:
+    """Of training, the validation split and the suites."""
+    temperatures = [cfg.datamodule.temperature, cfg.datamodule.get("val_temperature")]
+    temperatures += [
+        suite.get("temperature") for suite in (cfg.get("eval") or {}).values() if suite
+    ]
+    return float(max(filter(None, temperatures)))
+
+
+def has_local_data(cfg: DictConfig) -> bool:
+    """Whether the data are files on this machine."""
+    values = [data.get("path") or () for data in data_nodes(cfg).values()]
+    paths = [path for value in values for path in ([value] if isinstance(value, str) else value)]
+    return bool(paths) and all(Path(file).expanduser().exists() for file in paths)
