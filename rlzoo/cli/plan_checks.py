@@ -1,5 +1,5 @@
 """Runs the checks of a run's start for `plan=`, as far as they need only settings and the model's
-configuration. The plan is for any machine, so they ask for no GPU and no optional package."""
+configuration. The plan is for any machine, so they ask for no GPU, vLLM, DeepSpeed or peft."""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

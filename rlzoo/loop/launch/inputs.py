@@ -33,7 +33,7 @@ def check_start(cfg: DictConfig) -> None:
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:  # others follow the data
         check_epoch(*sizes)
-    if cfg.get("environment") is not None and not cfg.plan:  # it may import optional packages
+    if cfg.get("environment") is not None:
         check_target(cfg.environment)
     adapt_to_rewards(cfg)
     if not is_first():
