@@ -143,14 +143,16 @@ def plan_run(cfg: DictConfig) -> Plan:
     checks = PlanChecks(resolved, model, vllm, automatic)
     checks.run()
     refusals += checks.refusals
-    plan = estimate(resolved, model, gpu, is_refused=bool(refusals))
+    can_cut = not (refusals or exceeding_phase(resolved.forecast) or resolved.algo.extends_rollouts)
+    segment_tokens = segment_tokens_of(cfg, checks.sampler) if can_cut else None
+    plan = estimate(resolved, model, gpu, segment_tokens)
     return plan._replace(passes=passes, refusals=refusals, unchecked=checks.unchecked)
 
 
 def estimate(
-    resolved: Resolved, model: PreTrainedModel, gpu: flops.Gpu | None, is_refused: bool
+    resolved: Resolved, model: PreTrainedModel, gpu: flops.Gpu | None, tokens: int | None
 ) -> Plan:
-    """The work and the hours of a run. One that is refused gets no advice on partial rollouts."""
+    """The work and the hours of a run, and its gain from partial rollouts of so many tokens."""
     cfg = resolved.settings
     size = resolved.data_size
     forecast = resolved.forecast
@@ -161,8 +163,6 @@ def estimate(
     added = algo.estimate_added()
     updates = updates_per_step(algo)
     work = [count_work(cfg, share * longest, validated, updates, added) for share in shares]
-    can_start = not is_refused and not exceeding_phase(forecast)
-    tokens = segment_tokens_of(cfg) if can_start and not algo.extends_rollouts else None
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
         return Plan(forecast, gpu, work, [{} for _ in work], segment_tokens=tokens, added=added)
     hours_of = partial(phase_hours, cfg, algo, forecast, model, gpu)

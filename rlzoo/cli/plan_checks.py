@@ -36,6 +36,7 @@ from rlzoo.models.lora.adapters import check_lora_targets
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
 from rlzoo.utils.server_split import check_one_machine, configured_split
 from rlzoo.utils.targets import build, is_kind, target_of
@@ -61,6 +62,7 @@ class PlanChecks:
         automatic: the sizes that a run fits to its data.
 
     Attributes:
+        sampler: the run's, once a check has built it.
         refusals: the run's messages.
         unchecked: the subjects that need a tokenizer, data or a part that a plan does not build.
     """
@@ -76,6 +78,7 @@ class PlanChecks:
         self.engine = self.cfg.get("engine") or {}
         if "vllm" in self.engine and "transformers" in self.engine:  # engine=auto
             self.engine = self.engine["vllm" if has_vllm else "transformers"]
+        self.sampler: Sampler | None = None
         self.refusals: list[str] = []
         self.unchecked = [
             "the tokenizer and its chat template",
@@ -174,7 +177,8 @@ class PlanChecks:
         """The run's data module without prompts. The checks ask only what its engine can do, and
         whether it has an environment, so it gets descriptions of both."""
         cfg = self.cfg
-        sampler = build(cfg.sampler)
+        sampler: Sampler = build(cfg.sampler)
+        self.sampler = sampler
         arguments = to_container(cfg.datamodule, resolve=True)
         del arguments["_target_"]
         arguments["prefetch"] = cfg.pipeline == "one_step"

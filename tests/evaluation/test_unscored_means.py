@@ -129,8 +129,10 @@ def test_validation_names_what_it_leaves_out_and_has_no_score_beyond_the_limit(c
         caplog.clear()
         rollouts = with_outcomes(groups)
         reward = SimpleNamespace(max_unverifiable=0.5)
-        generator = SimpleNamespace(generate=lambda *_: rollouts, reward=reward)
-        data = SimpleNamespace(val_responses=K, val_prompts=rollouts.prompts, rollout_step=0)
+        generator = SimpleNamespace(generate=lambda *_, params: rollouts, reward=reward)
+        data = SimpleNamespace(
+            val_params=None, val_responses=K, val_prompts=rollouts.prompts, rollout_step=0
+        )
         data.source_weights = None
         return validation.validate(SimpleNamespace(generator=generator), data)
 

@@ -118,7 +118,7 @@ def test_plan_knows_the_split(tmp_path):
     assert "hours of generation" in output
     small = "+engine.options.gpu_memory_utilization=0.01"
     assert "A server does not fit" in warm.passed(tmp_path, *run, "engine.servers=2", small)
-    assert "one machine" in warm.refused(tmp_path, *run, "engine.servers=2", "trainer.num_nodes=2")
+    assert "one machine" in warm.passed(tmp_path, *run, "engine.servers=2", "trainer.num_nodes=2")
 
 
 @pytest.mark.slow
