@@ -106,6 +106,8 @@ class SettingComparison:
         for name in dict.fromkeys([*old, *new]):
             child = f"{key}.{name}" if key else name
             pair = old.get(name, MISSING), new.get(name, MISSING)
+            if child == "lr" and MISSING in pair:  # the node `algo` has the rate that trains
+                continue
             is_member = is_collection and any(map(is_node, pair))
             if (name in old and name in new) or is_member or (self.are_alike and has_same_target):
                 yield from self.of_values(child, *pair)

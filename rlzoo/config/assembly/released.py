@@ -98,6 +98,8 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
         if key not in resumed or (key in parameters and resumed[key] == parameters[key].default):
             remove_setting(cfg.algo, key)
     for key, value in resumed.items():
+        if (key, value) == ("tokens_per_microbatch", "auto"):
+            continue  # the class's own default: as a setting, it would become a number
         if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
             add_settings(cfg.algo, {key: value})
 
