@@ -1,11 +1,12 @@
 """Terminal output of a run: progress bars for its phases, and a table with a line for each step."""
 
+import bdb
 import math
 import re
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from threading import Event, Thread
 from typing import Any
 
@@ -131,6 +132,24 @@ def describe_progress(progress: RunProgress) -> str:
     return f"step {step:,}{total}{left}"
 
 
+@contextmanager
+def before_debugger(function: Callable[[], None]) -> Iterator[None]:
+    """Calls a function when pdb or a debugger like it starts. A `sys.breakpointhook` would miss
+    `set_trace()`, and make the debugger stop in the hook's frame."""
+    debugger: Any = bdb.Bdb
+    initialize = debugger.__init__
+
+    def start(*args: Any, **kwargs: Any) -> None:
+        function()
+        initialize(*args, **kwargs)
+
+    debugger.__init__ = start
+    try:
+        yield
+    finally:
+        debugger.__init__ = initialize
+
+
 class ProgressBars:
     """Live bars for nested phases, with lines printed above them.
 
@@ -160,6 +179,8 @@ class ProgressBars:
                 show: Any = IPython.display.display
                 self._notebook_line = show({"text/plain": ""}, raw=True, display_id=True)
         self._live = enabled and self._console.is_terminal
+        self._showing = ExitStack()
+        self._has_debugger = False
         self._depth = 0
         self._steps = 0
         self._header = ""  # the last one, without the parts of the reward
@@ -190,7 +211,7 @@ class ProgressBars:
         task = self._progress.add_task("  " * self._depth + name, total=total, unit=unit)
         ended = Event()
         if self._live:
-            self._progress.start()  # has no effect if an outer phase has started it
+            self._show_bars()
         elif self.enabled and self._depth == 0:
             report = self._update_notebook if self._notebook_line else self._print_heartbeat
             Thread(target=report, args=[ended], daemon=True).start()
@@ -206,8 +227,18 @@ class ProgressBars:
             ended.set()
             self._depth -= 1
             if self._live and self._depth == 0:
-                self._progress.stop()
+                self._showing.close()
             self._progress.remove_task(task)
+
+    def _show_bars(self) -> None:
+        if self._depth == 0 and not self._has_debugger:
+            self._showing.enter_context(self._progress)
+            self._showing.enter_context(before_debugger(self._hide_bars))
+
+    def _hide_bars(self) -> None:
+        """For the rest of the run, since they would overwrite a debugger's input line."""
+        self._has_debugger = True
+        self._showing.close()
 
     def _print_heartbeat(self, ended: Event) -> None:
         """Prints the progress of the innermost phase when no line was printed for a minute."""

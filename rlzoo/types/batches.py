@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from difflib import get_close_matches
+from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
 from rlzoo.compatibility import renamed_attribute
@@ -147,12 +150,25 @@ class RolloutBatch:
         """Raises the error for a missing attribute."""
         if name.startswith("_"):
             raise AttributeError(name)  # `copy` and `pickle` look for such names
+        raise NoSuchScore(self._explain_missing(name, sys._getframe(1)))
+
+    def _explain_missing(self, name: str, reader: FrameType) -> str:
+        place = f"{reader.f_code.co_filename}, line {reader.f_lineno}"
+        known = [*self.tensors(), "given_mask"]
+        # The names of two models' log-probs are similar without being misspelt.
+        similar = [] if name.endswith("_logprobs") else get_close_matches(name, known, 1, 0.8)
+        if similar:
+            return f"batch.{name} does not exist ({place}). Did you mean batch.{similar[0]}?"
         computed = ", ".join(n for n in self.tensors() if n not in (*self.ALWAYS, CUTS)) or "none"
-        raise NoSuchScore(
-            f"The loss reads batch.{name}, which was not computed (computed scores: {computed})."
-            " Declare it in the algorithm's `scores`, for example"
+        return (
+            f"The loss reads batch.{name} ({place}), which was not computed (computed scores:"
+            f" {computed}). Declare it in the algorithm's `scores`, for example"
             ' scores = ("old_logprobs", "entropy"); algo.kl_coef > 0 declares ref_logprobs.'
         )
+
+    def __repr__(self) -> str:
+        shapes = (f"{name}={list(values.shape)}" for name, values in self.tensors().items())
+        return f"{type(self).__name__}({', '.join(shapes)})"
 
     def tensors(self) -> dict[str, Tensor]:
         from torch import Tensor

@@ -1,6 +1,9 @@
+import bdb
 import io
 import math
+import pdb
 import re
+import sys
 import time
 
 import pytest
@@ -37,6 +40,18 @@ def run_phases(bars: ProgressBars) -> None:
             verified(2)
         bars.print_step({"rollout_step": 0})
         sampled(3)
+
+
+def test_bars_leave_the_terminal_to_a_debugger():
+    bars, out = make_bars(terminal=True)
+    stdout, initialize = sys.stdout, bdb.Bdb.__init__
+    with bars.phase("training", 8, "microbatches"):
+        assert pdb.Pdb(readrc=False).stdout is stdout
+        shown = out.getvalue()
+    with bars.phase("sampling", 8, "responses") as advance:
+        advance(8)
+    assert "training" in shown and out.getvalue() == shown
+    assert bdb.Bdb.__init__ is initialize
 
 
 def test_a_step_line_has_each_value_below_its_title():

@@ -105,6 +105,20 @@ def test_selection_that_is_no_mask_trains_with_a_warning(selection, warns, caplo
     assert ("Mine.select returned" in caplog.text) == warns
 
 
+@pytest.mark.parametrize(
+    "name, advice",
+    [
+        ("advantage", "mean batch.advantages"),
+        ("old_log_probs", "mean batch.old_logprobs"),
+        ("gold_logprobs", "Declare it"),
+    ],
+)
+def test_missing_field_of_a_batch_gets_its_line_and_advice(name, advice):
+    (batch,) = prepared(subclass(), step())
+    with pytest.raises(UserError, match=f"test_mistakes.py, line .*{advice}"):
+        getattr(batch, name)
+
+
 def penalize_in(hook):
     def penalize(self, rollouts):
         rollouts.rewards -= 0.01 * rollouts.lengths
