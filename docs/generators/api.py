@@ -22,7 +22,7 @@ SECTIONS = {
     " learning.losses.LossOutput learning.losses.clipped_surrogate_loss"
     " learning.losses.policy_log_ratio learning.losses.kl_to_reference"
     " learning.advantages.group_advantages rollouts.extension.ResponseGenerator"
-    " models.logprobs.response_scores models.logprobs.response_hidden"
+    " models.logprobs.response_scores models.logprobs.response_hidden models.gather.run_as_forward"
     " learning.losses.zero_without_advantage learning.losses.token_level"
     " learning.selection.unsolved_groups types.StoredResponse types.Turn types.turn_tokens"
     " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm",

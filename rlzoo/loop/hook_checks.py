@@ -46,7 +46,7 @@ LOGGING_VALIDATION_HOOKS = (
 
 def user_classes(instance: object) -> list[type]:
     """The classes of an object that belong neither to rlzoo nor to the libraries below it."""
-    libraries = ("rlzoo", "lightning", "torch", "builtins")
+    libraries = ("rlzoo", "lightning", "torch", "abc", "typing", "builtins")
     return [x for x in type(instance).__mro__ if x.__module__.partition(".")[0] not in libraries]
 
 

@@ -2,26 +2,29 @@
 
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property
 
+import torch
 from lightning import Trainer
 from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
 from rlzoo.models.gather import (
+    HALF,
     collect_on_cpu,
+    full_shape,
     gather_parameters,
     match_policy_precision,
     overwrite,
     reshard,
-    run_as_forward,
     stored_weights,
 )
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import initial_policy, lora_of
 from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import RolloutBatch
-from rlzoo.utils.ranks import world
+from rlzoo.utils.ranks import all_gather, world
 
 SUFFIX = "_logprobs"  # the score of a frozen model is NAME_logprobs
 
@@ -42,48 +45,118 @@ def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
     return stored_weights(model)
 
 
+def checkpoint_key(name: str) -> str:
+    """Where a checkpoint has a frozen model that has moved."""
+    return "reset_reference" if name == "ref" else f"reset_reference/{name}"
+
+
+def full_weight(weight: Tensor) -> Tensor:
+    """Collective if the weight is sharded."""
+    ((_, values),) = gather_parameters([("", weight)])
+    return values.detach()
+
+
+def advance_average(
+    target: Tensor, previous: Tensor | None, values: Tensor, rate: float
+) -> Tensor | None:
+    """Moves a float32 average towards some values, and rounds it into a weight of half precision,
+    which would lose such small steps by itself; collective.
+
+    Returns:
+        The new average, in the host memory of rank 0; None on the other ranks.
+    """
+    average = None
+    rounded = torch.empty_like(values, dtype=target.dtype)
+    if world()[0] == 0:
+        assert previous is not None
+        moved = previous.to(values.device, torch.float32).lerp(values.float(), rate)
+        rounded.copy_(moved)
+        average = moved.cpu()
+    if world()[1] > 1:
+        torch.distributed.broadcast(rounded, 0)
+    overwrite(target, rounded)
+    return average
+
+
 class FrozenModels(dict[str, PreTrainedModel]):
     """Models that are not trained, by name, such as the reference or a teacher.
 
     It is no ModuleDict: checkpoints and optimizers must not contain these models.
     """
 
-    is_reference_reset = False  # whether it differs from the model that a resume builds
+    @cached_property
+    def averages(self) -> dict[str, dict[str, Tensor | None]]:
+        """For each model that has moved, and so differs from the one that a resume builds: the
+        results of `advance_average` by the name of the weight, if it has any."""
+        return {}
 
     def freeze(self, trainer: Trainer | None) -> None:
         """Freezes the models and converts them to the precision of the policy's passes."""
         for model in self.values():
             match_policy_precision(model.eval().requires_grad_(False), trainer)
 
-    def reset_reference(self, policy: PreTrainedModel) -> None:
-        """Copies the policy's weights to the reference, one tensor at a time; collective."""
+    def check_movable(self, name: str, policy: PreTrainedModel, rate: float) -> None:
+        """Raises a UserError for wrong arguments of an algorithm's `reset_reference`."""
+        if not 0 <= rate <= 1:
+            raise UserError(f"self.reset_reference(rate={rate}) needs a rate from 0 to 1.")
+        if name in self:
+            return
+        if name != "ref":
+            raise UserError(
+                f"self.reset_reference(model={name!r}) names no frozen model. In build_models, set"
+                f" self.frozen[{name!r}] = self.policy_source.build()."
+            )
         if lora_of(policy) is not None:
             raise UserError(
                 "self.reset_reference() does not work with LoRA, whose reference is the policy with"
                 " its initial adapters. Train all weights, without lora=."
             )
-        if "ref" not in self:
-            raise UserError(
-                "self.reset_reference() needs a reference model. Set algo.kl_coef above 0, or"
-                ' declare "ref_logprobs" in the algorithm\'s `scores`.'
-            )
-        targets = lasting_weights(self["ref"])
+        raise UserError(
+            "self.reset_reference() needs a reference model. Set algo.kl_coef above 0, or"
+            ' declare "ref_logprobs" in the algorithm\'s `scores`.'
+        )
+
+    def move_towards(self, name: str, policy: PreTrainedModel, rate: float) -> None:
+        """Moves each weight of a model a share of the way to the policy's, one tensor at a time;
+        collective. A rate of 1 copies the policy."""
+        targets = lasting_weights(self[name])
         sources = lasting_weights(policy)
-        for name, values in gather_parameters((name, sources[name]) for name in targets):
-            overwrite(targets[name], values.detach())
-        self.is_reference_reset = True
+        for key, target in targets.items():
+            if key not in sources or full_shape(sources[key]) != full_shape(target):
+                raise UserError(
+                    f"The model {name} cannot move towards the policy, which has no weight {key} of"
+                    " the same shape. Build it with self.policy_source.build()."
+                )
+        averages = self.averages.setdefault(name, {})
+        for key, target in targets.items():
+            values = full_weight(sources[key])
+            if rate == 1 or not target.is_floating_point():
+                averages.pop(key, None)
+                overwrite(target, values)
+            elif target.dtype not in HALF:
+                overwrite(target, full_weight(target).lerp(values.to(target.dtype), rate))
+            else:
+                previous = averages[key] if key in averages else full_weight(target)
+                averages[key] = advance_average(target, previous, values, rate)
 
-    def reference_state(self) -> dict[str, Tensor]:
-        """The reference's full weights on rank 0, and its buffers on all ranks; collective."""
-        weights = lasting_weights(self["ref"])
-        buffers = {name: x.cpu() for name, x in self["ref"].named_buffers() if name in weights}
-        return buffers | collect_on_cpu(gather_parameters(weights.items()), keep=world()[0] == 0)
+    def moved_state(self, name: str) -> dict[str, Tensor]:
+        """A model's full weights on rank 0, and its buffers on all ranks; collective. The weights
+        with a float32 average are in float32."""
+        weights = lasting_weights(self[name])
+        buffers = {key: x.cpu() for key, x in self[name].named_buffers() if key in weights}
+        averages = self.averages[name]
+        others = gather_parameters(item for item in weights.items() if item[0] not in averages)
+        state = buffers | collect_on_cpu(others, keep=world()[0] == 0)
+        return state | {key: x for key, x in averages.items() if x is not None}
 
-    def load_reference_state(self, state: Mapping[str, Tensor]) -> None:
-        """The inverse of `reference_state`; collective."""
-        for name, target in lasting_weights(self["ref"]).items():
-            overwrite(target, state.get(name))
-        self.is_reference_reset = True
+    def load_moved_state(self, name: str, state: Mapping[str, Tensor]) -> None:
+        """The inverse of `moved_state`; collective."""
+        targets = lasting_weights(self[name])
+        for key, target in targets.items():
+            overwrite(target, state.get(key))
+        exact = all_gather([key for key, x in state.items() if x.dtype == torch.float32])[0]
+        averaged = [key for key in exact if targets[key].dtype in HALF]
+        self.averages[name] = {key: state[key] if world()[0] == 0 else None for key in averaged}
 
     def gives(self, score: str) -> bool:
         """Whether one of these models computes the score."""
@@ -110,6 +183,6 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 context = nullcontext(self[name])
             with context as model:
                 ids = within_vocabulary(batch, model)
-                scores = run_as_forward(model, response_scores, model, ids, temperature)
+                scores = response_scores(model, ids, temperature)
             logprobs[score] = scores.logprobs
         return logprobs

@@ -216,9 +216,13 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
     FSDP gathers a module's parameters only around its forward. rlzoo calls backbone and head
     separately, never the full policy, so that [tokens, V] logits never exist at once.
     """
-    if not isinstance(module, FSDPModule):
+    if not isinstance(module, FSDPModule) or vars(module).get("is_in_forward"):
         return function(*arguments)
-    return as_forward(module, function, *arguments)
+    vars(module)["is_in_forward"] = True  # an inner forward would shard the parameters at its end
+    try:
+        return as_forward(module, function, *arguments)
+    finally:
+        vars(module)["is_in_forward"] = False
 
 
 def as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:

@@ -443,6 +443,10 @@ def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
     They belong to the positions where `batch.response_mask` is True, in order.
     Rows that are not packed are padded on the right, where causal attention hides the padding.
     """
+    return run_as_forward(policy, _response_hidden, policy, batch)
+
+
+def _response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
     input_ids, wanted = sequence_inputs(batch)
     images = image_pass(policy, input_ids, batch.prompt_images)
     if not is_packed(policy):
@@ -469,6 +473,17 @@ def response_scores(
     Returns:
         A named tuple with `logprobs` and `entropy`.
     """
+    arguments = (policy, batch, temperature, hidden, entropy_gradient)
+    return run_as_forward(policy, _response_scores, *arguments)
+
+
+def _response_scores(
+    policy: PreTrainedModel,
+    batch: RolloutBatch,
+    temperature: float,
+    hidden: Tensor | None,
+    entropy_gradient: bool,
+) -> TokenScores:
     if hidden is None:
         hidden = response_hidden(policy, batch)
     tokens = batch.response_ids[batch.response_mask]
@@ -483,7 +498,7 @@ def sequence_logprobs(
 ) -> list[Tensor]:
     """Log-probs, at temperature 1, of every token but the first of each sequence."""
     batch = collate([BatchRow(ids[:1], torch.tensor(ids[1:])) for ids in sequences]).to(device)
-    scores = run_as_forward(policy, response_scores, policy, batch, 1.0).logprobs.cpu()
+    scores = response_scores(policy, batch, 1.0).logprobs.cpu()
     return [row[: len(ids) - 1] for row, ids in zip(scores, sequences, strict=True)]
 
 

@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 from transformers import GradientCheckpointingLayer, PreTrainedModel
 
 from rlzoo.models.checks import random_tokens, replaced_attribute, short_window
-from rlzoo.models.gather import gather_parameters, is_partitioned, run_as_forward
+from rlzoo.models.gather import gather_parameters, is_partitioned
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import (
     TokenScores,
@@ -114,7 +114,7 @@ class Probe:
 
         batch = self.batch(rows)
         with changed_output(self.model.get_input_embeddings(), as_input), self.precision():
-            hidden = run_as_forward(self.model, response_hidden, self.model, batch)
+            hidden = response_hidden(self.model, batch)
             tokens = batch.response_ids[batch.response_mask]
             transform = transform_of(self.model)
             scores = token_scores(

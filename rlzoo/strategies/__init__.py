@@ -17,6 +17,7 @@ from transformers import PreTrainedModel
 from rlzoo.models.gather import local_shard
 from rlzoo.utils.introspection import check_arguments, checked
 from rlzoo.utils.private_names import set_private
+from rlzoo.utils.ranks import world
 from rlzoo.utils.values import AtLeast1, Positive
 
 
@@ -70,6 +71,17 @@ class FSDP(ModelParallelStrategy):
         for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
             shard(model, mesh, policy, self.root_device)
         super().setup(trainer)
+        for parameter in module.parameters(recurse=False):  # of no model, and so not sharded
+            if parameter.requires_grad:
+                parameter.register_hook(mean_over_ranks)
+
+
+def mean_over_ranks(gradient: Tensor) -> Tensor:
+    num_ranks = world()[1]
+    share = gradient / num_ranks
+    if num_ranks > 1:
+        torch.distributed.all_reduce(share)
+    return share
 
 
 def shard(

@@ -5,7 +5,7 @@ import os
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from typing import Any, Literal
 
@@ -220,6 +220,7 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
     # From 0.20 on, stage 3 has a shortcut past `_optimizer_step` for DeepSpeedCPUAdam.
     optimizer._grad_scale_for_cpu_adam = lambda *_: None
     optimizer.clips_and_skips = True
+    optimizer.group_updates = updates
 
 
 class GroupUpdates:
@@ -233,6 +234,7 @@ class GroupUpdates:
         self.originals: dict[str, Callable[..., Any]] = {}  # the replaced methods by name
         self.scales: dict[str, float] = {}  # of the update in progress, by parameter group
         self.calls: list[str | int] = []  # in that update: "skip", or "step" and each subgroup
+        self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 
     @property
     def shards(self) -> list[Any]:
@@ -240,13 +242,20 @@ class GroupUpdates:
         name = "fp32_partitioned_groups_flat" if self.stage_3 else "single_partition_of_fp32_groups"
         return list(getattr(self.optimizer, name))
 
+    @property
+    def model_shards(self) -> list[Tensor]:
+        """The flat weights that the passes use, and that each step overwrites with `shards`."""
+        name = "fp16_partitioned_groups_flat" if self.stage_3 else "bit16_groups_flat"
+        return [x for x in getattr(self.optimizer, name) if x is not None]  # None is on a disk
+
     def group_name(self, subgroup: int) -> str:
         group = self.optimizer.sub_group_to_group_id[subgroup] if self.stage_3 else subgroup
         return str(self.optimizer.param_groups[group].get("name", "policy"))
 
     def checked_step(self, *arguments: Any) -> None:
         self.calls.clear()
-        self.originals["step"](*arguments)
+        with self.around_step():
+            self.originals["step"](*arguments)
         if self.calls not in (["skip"], ["step", *range(len(self.shards))]):
             raise changed_library("DeepSpeed", BYPASS)
 

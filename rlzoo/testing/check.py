@@ -82,7 +82,7 @@ def check_algorithm(
     unchecked = findings.describe_unchecked()
     if findings.broken:
         lines = [f"{cls.__name__} breaks these laws:", *findings.describe_broken(), *unchecked]
-        lines.append("If the method breaks a law on purpose, pass its name in skip=[...].")
+        lines.append("If the method breaks a law on purpose, list it in the argument `skip`.")
         raise AssertionError("\n".join(lines)) from findings.first_error
     if unchecked:
         lines = [f"Some laws cannot be decided for {cls.__name__}:", *unchecked]

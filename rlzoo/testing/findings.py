@@ -4,6 +4,7 @@ import traceback
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
+from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import describe_raised
 from rlzoo.loop.mistakes.hook_names import HOOKS
 
@@ -76,6 +77,9 @@ class Findings:
 
 def describe_error(error: Exception) -> str:
     """An error with its notes, and with the innermost hook that it has left."""
-    names = [frame.name for frame in traceback.extract_tb(error.__traceback__)]
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    names = [
+        x.f_code.co_name for x in frames if isinstance(x.f_locals.get("self"), PolicyAlgorithm)
+    ]
     hook = next((f"`{name}`" for name in reversed(names) if name in HOOKS), "The run")
     return " ".join([f"{hook} raised {describe_raised(error)}.", *getattr(error, "__notes__", ())])

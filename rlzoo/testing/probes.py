@@ -219,7 +219,7 @@ class Step:
     ) -> Scores:
         """The scores that are [B, T], with the values that each response had in its first pass."""
         pinned = {}
-        for name, values in token_scores(scores, batch).items():
+        for name, values in padded_scores(scores, batch).items():
             pinned[name] = values.detach().clone()
             for row, (i, own) in enumerate(self._by_response(values.detach(), rows, batch)):
                 losses.scores[name, i] = own
@@ -249,14 +249,14 @@ class Step:
             before = random_state(self.algo)
             for rows in microbatches:
                 batch = self.batch(rows)
-                for name, values in token_scores(self.algo.score_batch(batch), batch).items():
+                for name, values in padded_scores(self.algo.score_batch(batch), batch).items():
                     scores |= {(name, i): x for i, x in self._by_response(values, rows, batch)}
             if generators.is_used or random_state(self.algo) != before:
                 raise Undecided("`score_batch` draws random numbers.")
         return scores
 
 
-def token_scores(scores: Scores, batch: RolloutBatch) -> Scores:
+def padded_scores(scores: Scores, batch: RolloutBatch) -> Scores:
     """The scores that are [B, T] floats."""
     return {
         name: values

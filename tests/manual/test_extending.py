@@ -1,18 +1,24 @@
 """The algorithms and the sampler of docs/extending.md do what the page says."""
 
+import pkgutil
+import re
+
 import pandas as pd
 import pytest
 import torch
 
 import rlzoo
+from rlzoo.testing import check_algorithm
 from tests.helpers import warm
-from tests.helpers.manual import follow_page
+from tests.helpers.manual import Reader, follow_page, read_blocks
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import Call, with_calls
 from tests.helpers.zoo import build
 from tests.manual.short_steps import SETTINGS, STEP, shorter_limits
 
 PAGE = "docs/extending.md"
+FILES = [block for block in read_blocks(PAGE) if block.file]
+SUBCLASSES = [name for block in FILES for name in re.findall(r"class (\w+)\(GRPO", block.code)]
 pytestmark = pytest.mark.slow
 
 
@@ -30,6 +36,22 @@ def reader(tmp_path_factory):
 
 def load(reader, name):
     return rlzoo.load(reader.folder / "outputs" / name)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("name", SUBCLASSES)
+def test_subclass_keeps_the_laws(name, tmp_path):
+    reader = Reader(tmp_path)
+    with reader.in_folder():
+        for block in FILES:
+            reader.follow(block)
+        if name == "QuantileBaseline":
+            pkgutil.resolve_name("mine_test.test_quantile_baseline")()
+        else:
+            undecided = (
+                {"direction"} if name == "AnswerProbability" else set()
+            )  # has its own reward
+            assert check_algorithm(pkgutil.resolve_name(f"mine.{name}")).keys() == undecided
 
 
 def test_advantage_is_the_reward_minus_a_quantile(reader):

@@ -10,7 +10,6 @@ from rlzoo.algos.base.microbatch import TrainedAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
 from rlzoo.models.frozen import SUFFIX
-from rlzoo.models.gather import run_as_forward
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import lora_of
@@ -43,7 +42,7 @@ def continuation_logprobs(
             batch = batch.to(algo.device)
             if model != "policy":
                 return algo.frozen.scores([name], policy, batch, algo.temperature)
-            scores = run_as_forward(policy, response_scores, policy, batch, algo.temperature)
+            scores = response_scores(policy, batch, algo.temperature)
         return {name: scores.logprobs}
 
     indices = [i for i, size in enumerate(pairs.sizes) if size]

@@ -46,6 +46,7 @@ from rlzoo.learning.traits import kl_in_reward, needs_reference_model
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.loggers import AVG
 from rlzoo.models.fast_paths import choose_fast_paths
+from rlzoo.models.frozen import checkpoint_key
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import check_same_lora, lora_of
 from rlzoo.models.quantization import Quantization
@@ -521,15 +522,21 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         """
         return continuation_logprobs(self, contexts, continuations, model, phase)
 
-    def reset_reference(self) -> None:
-        """Makes the present policy the reference of the KL. It does not work with LoRA.
+    def reset_reference(self, rate: float = 1.0, model: str = "ref") -> None:
+        """Moves the reference of the KL to the present policy, or towards it, with any strategy.
 
         Call it on every rank, in a hook that runs before the scores of a rollout step, such as
-        `select`. From then on, checkpoints also hold the reference.
+        `select`. From then on, checkpoints also hold the reference. LoRA has none to move.
+
+        Args:
+            rate: the share of the way, from 0 to 1. Below 1, repeated calls make an exponential
+                moving average, which rank 0 keeps in float32 if the model is in half precision.
+            model: another name in `frozen`, to move that copy of the policy.
         """
+        self.frozen.check_movable(model, self.policy, rate)
         if self.loop is not None:
             self.loop.bring_trainer_back()
-        self.frozen.reset_reference(self.policy)
+        self.frozen.move_towards(model, self.policy, rate)
 
     # --- called by the Trainer --------------------------------------------------------------
 
@@ -573,8 +580,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         checkpoint["splits_groups"] = self.splits_groups
         if (lora := lora_of(self.policy)) is not None:
             checkpoint["lora"] = lora
-        if self.frozen.is_reference_reset:
-            checkpoint["reset_reference"] = self.frozen.reference_state()
+        for name in self.frozen.averages:
+            checkpoint[checkpoint_key(name)] = self.frozen.moved_state(name)
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         super().on_load_checkpoint(checkpoint)
@@ -582,8 +589,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             check_same_lora(lora_of(self.policy), self.trainer.ckpt_path, checkpoint.get("lora"))
         self.mismatch.first = checkpoint["first_gap"]
         self.splits_groups = checkpoint["splits_groups"]
-        if "reset_reference" in checkpoint and "ref" in self.frozen:
-            self.frozen.load_reference_state(checkpoint["reset_reference"])
+        for name in self.frozen:
+            if checkpoint_key(name) in checkpoint:
+                self.frozen.load_moved_state(name, checkpoint[checkpoint_key(name)])
 
     # --- one optimizer step -----------------------------------------------------------------
 

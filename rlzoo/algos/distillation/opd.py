@@ -13,7 +13,6 @@ from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
 from rlzoo.learning.traits import Traits
 from rlzoo.models.frozen import within_vocabulary
-from rlzoo.models.gather import run_as_forward
 from rlzoo.models.logprobs import response_hidden, response_scores, scatter
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, RolloutBatch, Rollouts
@@ -97,7 +96,7 @@ class OPD(PolicyAlgorithm):
         scores = response_scores(policy, batch, self.temperature, hidden, self.entropy_gradient)
         with self.ledger.phase("teacher"), torch.no_grad():
             ids = within_vocabulary(batch, teacher)
-            teacher_hidden = run_as_forward(teacher, response_hidden, teacher, ids)
+            teacher_hidden = response_hidden(teacher, ids)
             head = frozen_head(teacher, self.temperature)
         divergence = vocabulary_divergence(
             policy, hidden, head, teacher_hidden, self.divergence, self.top_k

@@ -56,7 +56,7 @@ def warn_of_misnamed_hooks(algo: PolicyAlgorithm) -> None:
             algo,
             Mistake("hooks", name),
             f"{type(algo).__name__}.{name} is not a hook, so rlzoo never calls it. Did you mean"
-            f" `{hook}`? docs/extending.md lists the hooks with their arguments.",
+            f" `{hook}`? help(rlzoo.PolicyAlgorithm.{hook}) has its arguments.",
         )
 
 

@@ -1,0 +1,62 @@
+"""Notices that a hook has edited weights which ZeRO overwrites from its float32 copy."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.loop.hook_checks import user_classes
+from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.utils.ranks import all_gather
+
+SAMPLE_SIZE = 2**19  # evenly spaced weights of each partition, about
+
+
+def watch_weight_edits(algo: PolicyAlgorithm) -> None:
+    """Starts an `EditWatch` under ZeRO, if the algorithm or a callback is a user's; collective."""
+    updates = getattr(algo.trainer.optimizers[0], "group_updates", None)
+    owners = [algo, *get_callbacks(algo.trainer)]
+    if updates is not None and any(all_gather(any(map(user_classes, owners)))):
+        updates.around_step = EditWatch(algo, updates).around_step
+
+
+class EditWatch:
+    """Compares a sample of the weights before each optimizer step with that after the last one.
+
+    Args:
+        updates: the `GroupUpdates` of the ZeRO optimizer.
+    """
+
+    def __init__(self, algo: PolicyAlgorithm, updates: Any) -> None:
+        self.algo = algo
+        self.updates = updates
+        self.take_samples()
+
+    def take_samples(self) -> None:
+        self.weights = sample(self.updates.model_shards)
+        self.copies = sample(self.updates.shards)
+
+    @contextmanager
+    def around_step(self) -> Iterator[None]:
+        is_edited = not sample(self.updates.model_shards).equal(self.weights)
+        is_lost = is_edited and sample(self.updates.shards).equal(self.copies)
+        if any(all_gather(is_lost)):
+            warn_of_mistake(
+                self.algo,
+                Mistake("ranks", "weights"),
+                "A hook has changed trainable weights, but ZeRO undoes that in its next step, which"
+                " starts from its own copy of them. Use strategy=fsdp or ddp, or change the weights"
+                " in `build_models`.",
+            )
+        yield
+        self.take_samples()
+
+
+def sample(partitions: Iterable[Tensor]) -> Tensor:
+    """On the CPU, and without NaN, which the padding of a partition may hold."""
+    parts = [x.detach()[:: len(x) // SAMPLE_SIZE | 1].cpu() for x in partitions]
+    return torch.cat(parts or [torch.zeros(0)]).nan_to_num()
