@@ -1,12 +1,15 @@
 """Starts, queries and ends vLLM servers."""
 
 import os
+import subprocess
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+
+import torch
 
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
@@ -21,21 +24,21 @@ QUICK_START = {
     "TORCHDYNAMO_DISABLE": "1",  # or the first request compiles vLLM's sampler
 }
 PARAMS = SamplingParams(1.0, 24)
+Server = Program | subprocess.Popen
 
 
 @contextmanager
 def served(
     policy_path: str, folder: Path, options: Sequence[Sequence[str]], **variables: str
-) -> Iterator[dict[str, Program]]:
+) -> Iterator[dict[str, Server]]:
     """{address: process} of replicas, one for each of `options`, answering."""
     environment = os.environ | {"VLLM_SERVER_DEV_MODE": "1", "OMP_NUM_THREADS": "1"} | variables
     found = {}
     try:
         for own in options:
             port = free_port()
-            module, *arguments = serve_command(policy_path, port, 128, *own)[2:]  # python -m
-            log = folder / f"{port}.log"
-            process = Program(module, arguments, log, variables=environment)
+            command = serve_command(policy_path, port, 128, *own)
+            process = start_server(command, folder / f"{port}.log", environment)
             found[f"http://127.0.0.1:{port}"] = process
         for address, process in found.items():
             wait_for(address, process, folder)
@@ -45,7 +48,16 @@ def served(
             kill(process)
 
 
-def wait_for(address: str, process: Program, folder: Path) -> None:
+def start_server(command: Sequence[str], log: Path, environment: dict[str, str]) -> Server:
+    """In a process group of its own. It is a fork only on a CPU: CUDA allows none."""
+    if not torch.cuda.is_available():
+        module, *arguments = command[2:]  # python -m
+        return Program(module, arguments, log, variables=environment)
+    with log.open("w") as file:
+        return subprocess.Popen(command, env=environment, stdout=file, stderr=file, process_group=0)
+
+
+def wait_for(address: str, process: Server, folder: Path) -> None:
     for _ in range(1200):  # a busy machine takes minutes
         try:
             urllib.request.urlopen(f"{address}/health", timeout=2)
@@ -56,7 +68,7 @@ def wait_for(address: str, process: Program, folder: Path) -> None:
     raise TimeoutError(address)
 
 
-def kill(process: Program) -> None:
+def kill(process: Server) -> None:
     try:
         os.killpg(process.pid, 9)
     except ProcessLookupError:

@@ -254,7 +254,7 @@ def test_an_extensible_cache_is_turned_off(release, expected, folder, tmp_path, 
     monkeypatch.setattr("rlzoo.engines.vllm.engine.vllm_release", lambda: release)
     monkeypatch.setattr("rlzoo.engines.vllm.engine.forget_groups", lambda: None)  # another engine's
     monkeypatch.setattr("vllm.LLM", dict)
-    engine = VLLMEngine(str(folder), [EOS], **settings)
+    engine = VLLMEngine(str(folder), [EOS], sleep_level=0, **settings)
     engine.wake()
     assert engine._llm.get("enable_extensible_kv_cache") is expected
     with pytest.raises(UserError, match="enable_extensible_kv_cache: rlzoo sets it"):
