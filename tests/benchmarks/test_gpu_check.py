@@ -16,6 +16,7 @@ from rlzoo_bench.gpu._gpu_items import ITEMS, Item
 from rlzoo_bench.gpu._gpu_workspace import (
     Failed,
     ItemReport,
+    Pytest,
     Workspace,
     random_rollouts,
     read_report,
@@ -130,11 +131,26 @@ def test_items_find_the_tests_of_this_checkout():
     assert Path(__file__).is_relative_to(_gpu_workspace.ROOT / "tests")
 
 
+def test_items_name_files_that_exist():
+    checks = [item.check for item in ITEMS.values() if isinstance(item.check, Pytest)]
+    files = {_gpu_workspace.ROOT / name for check in checks for name in check.files}
+    assert files and files == set(filter(Path.is_file, files))
+
+
 def test_item_without_tests_fails(tmp_path, monkeypatch):
     monkeypatch.setattr(_gpu_workspace, "ROOT", tmp_path)
     gpu_check.on_item(2, tmp_path, 0)
     result = json.loads((tmp_path / "report.json").read_text())
     assert gpu_check.status(result) == "FAIL" and "checkout" in result["wrong"][0]
+
+
+def test_fragmentation_leaves_out_the_pools_of_vllm(monkeypatch):
+    segment = {"total_size": 3e9, "allocated_size": 1e9}
+    segments = [segment | {"segment_pool_id": (0, pool)} for pool in (0, 1)]
+    monkeypatch.setattr("torch.cuda.memory_snapshot", lambda: segments)
+    watch = _gpu_items.Fragmentation()
+    watch.on_boundary(None, None)
+    assert watch.most_gb == 2
 
 
 def test_random_rollouts():

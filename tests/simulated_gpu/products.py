@@ -7,6 +7,7 @@ row gets other last bits among other numbers of rows. The simulated GPU computes
     python -m pytest -p tests.simulated_gpu.products tests/models/test_checks.py
 """
 
+import os
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +18,7 @@ import torch
 from torch import Tensor
 
 aten = torch.ops.aten
-MAX_PARTS = 3  # of a sum
+MAX_PARTS = int(os.environ.get("SIMULATED_GPU_PARTS", 3))  # of a sum
 
 
 def round_to_tf32(x: Tensor) -> Tensor:

@@ -10,8 +10,10 @@ from unittest import mock
 
 import torch
 from safetensors.torch import load_file
+from transformers import modeling_utils
 
 from rlzoo.models.probe import LONG_ROW
+from rlzoo.models.vocabulary import TILE_ELEMENTS
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 
@@ -44,6 +46,13 @@ def short_rows() -> AbstractContextManager[object]:
     """Context in which the fast paths are checked on rows no longer than those of a CPU. Runs of
     test_runs.py and test_fast_paths.py have the long ones."""
     return mock.patch.dict(LONG_ROW, cuda=min(LONG_ROW.values()))
+
+
+def scale_to_tiny_policy() -> None:
+    """Lets this process train on a GPU of some megabytes."""
+    LONG_ROW["cuda"] = LONG_ROW["cpu"]
+    TILE_ELEMENTS["cuda"] = TILE_ELEMENTS["cpu"]
+    modeling_utils.caching_allocator_warmup = lambda *_: None  # which keeps 1.2 GiB free
 
 
 def by_parity(completion_ids: list[list[int]], **_: Any) -> list[float]:

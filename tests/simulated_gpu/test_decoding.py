@@ -51,9 +51,8 @@ def test_items_of_gpu_check_pass(tmp_path):
 
 
 def check_items(folder: Path) -> None:
-    items = (partial(decoding_attention, num_tokens=2), partial(state_decoding, num_tokens=4))
-    workspace = Workspace(folder / "item", gpus=1)
-    for item in (*items, head_sums):
+    workspace = Workspace(folder / "item", gpus=1, small=True)
+    for item in (decoding_attention, state_decoding, head_sums):
         report = ItemReport()
         item(workspace, report)
         assert report.figures and not report.wrong, report

@@ -28,11 +28,7 @@ from rlzoo.models.flops import GPUS
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo_bench.gpu._gpu_items import memory_returns, offloaded_trainer, precisions
 from rlzoo_bench.gpu._gpu_workspace import (
-    SMALL,
-    ItemReport,
-    Workspace,
     random_rollouts,
     save_policy,
 )
@@ -357,22 +353,3 @@ def check_reports(folder: Path) -> None:
     ):
         trainer.fit(algo, datamodule=data)
     assert "Something else refers to the weights" in warning.call_args.args[0]
-
-
-@pytest.mark.slow
-@pytest.mark.heavy
-def test_items_of_gpu_check_pass(tmp_path):
-    save_policy(SMALL, tmp_path / "policy", "cpu")
-    run_on_simulated_gpu(run_item, tmp_path / "item")
-
-
-def run_item(folder: Path) -> None:
-    report = ItemReport()
-    offloaded_trainer(Workspace(folder, gpus=1), report, engine="transformers", num_tokens=4)
-    precisions(Workspace(folder, gpus=1), report, num_tokens=2)
-    assert not report.wrong and report.figures["offload_s"] > 0
-    segment = {"total_size": 3e9, "allocated_size": 1e9}
-    torch.cuda.memory_snapshot = lambda: [segment | {"segment_pool_id": (0, i)} for i in (0, 1)]
-    memory_returns(Workspace(folder, gpus=1), report, engine="transformers", num_tokens=2)
-    assert report.wrong == ["the memory of an update does not return"]
-    assert report.figures["fragmented_gb"] == 2

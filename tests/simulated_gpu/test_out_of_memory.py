@@ -12,13 +12,9 @@ from unittest import mock
 import lightning
 import pytest
 import torch
-from transformers import modeling_utils
 
 from rlzoo.loop import rehearsal
 from rlzoo.memory.reductions import Reductions
-from rlzoo.models import probe, vocabulary
-from rlzoo_bench.gpu._gpu_items import occupied_gpu
-from rlzoo_bench.gpu._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests.helpers import forked, warm
 from tests.helpers.torchrun import variables_of_rank
 from tests.loop.out_of_memory import (
@@ -30,7 +26,14 @@ from tests.loop.out_of_memory import (
 )
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.memory import set_capacity
-from tests.simulated_gpu.short_runs import LEARNS, QUICK, STEP, assert_same_run, learn
+from tests.simulated_gpu.short_runs import (
+    LEARNS,
+    QUICK,
+    STEP,
+    assert_same_run,
+    learn,
+    scale_to_tiny_policy,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -46,12 +49,6 @@ RUN = (  # whose activations take more memory than weights, gradients and Adam's
     "lr=1e-3",
 )
 STATES = 16 * 895_000  # bytes of the tiny policy's weights, gradients and Adam's states
-
-
-def scale_to_tiny_policy() -> None:
-    probe.LONG_ROW["cuda"] = probe.LONG_ROW["cpu"]
-    vocabulary.TILE_ELEMENTS["cuda"] = vocabulary.TILE_ELEMENTS["cpu"]
-    modeling_utils.caching_allocator_warmup = lambda *_: None  # which keeps 1.2 GiB free
 
 
 def forecast_bytes(run_dir: Path) -> float:
@@ -228,17 +225,3 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, run_dir: Path) -
     rehearsal.run_pass = record_error
     learn(run_dir, *options)
     assert bool(errors) == (is_small and sharding == "ddp")
-
-
-@pytest.mark.heavy
-def test_item_of_gpu_check_passes(tmp_path):
-    save_policy(SMALL, tmp_path / "policy", "cpu")
-    run_on_simulated_gpu(run_item, tmp_path / "item")
-
-
-def run_item(folder: Path) -> None:
-    scale_to_tiny_policy()
-    set_capacity(1e8)
-    report = ItemReport()
-    occupied_gpu(Workspace(folder, gpus=1), report, num_tokens=24)
-    assert not report.wrong, report

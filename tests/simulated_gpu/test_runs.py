@@ -20,7 +20,6 @@ from tests.helpers import forked, warm, zoo
 from tests.helpers.torchrun import variables_of_rank
 from tests.loop.supervised.sft_runs import SMALL as SUPERVISED
 from tests.simulated_gpu import run_on_simulated_gpu
-from tests.simulated_gpu.products import unsplit_sums
 from tests.simulated_gpu.short_runs import QUICK, short_rows, train
 from tests.simulated_gpu.waits import counting_waits
 
@@ -172,17 +171,3 @@ def train_and_evaluate_on_a_rank(rank: int, port: int, folder: Path) -> None:
     os.environ |= variables_of_rank(rank, port)
     train(folder / "two", *EXACT, "trainer.devices=2")
     evaluate(*EVALUATION, "trainer.devices=2", "model=tiny", f"run_dir={folder}/evaluation")
-
-
-# --- tests for a GPU ------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.heavy
-def test_half_precision_on_a_gpu_is_that_of_a_cpu():
-    run_on_simulated_gpu(run_gpu_tests, "tests/models/test_half_precision.py")
-
-
-@unsplit_sums()
-def run_gpu_tests(file: str) -> None:
-    assert pytest.main(["-n", "0", "-q", "-p", "no:cacheprovider", "-m", "gpu", file]) == 0

@@ -14,8 +14,6 @@ from lightning import Callback
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.logs.loggers import read_metrics
 from rlzoo.models.allocator import has_expandable_segments
-from rlzoo_bench.gpu._gpu_items import stale_steps
-from rlzoo_bench.gpu._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests.helpers import warm
 from tests.loop.out_of_memory import column, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu
@@ -114,21 +112,3 @@ def check_full_gpu(run_dir: Path) -> None:
     assert "The engine cannot wake" in message, message
     assert "optimizer states: 1.6; vLLM: 0.0; free: 0.4. vLLM needs 0.5 GB" in message, message
     assert "Set engine.kv_cache_gb below 0.5, or offload_trainer=true." in message
-
-
-@pytest.mark.heavy
-def test_stale_steps_of_gpu_check_pass(tmp_path):
-    save_policy(SMALL, tmp_path / "policy", "cpu")
-    run_on_simulated_gpu(run_stale_steps, tmp_path / "item")
-
-
-def run_stale_steps(folder: Path) -> None:
-    """A sleep destroys the weights, and an engine that generates in its sleep ends the process."""
-    report = ItemReport()
-    engine = {
-        "kv_cache_gb": 0.1,
-        "engine.max_num_seqs": 32,
-        "engine.options.max_num_batched_tokens": 256,
-    }
-    stale_steps(Workspace(folder, gpus=1), report, num_tokens=24, **engine)
-    assert not report.wrong and report.figures["offloaded_reread_tokens"] > 0, report

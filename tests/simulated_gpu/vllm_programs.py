@@ -43,27 +43,31 @@ def sync_and_score(engine, policy):
     return engine.score([TOKENS])[0]
 
 
+def gpus():
+    return range(min(2, torch.cuda.device_count()))
+
+
 def used_bytes():
     gc.collect()
     torch.cuda.empty_cache()
-    return sum(total - free for free, total in map(torch.cuda.mem_get_info, (0, 1)))
+    return sum(total - free for free, total in map(torch.cuda.mem_get_info, gpus()))
 
 
-def engines_in_turn(folder, count):
+def engines_in_turn(folder, count, model="tiny", max_gap=1e-5):
     """They alternate between two GPUs, and every third ends asleep."""
-    policy = load_policy("tiny")
+    policy = load_policy(model)
     os.environ["VLLM_CACHE_ROOT"] = str(folder)
     scores = []
     used = []
     for index in range(int(count)):
-        torch.cuda.set_device(index % 2)
-        with make_engine("tiny", folder) as engine:
+        torch.cuda.set_device(index % len(gpus()))
+        with make_engine(model, folder) as engine:
             scores.append(sync_and_score(engine, policy))
-            assert device_of(engine).index == index % 2
+            assert device_of(engine).index == index % len(gpus())
             if index % 3 == 0:
                 engine.sleep()
         used.append(used_bytes())
-        torch.testing.assert_close(scores[-1], scores[0])
+        torch.testing.assert_close(scores[-1], scores[0], rtol=0, atol=float(max_gap))
     model_bytes = 2 * policy.num_parameters()
     print(f"Bytes after each engine: {used}; of the model: {model_bytes}")
     assert vllm_bytes(asleep=False) < model_bytes / 2

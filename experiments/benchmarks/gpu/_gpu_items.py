@@ -51,6 +51,7 @@ from rlzoo_bench.gpu._gpu_workspace import (
     GAP,
     GB,
     ItemReport,
+    Pytest,
     Sizes,
     Workspace,
     column,
@@ -60,6 +61,10 @@ from rlzoo_bench.gpu._gpu_workspace import (
 )
 
 MAX_FRAGMENTED_GB = 1.0  # a quarter of what the forecast leaves beside tensors and engine
+MAX_TOKEN_GAP = 0.1  # nats, between engines in bfloat16, each of which tunes its own kernels
+VLLM_TESTS = tuple(f"tests/engines/vllm/test_vllm{name}.py" for name in ("_gpu", "", "_models"))
+STRATEGY_TESTS = ("tests/strategies/test_on_device.py",)
+ON_TWO_GPUS = "(two_ranks or replica)"  # keywords of tests
 
 
 class Item(NamedTuple):
@@ -70,7 +75,7 @@ class Item(NamedTuple):
     gpus: int = 0  # without which it is left out
 
 
-# --- 1 to 3: the environment and the parts ------------------------------------------------------
+# --- 1: the environment -------------------------------------------------------------------------
 
 
 def environment(workspace: Workspace, report: ItemReport) -> None:
@@ -118,31 +123,30 @@ def takes_flash(workspace: Workspace) -> bool:
     return True
 
 
-def numerics(workspace: Workspace, report: ItemReport) -> None:
-    files = ("tests/models/test_half_precision.py", "tests/models/test_packed.py")
-    workspace.tests(report, *files, "-k", workspace.device)
-
-
-def vllm_alone(workspace: Workspace, report: ItemReport) -> None:
-    files = (f"tests/engines/vllm/test_vllm{name}.py" for name in ("_gpu", "", "_models"))
-    workspace.tests(report, *files)
-    if not workspace.cuda:
-        report.left_out.append("sleep, CUDA graphs and the second model runner, which need a GPU")
-
-
 # --- 4 and 5: the tiny policy, sampled by vLLM --------------------------------------------------
 
 STEPS = 6
 TINY = (
     *("sampler=uniform", "engine=vllm", "callbacks.weight_sync.check=always", "val_every=0"),
-    *("datamodule.prompts_per_epoch=16", "datamodule.responses_per_prompt=4"),
-    *("datamodule.responses_per_step=64", f"limits.max_responses={STEPS * 64}", "algo.updates=2"),
+    *("datamodule.responses_per_prompt=4", "algo.updates=2"),
 )
+SHORT_RESPONSES = [  # whose rewards differ, since a step without an update measures no gap
+    *("datamodule.max_response_tokens=4", "datamodule.temperature=4"),
+    *("data.num_val=2", "reward=rlzoo_bench.families._vllm_runs.byte_sums"),
+]
 
 
 def tiny_options(workspace: Workspace) -> tuple[str, ...]:
     """With a small cache: a share of a GPU would be millions of blocks of this policy."""
-    return (*TINY, f"engine.kv_cache_gb={1 if workspace.cuda else 0.25}")
+    num_responses = workspace.sized(64, 8)
+    return (
+        *TINY,
+        *workspace.sized([], SHORT_RESPONSES),
+        f"datamodule.prompts_per_epoch={num_responses // 4}",
+        f"datamodule.responses_per_step={num_responses}",
+        f"limits.max_responses={STEPS * num_responses}",
+        f"engine.kv_cache_gb={1 if workspace.cuda else 0.25}",
+    )
 
 
 def check_gaps(report: ItemReport, rows: list[dict[str, str]]) -> None:
@@ -183,13 +187,7 @@ def rows_of(metrics: Any) -> list[str]:
     return list(metrics.read_text().splitlines()[1:])
 
 
-# --- 9 to 12: strategies, checkpoints, a whole run, two GPUs ------------------------------------
-
-
-def strategies(workspace: Workspace, report: ItemReport) -> None:
-    workspace.tests(
-        report, "tests/strategies/test_on_device.py", "-k", f"{workspace.device} and one_rank"
-    )
+# --- 10 and 11: checkpoints, and a whole run ----------------------------------------------------
 
 
 def checkpoint(workspace: Workspace, report: ItemReport) -> None:
@@ -209,7 +207,8 @@ def checkpoint(workspace: Workspace, report: ItemReport) -> None:
 
 
 def small_run(workspace: Workspace, report: ItemReport) -> None:
-    tokens = workspace.sized(1024, 32)
+    tokens = workspace.sized(1024, 16)
+    num_prompts = workspace.sized(64, 4)
     cache = () if workspace.cuda else ("engine.kv_cache_gb=0.25",)
     outside = workspace.folder / "conf"
     (outside / "reward").mkdir(parents=True)
@@ -218,10 +217,10 @@ def small_run(workspace: Workspace, report: ItemReport) -> None:
         "run",
         *("sampler=gvm", "model=hf", f"model.path={workspace.policy}", "engine=vllm", *cache),
         *("lr=1e-6", "val_every=0", "callbacks.validation=null", "callbacks.export=null"),
-        *("callbacks.checkpoint=null", "datamodule.prompts_per_epoch=64"),
-        *("datamodule.responses_per_prompt=8", "datamodule.responses_per_step=256"),
+        *("callbacks.checkpoint=null", f"datamodule.prompts_per_epoch={num_prompts}"),
+        *("datamodule.responses_per_prompt=8", f"datamodule.responses_per_step={4 * num_prompts}"),
         *("datamodule.max_prompt_tokens=128", f"datamodule.max_response_tokens={tokens}"),
-        *("sampler.pilots=4", "limits.max_responses=1024"),
+        *("sampler.pilots=4", f"limits.max_responses={16 * num_prompts}"),
         *("reward=coin", f"hydra.searchpath=[file://{outside}]"),  # or there is nothing to learn
     )
     updates = column(rows, "updates")
@@ -234,15 +233,6 @@ def small_run(workspace: Workspace, report: ItemReport) -> None:
     for name in ("time/sampling/train", "time/training", "time/weight_sync", "time/planning"):
         report.figures[f"{name.removeprefix('time/')}_s"] = sum(column(rows, name))
     report.figures["engine_start_s"] = sum(column(rows, "time/engine_start"))
-
-
-def two_gpus(workspace: Workspace, report: ItemReport) -> None:
-    workspace.tests(
-        report,
-        "tests/engines/vllm/test_vllm_gpu.py",
-        "tests/strategies/test_on_device.py",
-        *("-k", "(two_ranks or replica) and not cpu"),
-    )
 
 
 # --- 13: Lightning's Trainer --------------------------------------------------------------------
@@ -267,10 +257,10 @@ def plain_trainer(workspace: Workspace, report: ItemReport) -> None:
     data = RolloutDataModule(
         engine="vllm",
         kv_cache_gb=1 if workspace.cuda else 0.25,
-        num_val=16,
-        prompts_per_epoch=32,
+        num_val=workspace.sized(16, 2),
+        prompts_per_epoch=workspace.sized(32, 4),
         responses_per_prompt=4,
-        responses_per_step=64,
+        responses_per_step=workspace.sized(64, 8),
     )
     algo = GRPO("tiny", lr=0.0, updates=2)
     trainer = quiet_trainer(workspace, max_steps=2)  # within the epoch, so that none is validated
@@ -304,18 +294,14 @@ def coin_data(engine: str, num_tokens: int, **settings: Any) -> RolloutDataModul
 
 
 def offloaded_trainer(
-    workspace: Workspace,
-    report: ItemReport,
-    engine: str = "vllm",
-    num_tokens: int = 256,
-    **options: Any,
+    workspace: Workspace, report: ItemReport, engine: str = "vllm", **options: Any
 ) -> None:
     """Every weight sync comes from host memory and is checked, also those of validations and of
     GVM's pilots. The second epoch is resumed."""
     policy = partial(load_policy, str(workspace.policy), dtype="bfloat16")
     saved = workspace.folder / "checkpoints" / "last.ckpt"
     for epochs, resumed in ((1, None), (2, saved)):
-        data = coin_data(engine, num_tokens, offload_trainer=True)
+        data = coin_data(engine, workspace.sized(256, 2), offload_trainer=True)
         algo = GRPO(policy, lora={"r": 16}, lr=1e-4, updates=2, **options)
         callbacks = [WeightSync("always"), GVM(pilots=2)]
         trainer = quiet_trainer(workspace, max_epochs=epochs, callbacks=callbacks)
@@ -332,10 +318,6 @@ def offloaded_trainer(
     report.expect(is_freed, "the GPU did not get back what was moved to host memory")
 
 
-def fsdp_loading(workspace: Workspace, report: ItemReport) -> None:
-    workspace.tests(report, "tests/strategies/test_on_device.py", "-k", "only_shards")
-
-
 class Fragmentation(Callback):
     """The most GB that PyTorch holds beyond its tensors when the engine is about to wake."""
 
@@ -349,14 +331,12 @@ class Fragmentation(Callback):
         self.most_gb = max(self.most_gb, unused / GB)
 
 
-def memory_returns(
-    workspace: Workspace, report: ItemReport, engine: str = "vllm", num_tokens: int = 2048
-) -> None:
+def memory_returns(workspace: Workspace, report: ItemReport) -> None:
     """All weights train, and the engine has all the memory that the forecast leaves."""
     watch = Fragmentation()
     algo = GRPO(str(workspace.policy), lr=1e-6, updates=1)
     trainer = quiet_trainer(workspace, max_epochs=1, callbacks=[watch])
-    trainer.fit(algo, datamodule=coin_data(engine, num_tokens, offload_trainer=False))
+    trainer.fit(algo, datamodule=coin_data("vllm", workspace.sized(2048, 2), offload_trainer=False))
     report.figures["fragmented_gb"] = watch.most_gb
     report.expect(has_expandable_segments(), "expandable segments are off")
     report.expect(watch.most_gb < MAX_FRAGMENTED_GB, "the memory of an update does not return")
@@ -370,7 +350,7 @@ PRECISIONS: dict[str, tuple[Any, str, str]] = {  # of weights, Trainer, and prod
 }
 
 
-def precisions(workspace: Workspace, report: ItemReport, num_tokens: int = 256) -> None:
+def precisions(workspace: Workspace, report: ItemReport) -> None:
     """The checks at the start accept the rounding of the GPU's own kernels."""
     for name, (dtype, precision, products) in PRECISIONS.items():
         torch.set_float32_matmul_precision(products)
@@ -378,13 +358,13 @@ def precisions(workspace: Workspace, report: ItemReport, num_tokens: int = 256) 
         algo = GRPO(policy, lora={"r": 16}, lr=1e-4, updates=1)
         trainer = quiet_trainer(workspace, precision, max_steps=1, limit_val_batches=0)
         gc.collect()  # the models of the precision before
-        trainer.fit(algo, datamodule=coin_data("transformers", num_tokens))
+        trainer.fit(algo, datamodule=coin_data("transformers", workspace.sized(256, 2)))
         report.figures[f"{name}_training_s"] = algo.ledger.spent()["training"]
         report.figures[f"{name}_gap"] = float(trainer.callback_metrics["logprob_gap/mean"])
         report.expect(not algo.logprob_passes.pads, f"sequences are not packed in {name}")
 
 
-def occupied_gpu(workspace: Workspace, report: ItemReport, num_tokens: int = 512) -> None:
+def occupied_gpu(workspace: Workspace, report: ItemReport) -> None:
     """A run gets 0.7 of the memory that it takes on a free GPU: from its start, so that the
     rehearsal steps down, and only after the rehearsal, so that an update is repeated."""
 
@@ -393,7 +373,7 @@ def occupied_gpu(workspace: Workspace, report: ItemReport, num_tokens: int = 512
         policy = partial(load_policy, str(workspace.policy), gradient_checkpointing="auto")
         algo = GRPO(policy, lora={"r": 16}, lr=1e-4, updates=1, kl_coef=0.01)
         trainer = quiet_trainer(workspace, max_steps=1, limit_val_batches=0, callbacks=[ballast])
-        trainer.fit(algo, datamodule=coin_data("transformers", num_tokens))
+        trainer.fit(algo, datamodule=coin_data("transformers", workspace.sized(512, 24)))
         report.expect(algo.ledger.updates == 1, "no update was made")
         return cast(RolloutLoop, algo.loop).memory.reductions, algo.ledger.counts["out_of_memory"]
 
@@ -414,6 +394,7 @@ REASONING_MODEL = "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B"  # a random one wo
 DECODINGS: dict[str, dict[str, Any]] = {  # engine.options
     "plain": {},
     "ngram": {"spec_method": "ngram", "spec_tokens": 4},
+    "ngram_gpu": {"spec_method": "ngram_gpu", "spec_tokens": 4},
     "suffix": {"spec_method": "suffix", "spec_tokens": 8},
 }
 FAMILIES = (  # with experts, with recurrent states, on transformers' own classes, with images
@@ -422,10 +403,9 @@ FAMILIES = (  # with experts, with recurrent states, on transformers' own classe
 )
 
 
-def speculative_decoding(
-    workspace: Workspace, report: ItemReport, model: str = REASONING_MODEL
-) -> None:
+def speculative_decoding(workspace: Workspace, report: ItemReport) -> None:
     """The first rollout step of each decoding tests its tokens, and the second is timed."""
+    model = workspace.sized(REASONING_MODEL, "tiny")
     try:
         load_config(model)
     except UserError as error:
@@ -448,7 +428,7 @@ def measure_decoding(
     workspace: Workspace, model: str, options: dict[str, Any]
 ) -> tuple[float, SamplingResult]:
     """Generated tokens a second, and the result of their test; a UserError if they fail it."""
-    num_prompts = workspace.sized(32, 2)
+    num_prompts = workspace.sized(32, 1)
     settings: dict[str, Any] = {f"engine.options.{name}": x for name, x in options.items()}
     data = RolloutDataModule(
         QUESTIONS,
@@ -456,7 +436,7 @@ def measure_decoding(
         reward=Coin(),
         prompts_per_epoch=2 * num_prompts,
         responses_per_step=8 * num_prompts,
-        max_response_tokens=workspace.sized(2048, 32),
+        max_response_tokens=workspace.sized(2048, 8),
         **settings,
     )
     algo = GRPO(partial(load_policy, model, dtype="bfloat16"), lora={"r": 16}, lr=1e-6, updates=1)
@@ -470,7 +450,8 @@ def measure_decoding(
 
 def families(workspace: Workspace, report: ItemReport) -> None:
     """`rlzoo bench vllm_families` prints a line "FAMILY: RESULT" for each."""
-    command = [sys.executable, "-m", "rlzoo", "bench", "vllm_families", *FAMILIES]
+    names = workspace.sized(list(FAMILIES), ["qwen3", "qwen3_vl+images"])
+    command = [sys.executable, "-m", "rlzoo", "bench", "vllm_families", *names]
     process = workspace.start([*command, "--keep", str(workspace.folder / "runs")], "families")
     process.wait()
     for line in (workspace.folder / "families.txt").read_text().splitlines():
@@ -480,8 +461,9 @@ def families(workspace: Workspace, report: ItemReport) -> None:
     workspace.finish(process, "families")
 
 
-def small_hybrid_cache(workspace: Workspace, report: ItemReport, num_blocks: int = 40) -> None:
+def small_hybrid_cache(workspace: Workspace, report: ItemReport) -> None:
     """With CUDA graphs, vLLM needs a block for the recurrent state of each response of a batch."""
+    num_blocks, num_responses, num_tokens = workspace.sized((40, 100, 8), (6, 8, 2))
     path = save_model("falcon_h1", workspace.folder / "policy")
     engine = VLLMEngine(
         path,
@@ -495,7 +477,8 @@ def small_hybrid_cache(workspace: Workspace, report: ItemReport, num_blocks: int
     with closing(engine):
         engine.wake()
         engine.load_weights(load_policy(path).named_parameters(), 0)
-        engine.generate([Request((5, 6), tuple(range(100)))], SamplingParams(1.0, 8), 0)
+        request = Request((5, 6), tuple(range(num_responses)))
+        engine.generate([request], SamplingParams(1.0, num_tokens), 0)
     report.figures["max_num_seqs"] = engine.max_num_seqs
     report.expect(engine.max_num_seqs == num_blocks, f"it should follow the {num_blocks} blocks")
 
@@ -503,23 +486,18 @@ def small_hybrid_cache(workspace: Workspace, report: ItemReport, num_blocks: int
 # --- 27: asynchronous training ------------------------------------------------------------------
 
 
-def stale_steps(
-    workspace: Workspace, report: ItemReport, num_tokens: int | None = None, **settings: Any
-) -> None:
+def stale_steps(workspace: Workspace, report: ItemReport) -> None:
     """vLLM sleeps and wakes while calls of later steps are cut, beside the trainer and without it.
     Every sync is checked, and the rate is so low that old tokens have the trainer's log-probs too.
-
-    Args:
-        settings: of the data module.
     """
-    num_tokens = num_tokens or workspace.sized(384, 48)
-    settings = {"kv_cache_gb": 1 if workspace.cuda else 0.25} | settings
+    num_tokens = workspace.sized(384, 12)
+    cache = {"kv_cache_gb": workspace.sized(1, 0.25)}
     for offloads in (False, True) if workspace.cuda else (False,):
         name = "offloaded" if offloads else "resident"
         gc.collect()  # the models of the run before
         agent = UnevenAgent(num_tokens, episodes_per_step=16)
         data = coin_data(
-            "vllm", num_tokens, agent=agent, max_staleness=2, offload_trainer=offloads, **settings
+            "vllm", num_tokens, agent=agent, max_staleness=2, offload_trainer=offloads, **cache
         )
         algo = GRPO(str(workspace.policy), lora={"r": 16}, lr=1e-6, updates=2)
         watch = TokenGaps()
@@ -547,6 +525,30 @@ def extended_steps(workspace: Workspace, report: ItemReport, engine: str = "vllm
     report.expect(algo.ledger.responses == 40, f"{algo.ledger.responses} of 40 responses")
 
 
+# --- 29 to 31: the start, the sleep and the end of engines --------------------------------------
+
+
+def run_program(workspace: Workspace, report: ItemReport, name: str, *arguments: object) -> None:
+    """Runs a program of the tests, which asserts its own results and simulates nothing."""
+    module = "tests.simulated_gpu.vllm_programs"
+    command = [sys.executable, "-m", module, name, *map(str, (workspace.folder, *arguments))]
+    workspace.finish(workspace.start(command, name), name)
+    report.figures["passed"] = name
+
+
+def successive_engines(workspace: Workspace, report: ItemReport) -> None:
+    """The tiny policy would not do: the kernels that CUDA loads take more memory than it does."""
+    run_program(workspace, report, "engines_in_turn", 4, workspace.policy, MAX_TOKEN_GAP)
+
+
+def second_gpu(workspace: Workspace, report: ItemReport) -> None:
+    run_program(workspace, report, "fit_and_validate", "auto", 1)
+
+
+def alibi(workspace: Workspace, report: ItemReport) -> None:
+    run_program(workspace, report, "sleep_with_alibi")
+
+
 ITEMS = {
     1: Item(
         "driver, torch, vLLM, flash attention",
@@ -558,14 +560,14 @@ ITEMS = {
         "log-probs, gradients and GVM's norms in bf16-mixed against float32 on the CPU",
         180,
         "Train with trainer.precision=32-true meanwhile, and report the figures.",
-        numerics,
+        Pytest(("tests/models/test_half_precision.py", "tests/models/test_packed.py"), "{device}"),
     ),
     3: Item(
         "vLLM alone: sleep levels, CUDA graphs, seeds, log-probs after every sync",
         600,
         "Take engine=transformers, or engine.sleep_level=0 and engine.enforce_eager=true, whichever"
         " of the tests fail.",
-        vllm_alone,
+        Pytest(VLLM_TESTS, f"not {ON_TWO_GPUS}", "sleep, CUDA graphs and the second model runner"),
     ),
     4: Item(
         "six steps of the tiny policy, weights compared at every sync",
@@ -601,7 +603,7 @@ ITEMS = {
         "DeepSpeed ZeRO-2, ZeRO-3 and FSDP over the GPU's own exchange: update, checkpoint, export",
         360,
         "Take the strategy that passes; strategy=ddp needs none of them.",
-        strategies,
+        Pytest(STRATEGY_TESTS, "{device} and one_rank"),
     ),
     10: Item(
         "a checkpoint of 1.5B, a file of 8,192 rollouts",
@@ -619,7 +621,7 @@ ITEMS = {
         "two ranks: DDP, one engine over both, own servers, weights by nccl, 1 GB of objects",
         600,
         "Train on one GPU meanwhile, and report which test failed.",
-        two_gpus,
+        Pytest((*VLLM_TESTS, *STRATEGY_TESTS), f"{ON_TWO_GPUS} and not cpu"),
         gpus=2,
     ),
     13: Item(
@@ -639,7 +641,7 @@ ITEMS = {
         "FSDP loads policy, critic and reference: bytes on each of two GPUs",
         180,
         "Take strategy=deepspeed_zero3 for a model that is larger than a GPU.",
-        fsdp_loading,
+        Pytest(STRATEGY_TESTS, "only_shards"),
         gpus=2,
     ),
     16: Item(
@@ -699,7 +701,7 @@ ITEMS = {
     ),
     24: Item(
         "speculative decoding beside plain decoding: the test of sampled tokens, tokens a second",
-        1500,
+        2000,
         "Leave speculative decoding out of engine.options, and report the message.",
         speculative_decoding,
         gpus=1,
@@ -729,5 +731,26 @@ ITEMS = {
         300,
         "Call both in add_scores meanwhile, and report the figures.",
         extended_steps,
+    ),
+    29: Item(
+        "four engines of 1.5B follow each other in one process, and give their memory back",
+        900,
+        "Give each training and each validation a process of its own, and report the message.",
+        successive_engines,
+        gpus=1,
+    ),
+    30: Item(
+        "Trainer(devices=[1]): vLLM runs on that GPU, in fit and in validate",
+        400,
+        "Choose the GPU with CUDA_VISIBLE_DEVICES meanwhile, and report the message.",
+        second_gpu,
+        gpus=2,
+    ),
+    31: Item(
+        "a small Bloom keeps its ALiBi slopes when vLLM sleeps",
+        240,
+        "Take engine.sleep_level=0 for models with ALiBi, and report the message.",
+        alibi,
+        gpus=1,
     ),
 }

@@ -19,8 +19,9 @@ from rlzoo_bench.gpu._gpu_workspace import GAP, ItemReport, Workspace
 MAX_SUM_ERROR = 1e-4  # relative; a product that is rounded to bfloat16 has 2e-3
 
 
-def decoding_attention(workspace: Workspace, report: ItemReport, num_tokens: int = 64) -> None:
+def decoding_attention(workspace: Workspace, report: ItemReport) -> None:
     """A plan of cuDNN for each new length would make the first responses the slowest."""
+    num_tokens = workspace.sized(64, 2)
     policy: Any = load_policy(str(workspace.policy), dtype="bfloat16")
     policy.to(workspace.device)
     engine = engine_with(policy, "bf16-mixed")
@@ -35,8 +36,9 @@ def decoding_attention(workspace: Workspace, report: ItemReport, num_tokens: int
     report.expect(not any("cudnn" in name for name in names), "decoding calls cuDNN's attention")
 
 
-def state_decoding(workspace: Workspace, report: ItemReport, num_tokens: int = 256) -> None:
+def state_decoding(workspace: Workspace, report: ItemReport) -> None:
     """With the optional kernels that are installed."""
+    num_tokens = workspace.sized(256, 4)
     policy: Any = random_policy()
     policy.to(workspace.device)
     engine = engine_with(policy, "bf16-mixed")

@@ -34,7 +34,7 @@ ONE_STEP = ("sampler=uniform", "val_every=0", "callbacks.validation=null", "call
 
 def engine_speed(workspace: Workspace, report: ItemReport) -> None:
     policy = loaded(workspace, "bfloat16")
-    longest = workspace.sized(1000, 16)
+    longest = workspace.sized(1000, 4)
     room: dict[str, Any] = {"gpu_memory_share": 0.5} if workspace.cuda else {"kv_cache_gb": 0.25}
     engine = VLLMEngine(
         str(workspace.policy),
@@ -51,21 +51,22 @@ def engine_speed(workspace: Workspace, report: ItemReport) -> None:
     )
     params = SamplingParams(max_response_tokens=longest)
     engine.generate([Request((3, 4, 5), (0, 1))], params, 0)  # what is compiled at the first call
-    for rows in (256, 512, 1024) if workspace.cuda else (4, 16):
+    for rows in workspace.sized([256, 512, 1024], [4, 16]):
         requests = [Request(tuple(range(3, 40)), tuple(range(rows)))]
         responses: list[Any] = []
         took = seconds(lambda: responses.extend(engine.generate(requests, params, 0)[0]))  # noqa: B023
         tokens = sum(len(response.token_ids) for response in responses)
         report.figures[f"tokens_per_s_{rows}_rows"] = tokens / took
     if workspace.cuda:
-        report.figures["share_off_the_gpu"] = share_off_the_gpu(engine)
+        num_rows, num_steps = workspace.sized((256, 50), (4, 4))
+        report.figures["share_off_the_gpu"] = share_off_the_gpu(engine, num_rows, num_steps)
     engine.sleep()
     report.figures["sync_after_sleep_s"] = seconds(
         lambda: engine.load_weights(policy.named_parameters(), 1)
     )
     engine.close()
-    if not workspace.cuda:
-        report.left_out.append("1.5B, which a CPU draws from too slowly: a small policy instead")
+    if not workspace.has_real_size:
+        report.left_out.append("1.5B: a small policy instead")
 
 
 def loaded(workspace: Workspace, dtype: Literal["float32", "bfloat16"]) -> PreTrainedModel:
@@ -73,14 +74,14 @@ def loaded(workspace: Workspace, dtype: Literal["float32", "bfloat16"]) -> PreTr
     return cast(PreTrainedModel, policy.to(workspace.device))
 
 
-def share_off_the_gpu(engine: VLLMEngine) -> float:
-    """Of the time of 50 decoding steps of 256 rows, the part in which no kernel runs."""
+def share_off_the_gpu(engine: VLLMEngine, num_rows: int, num_steps: int) -> float:
+    """Of the time of some decoding steps, the part in which no kernel runs."""
     from torch.profiler import ProfilerActivity, profile
 
-    requests = [Request(tuple(range(3, 40)), tuple(range(256)))]
+    requests = [Request(tuple(range(3, 40)), tuple(range(num_rows)))]
     began = time.perf_counter()
     with profile(activities=[ProfilerActivity.CUDA]) as profiled:
-        engine.generate(requests, SamplingParams(max_response_tokens=50), 0)
+        engine.generate(requests, SamplingParams(max_response_tokens=num_steps), 0)
         torch.cuda.synchronize()
         took = time.perf_counter() - began
     busy = sum(event.self_device_time_total for event in profiled.key_averages()) / 1e6
@@ -146,13 +147,13 @@ def update_speed(workspace: Workspace, report: ItemReport) -> None:
             report.figures[f"{way}_mfu"] = mfu[0]
         peak, on_paper = forecast_of(workspace, way)
         report.figures |= {f"{way}_peak_gb": peak, f"{way}_peak_over_forecast": peak / on_paper}
-        if workspace.cuda:  # on a CPU it is that of a whole process
+        if workspace.has_real_size:
             report.expect(
                 0.9 < peak / on_paper < 1.1,
                 f"{way}: training took {peak:.1f} GB, the forecast was {on_paper:.1f} GB",
             )
-    if not workspace.cuda:
-        report.left_out.append("1.5B: a small policy instead")
+    if not workspace.has_real_size:
+        report.left_out.append("1.5B, and the test of its forecast: a small policy instead")
 
 
 def forecast_of(workspace: Workspace, name: str) -> tuple[float, float]:
@@ -167,7 +168,7 @@ def forecast_of(workspace: Workspace, name: str) -> tuple[float, float]:
 
 def norms(workspace: Workspace, report: ItemReport) -> None:
     policy = loaded(workspace, "float32")
-    for length in (1000, 3072) if workspace.cuda else (16, 48):
+    for length in workspace.sized((1000, 3072), (16, 48)):
         pilots = random_rollouts(skewed_lengths(64, length, length).clip(min=length), 8, 32)
         few = list(range(4))
         exact = pilot_norms(policy, pilots, few)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -30,6 +30,7 @@ from rlzoo_bench import ROOT
 GB = 1e9
 GAP = 0.03  # nats, mean: of a bfloat16 trainer and a bfloat16 engine on text; trl issue 5312
 TOKENS = 300  # of the shipped tokenizer, all with a text
+Size = TypeVar("Size")
 Sizes = dict[str, Any]  # of a Qwen2Config
 QWEN_1_5B: Sizes = {  # Qwen2.5-1.5B, by its published config.json
     "vocab_size": 151_936,
@@ -39,7 +40,7 @@ QWEN_1_5B: Sizes = {  # Qwen2.5-1.5B, by its published config.json
     "num_attention_heads": 12,
     "num_key_value_heads": 2,
 }
-SMALL: Sizes = {  # the same in small, for what a CPU can show
+SMALL: Sizes = {  # the same in small
     "vocab_size": 2048,
     "hidden_size": 128,
     "intermediate_size": 256,
@@ -73,10 +74,12 @@ class Workspace:
     Attributes:
         folder: of this item, for whatever it leaves.
         gpus: to be used; 0 is a CPU, on which everything is small.
+        small: whether models and batches are small on a GPU too.
     """
 
     folder: Path
     gpus: int
+    small: bool = False
 
     @property
     def cuda(self) -> bool:
@@ -86,8 +89,12 @@ class Workspace:
     def device(self) -> str:
         return "cuda" if self.cuda else "cpu"
 
-    def sized(self, gpu: int, cpu: int) -> int:
-        return gpu if self.cuda else cpu
+    @property
+    def has_real_size(self) -> bool:
+        return self.cuda and not self.small
+
+    def sized(self, real: Size, small: Size) -> Size:
+        return real if self.has_real_size else small
 
     @property
     def trainer(self) -> tuple[str, ...]:
@@ -100,7 +107,7 @@ class Workspace:
         path = self.folder.parent / "policy"
         if not path.exists():
             unfinished = self.folder / "policy"  # removed with the item, should it end here
-            save_policy(QWEN_1_5B if self.cuda else SMALL, unfinished, self.device)
+            save_policy(self.sized(QWEN_1_5B, SMALL), unfinished, self.device)
             unfinished.rename(path)
         return path
 
@@ -177,6 +184,22 @@ class Workspace:
         counts = read_report(results, report)
         report.figures |= counts
         report.expect(counts["passed"] > 0, "no test ran")
+
+
+class Pytest(NamedTuple):
+    """An item that runs tests of the repository."""
+
+    files: tuple[str, ...]
+    keywords: str  # for `pytest -k`; they may contain {device}
+    needs_gpu: str | None = None  # what a CPU leaves out
+
+    def arguments(self, device: str) -> list[str]:
+        return [*self.files, "-k", self.keywords.format(device=device)]
+
+    def __call__(self, workspace: Workspace, report: ItemReport) -> None:
+        workspace.tests(report, *self.arguments(workspace.device))
+        if self.needs_gpu and not workspace.cuda:
+            report.left_out.append(f"{self.needs_gpu}, which need a GPU")
 
 
 def read_report(file: Path, report: ItemReport) -> dict[str, int]:

@@ -125,11 +125,11 @@ def end_session(process: subprocess.Popen[bytes]) -> None:
     process.wait()
 
 
-def on_item(number: int, folder: Path, gpus: int) -> None:
+def on_item(number: int, folder: Path, gpus: int, small: bool = False) -> None:
     """Tries an item in this process, and writes its report to its folder."""
     report = ItemReport()
     try:
-        ITEMS[number].check(Workspace(folder, gpus), report)
+        ITEMS[number].check(Workspace(folder, gpus, small), report)
     except (Failed, UserError) as error:
         report.wrong.append(str(error))
     (folder / "report.json").write_text(json.dumps(asdict(report)))

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 import torch
+from torch.profiler import ProfilerActivity
 from torch.types import Device
 
 from tests.simulated_gpu.device import graphs, kernels, nccl, pools
@@ -64,6 +65,7 @@ def replace_functions() -> None:
         "mem_get_info": memory_info,
         "get_memory_info": memory_info,
         "memory_stats": memory_stats,
+        "memory_snapshot": memory_snapshot,
         "reset_peak_memory_stats": reset_peak,
         "Stream": Stream,
         "Event": Event,
@@ -87,6 +89,8 @@ def replace_functions() -> None:
     torch._C._host_emptyCache = constant()
     torch._C._cuda_getCurrentRawStream = constant(0)
     torch._C._cuda_clearCublasWorkspaces = constant()
+    activities = {ProfilerActivity.CPU, ProfilerActivity.CUDA}  # the profiler sees no kernel
+    torch.autograd.profiler._supported_activities = constant(activities)
     torch.version.cuda = "13.0"
 
 
@@ -163,6 +167,12 @@ def memory_stats(device: Device = None) -> dict[str, int]:
         "reserved_bytes.all.current": memory.allocated,
         "reserved_bytes.all.peak": memory.peak,
     }
+
+
+def memory_snapshot() -> list[dict[str, Any]]:
+    """One segment without gaps."""
+    size = memory_of().allocated
+    return [{"segment_pool_id": (0, 0), "total_size": size, "allocated_size": size}]
 
 
 def memory_info(device: Device = None) -> tuple[int, int]:

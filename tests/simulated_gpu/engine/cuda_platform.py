@@ -6,6 +6,7 @@ from types import ModuleType
 from tests.simulated_gpu.device import pools
 from tests.simulated_gpu.device.libraries import uses_dynamo
 from tests.simulated_gpu.engine.kernels import register_kernels
+from tests.simulated_gpu.engine.shortcuts import limit_batches
 from tests.simulated_gpu.patches import constant
 
 # Operations of vLLM's IR, which has implementations in PyTorch. Its versions know different ones.
@@ -45,6 +46,7 @@ def turn_off_compilers(arg_utils: ModuleType) -> None:
         priority = arguments.kernel_config.ir_op_priority
         for name in NATIVE & vars(priority).keys():
             setattr(priority, name, ["native"])
+        limit_batches(arguments)
         return create(arguments, *args, **kwargs)
 
     arg_utils.EngineArgs.create_engine_config = create_without_compilers

@@ -59,6 +59,7 @@ def adapt_interpreter(interpreter: ModuleType) -> None:
     patch_language_once(interpreter)
     convert_late_arguments(interpreter)
     compute_bfloat16(interpreter)
+    cache_numpy_types(interpreter)
 
 
 def assign_loop_index(transformer: ast.NodeTransformer, loop: ast.For) -> ast.AST:
@@ -83,6 +84,19 @@ def patch_language_once(interpreter: ModuleType) -> None:
         return interpreter._LangPatchScope()  # which has nothing to restore
 
     interpreter._patch_lang = patch_once
+
+
+def cache_numpy_types(interpreter: ModuleType) -> None:
+    """The interpreter builds its table of types again for each operation."""
+    convert = interpreter._get_np_dtype
+    numpy_types = {}
+
+    def convert_once(dtype):
+        if dtype.name not in numpy_types:
+            numpy_types[dtype.name] = convert(dtype)
+        return numpy_types[dtype.name]
+
+    interpreter._get_np_dtype = convert_once
 
 
 def convert_late_arguments(interpreter: ModuleType) -> None:

@@ -1,0 +1,41 @@
+"""With SIMULATED_GPU_QUICK=1, programs that are sized for a real GPU take less time."""
+
+import os
+from collections import defaultdict
+from types import ModuleType
+from typing import Any
+
+from torch import Tensor
+
+from tests.simulated_gpu.patches import constant
+
+MAX_ROWS = 8
+BATCHED_TOKENS = 256
+
+
+def is_quick() -> bool:
+    return os.environ.get("SIMULATED_GPU_QUICK") == "1"
+
+
+def limit_batches(arguments: Any) -> None:
+    """With the sizes for an H100, vLLM's profiling pass and its CUDA graphs take minutes here."""
+    if not is_quick():
+        return
+    arguments.max_num_seqs = min(arguments.max_num_seqs or MAX_ROWS, MAX_ROWS)
+    if arguments.enable_chunked_prefill is not False:
+        arguments.max_num_batched_tokens = arguments.max_num_batched_tokens or BATCHED_TOKENS
+
+
+def score_in_pytorch(logprob: ModuleType) -> None:
+    """The interpreter would run two kernels for each token that a weight sync checks."""
+    if is_quick():
+        logprob.compute_token_logprobs = token_logprobs
+        logprob._ranks_kernel = defaultdict(constant(write_ranks))  # for any grid
+
+
+def token_logprobs(logits: Tensor, token_ids: Tensor) -> Tensor:
+    return logits.float().log_softmax(1).gather(1, token_ids.long())
+
+
+def write_ranks(ranks: Tensor, logits: Tensor, _stride: int, token_ids: Tensor, *_, **__) -> None:
+    ranks.copy_((logits >= logits.gather(1, token_ids.long()[:, None])).sum(1))
