@@ -48,7 +48,7 @@ class ImaginedGPU(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func == Tensor.device.__get__ and self.place_of(args[0]) == "host":  # type: ignore[attr-defined]
+        if func == Tensor.device.__get__ and self.place_of(args[0]) == "host":
             return HOST
         place = self.place_of_result(getattr(func, "__name__", ""), args, kwargs)
         result = func(*args, **kwargs)

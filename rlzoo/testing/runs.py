@@ -13,7 +13,7 @@ import numpy as np
 import torch
 import transformers
 from lightning import LightningModule, Trainer, seed_everything
-from lightning.fabric.plugins.environments import LightningEnvironment
+from lightning.fabric.plugins.environments.lightning import LightningEnvironment
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.loop.extension import seeded_random

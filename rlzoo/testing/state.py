@@ -119,5 +119,5 @@ class Snapshot:
         for name in attributes(self.algo):
             del vars(self.algo)[name]
         vars(self.algo).update(copy_attributes(self.attributes, self.algo))
-        for name, tensor in self._tensors().items():
-            tensor.data = self.tensors.get(name, tensor).detach().clone()
+        for key, tensor in self._tensors().items():
+            tensor.data = self.tensors.get(key, tensor).detach().clone()
