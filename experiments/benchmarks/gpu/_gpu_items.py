@@ -131,7 +131,7 @@ TINY = (
     *("datamodule.responses_per_prompt=4", "algo.updates=2"),
 )
 SHORT_RESPONSES = [  # whose rewards differ, since a step without an update measures no gap
-    *("datamodule.max_response_tokens=4", "datamodule.temperature=4"),
+    *("datamodule.max_response_tokens=8", "datamodule.temperature=2"),
     *("data.num_val=2", "reward=rlzoo_bench.families._vllm_runs.byte_sums"),
 ]
 

@@ -1,6 +1,6 @@
 """What runs on a GPU alone, tried: a line for each item, with its figures, or what to do.
 
-    make gpu-check                                   # 75 minutes of one H100, estimated
+    make gpu-check                                   # 90 minutes of one H100, estimated
     rlzoo bench gpu_check [--only 2,9] [--out FOLDER]
 
 Each item has processes and a time limit of its own, so that what one breaks fails that one alone.
