@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -186,7 +186,8 @@ class Workspace:
         report.expect(counts["passed"] > 0, "no test ran")
 
 
-class Pytest(NamedTuple):
+@dataclass(frozen=True)
+class Pytest:
     """An item that runs tests of the repository."""
 
     files: tuple[str, ...]
