@@ -567,5 +567,5 @@
 - [a low room imports a higher one, rng.derive_seed, "text = '\\x1f'.join(map(str, parts))", "import rlzoo.types\ntext = '\\x1f'.join(map(str, parts))", tests/test_layout.py]
 - [seed_everything changes nothing, default_seed, "int(os.environ.get('PL_GLOBAL_SEED', 0))", "0", tests/api/test_datamodule_arguments.py]
 - [a class made from ours is read as a stranger, is_kind, "isinstance(target, type) and issubclass(target, kind)", "isinstance(target, type) and target is kind", tests/config/test_targets.py]
-- [a response outgrows the model's context, shortened_limit, "return context - len(prompt.token_ids)", "return context - len(prompt.token_ids) + 1", tests/evaluation/test_lengths.py]
+- [a response outgrows the model's context, shortened_limit, "return context - len(prompt.token_ids)", "return context - len(prompt.token_ids) + 1", tests/evaluation/test_response_limits.py]
 - [the best loss of a sweep's job is its highest, best_score, "-1 if column == VAL_LOSS else 1", "1", tests/config/test_multirun.py]
