@@ -28,7 +28,13 @@ HEAD = '''"""The keyword arguments that editors and type checkers know, beside t
 
 from typing import Any, Literal, TypedDict
 '''
-PLAIN_TYPES = {bool: "bool", int: "int", float: "float", str: "str", NoneType: "None"}
+PLAIN_TYPES: dict[Any, str] = {
+    bool: "bool",
+    int: "int",
+    float: "float",
+    str: "str",
+    NoneType: "None",
+}
 CHOICES = ([], ["model=hf", "data=file", "sampler=gvm", "engine=vllm"])  # with most of the names
 
 

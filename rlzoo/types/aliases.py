@@ -1,7 +1,7 @@
 """Types of arguments that several packages take."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     import torch
@@ -16,4 +16,4 @@ SchedulerFactory = Callable[["torch.optim.Optimizer"], Any]  # builds a learning
 T = TypeVar("T")
 # A hook returns T here, which callers of `super()` may rely on. A type checker lets an override
 # return the other types that `PolicyAlgorithm` allows.
-Overridable = T | Any
+Overridable: TypeAlias = T | Any

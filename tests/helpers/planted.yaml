@@ -185,7 +185,7 @@
 - [weights are loaded while a server still aborts requests, VLLMServerEngine.load_weights, self.replicas.call_all(self._wait_until_idle), pass, tests/engines/test_interruption.py -k sync_waits]
 - [a new token attends to padding on a CPU, summed_attention, "mask is not None", "False", tests/engines/transformers/test_cpu_decoding.py]
 - [prompts prefilled at shifted positions, CachedDecoder.prefill, mask.cumsum(-1) - 1, mask.cumsum(-1), tests/engines/transformers/test_transformers.py]
-- [a reply is read at shifted positions, CachedDecoder.read, "self.lengths[:, None] + columns", columns, tests/engines/transformers/test_transformers.py]
+- [a reply is read at shifted positions, CachedDecoder.read, "self.lengths[:, None] + columns.minimum(lengths[:, None] - 1)", columns, tests/engines/transformers/test_transformers.py]
 - [a block of rows begins where its first row does, split_rows, "RowBlock(first, len(starts), low)", "RowBlock(first, len(starts), starts[first])", tests/engines/transformers/test_transformers.py]
 - [a decoding step packs its weights again, decoding.packed_weights, "layer.__class__ = PackedLinear\nlayer.packed_weight = packed", layer.packed_weight = packed, tests/engines/transformers/test_transformers.py]
 - [a policy that no longer draws keeps weights of then, decoding.packed_weights, "layer.__class__ = nn.Linear", pass, tests/engines/transformers/test_transformers.py]

@@ -119,7 +119,7 @@ class PolicyModule(lightning.LightningModule):
 
     if TYPE_CHECKING:
 
-        @property  # type: ignore[override]
+        @property
         def trainer(self) -> TrainerWithData: ...
         @trainer.setter
         def trainer(self, trainer: lightning.Trainer | None) -> None: ...
