@@ -35,7 +35,8 @@ PLAIN_TYPES: dict[Any, str] = {
     str: "str",
     NoneType: "None",
 }
-CHOICES = ([], ["model=hf", "data=file", "sampler=gvm", "engine=vllm"])  # with most of the names
+# These runs have most of the names.
+CHOICES: tuple[list[str], ...] = ([], ["model=hf", "data=file", "sampler=gvm", "engine=vllm"])
 
 
 def type_text(annotation: Any) -> str:
