@@ -1,0 +1,5 @@
+# @package _global_
+# GRPO with uniform budgets and GVM's updates on Qwen2.5-Math-1.5B; experiments/gvm
+defaults:
+  - /experiment/gvm/control_grpo
+  - override /model: qwen25_math_15b
