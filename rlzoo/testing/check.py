@@ -28,6 +28,7 @@ PROBES: list[tuple[str, Callable[[Probe], None]]] = [
     ("finite", loss_laws.check_finite_gradients),
     ("finite", loss_laws.check_empty_microbatch),
     ("finite", credit_laws.check_single_response),
+    ("finite", credit_laws.check_single_correct),
     ("microbatches", loss_laws.check_microbatches),
     ("padding", loss_laws.check_padding),
     ("weights", loss_laws.check_weights),

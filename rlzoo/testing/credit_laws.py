@@ -14,6 +14,7 @@ from rlzoo.types import RolloutBatch, Rollouts
 
 EQUAL_SIZE = 8  # the default of `responses_per_prompt`
 FAR = 0.7  # nats; a ratio of 2 or 1/2 is outside of the usual clip ranges
+MAX_ADVANTAGE = 3e3  # for rewards of 0 and 1; a division by an epsilon gives 1e4 or more
 BY_GROUP_IDS = (
     "Groups differ in size and order, as with sampler=gvm: find them by rollouts.group_ids, not by"
     " reshaping, and keep state by the prompt's id."
@@ -101,6 +102,21 @@ def check_single_response(probe: Probe) -> None:
     if probe.algo.smallest_group > 1:
         raise Undecided(f"The class has smallest_group={probe.algo.smallest_group}. {message}")
     raise BrokenLaw(message)
+
+
+def check_single_correct(probe: Probe) -> None:
+    """A statistic of the other responses is degenerate if only one response is correct."""
+    if probe.set_by_extension or not probe.algo.traits.uses_rewards:
+        return
+    correct = torch.zeros(len(probe.rollouts), dtype=torch.bool)
+    correct[[group[0] for group in members_of_groups(probe.rollouts)]] = True
+    step = probe.step_with(graded(probe.rollouts, correct))
+    largest = max((float(step.advantages(i).abs().max()) for i in step.rows), default=0.0)
+    if largest > MAX_ADVANTAGE:
+        raise BrokenLaw(
+            f"With one correct response in a group, `compute_advantages` returns {largest:.0e}."
+            " Do not divide by a standard deviation that is 0 but for its epsilon."
+        )
 
 
 # --- direction ------------------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 import torch
 
+from experiments.subclass_checks.mistakes import LeaveOneOutSpike
 from rlzoo import GRPO
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
@@ -73,6 +74,12 @@ def failure(cls, law, **arguments):
 def test_mistake_is_named(name):
     law, advice = MISTAKES[name]
     assert advice in failure(getattr(mistakes, name), law)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_division_by_an_epsilon_is_named():
+    assert "one correct response" in failure(LeaveOneOutSpike, "finite")
 
 
 @pytest.mark.slow
