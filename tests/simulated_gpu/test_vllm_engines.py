@@ -18,6 +18,11 @@ def test_engines_follow_each_other_on_any_gpu(count, tmp_path):
 
 
 @pytest.mark.heavy
+def test_engine_starts_after_others_have_failed(tmp_path):
+    run_program("engine_after_failures", tmp_path)
+
+
+@pytest.mark.heavy
 def test_alibi_survives_a_sleep(tmp_path):
     run_program("sleep_with_alibi", tmp_path)
 

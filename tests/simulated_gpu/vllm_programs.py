@@ -8,13 +8,16 @@ import os
 import sys
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
+import pytest
 import torch
 from lightning import Callback, Trainer
 from transformers import BloomConfig, BloomForCausalLM
 
 import rlzoo
 from rlzoo.engines.vllm import VLLMEngine
+from rlzoo.errors import UserError
 from rlzoo.logs.ledger import vllm_bytes
 from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
@@ -73,6 +76,25 @@ def engines_in_turn(folder, count, model="tiny", max_gap=1e-5):
     assert vllm_bytes(asleep=False) < model_bytes / 2
     assert used[-1] - used[1] < model_bytes
     assert os.environ["VLLM_CACHE_ROOT"] == str(folder)
+
+
+def engine_after_failures(folder):
+    """A start fails, another is interrupted, and an engine cannot wake up to end."""
+    policy = load_policy("tiny")
+    with mock.patch.dict(ENGINE, kv_cache_gb=1e-6), make_engine("tiny", folder) as engine:
+        with pytest.raises(UserError, match="could not start"):
+            engine.wake()
+    loading = "vllm.model_executor.model_loader.dummy_loader.DummyModelLoader.load_weights"
+    with mock.patch(loading, side_effect=KeyboardInterrupt), make_engine("tiny", folder) as engine:
+        with pytest.raises(KeyboardInterrupt):
+            engine.wake()
+    full = torch.OutOfMemoryError("CUDA out of memory")
+    with mock.patch("vllm.LLM.wake_up", side_effect=full), make_engine("tiny", folder) as engine:
+        expected = sync_and_score(engine, policy)
+        engine.sleep()
+    with make_engine("tiny", folder) as engine:
+        torch.testing.assert_close(sync_and_score(engine, policy), expected)
+    assert used_bytes() < 2 * policy.num_parameters()
 
 
 def sleep_with_alibi(folder):

@@ -10,6 +10,7 @@ from rlzoo.errors import UserError
 
 def test_engine_without_memory_to_wake_is_not_shut_down(caplog):
     engine = VLLMEngine("tiny", [0], max_prompt_tokens=8, max_response_tokens=8)
+    engine.cuda = False  # on a GPU, the next real engine would try to end this mock
     engine.asleep = True
     engine._llm = mock.Mock()
     engine._llm.wake_up.side_effect = RuntimeError("out of memory")
