@@ -94,7 +94,7 @@ def engine_after_failures(folder):
         engine.sleep()
     with make_engine("tiny", folder) as engine:
         torch.testing.assert_close(sync_and_score(engine, policy), expected)
-    assert used_bytes() < 2 * policy.num_parameters()
+    assert vllm_bytes(asleep=False) < policy.num_parameters()  # half of the model's bytes
 
 
 def sleep_with_alibi(folder):

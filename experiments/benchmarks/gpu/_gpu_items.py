@@ -539,6 +539,7 @@ def run_program(workspace: Workspace, report: ItemReport, name: str, *arguments:
 def successive_engines(workspace: Workspace, report: ItemReport) -> None:
     """The tiny policy would not do: the kernels that CUDA loads take more memory than it does."""
     run_program(workspace, report, "engines_in_turn", 4, workspace.policy, MAX_TOKEN_GAP)
+    run_program(workspace, report, "engine_after_failures")
 
 
 def second_gpu(workspace: Workspace, report: ItemReport) -> None:
