@@ -12,7 +12,7 @@ from rlzoo.cli.usage import comments_in
 from rlzoo.config.composition import compose_config
 from rlzoo.data.rollout_files import ORDER
 from rlzoo.loop.launch import run_dir
-from rlzoo.types.rollouts import FIELDS
+from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.utils.values import leaves
 
 

@@ -247,6 +247,8 @@ NAMES: dict[str, str] = {
     "rlzoo.models.policy.eos_token_ids": "rlzoo.models.tokenizer.eos_token_ids",
     "rlzoo.models.policy.response_text": "rlzoo.models.tokenizer.response_text",
     "rlzoo.strategies.DeepSpeed": "rlzoo.strategies.deepspeed.DeepSpeed",
+    "rlzoo.types.rollouts.collect_per_token": "rlzoo.types.rollout_fields.collect_per_token",
+    "rlzoo.types.rollouts.join_rollouts": "rlzoo.types.join_rollouts",
     **{
         f"rlzoo.rewards.calling.{name}": f"rlzoo.rewards.{module}.{name}"
         for module, names in {

@@ -37,7 +37,7 @@ from rlzoo.types.fields import (
     TuplePerResponse,
 )
 from rlzoo.types.images import Images
-from rlzoo.types.rollouts import FIELDS
+from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.types.turns import Turn, turns_fit
 
 REQUIRED = (  # columns that a replay needs

@@ -14,7 +14,7 @@ from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.errors import UserError
 from rlzoo.models.images import auto_class
 from rlzoo.types.images import Images
-from rlzoo.types.rollouts import collect_per_token
+from rlzoo.types.rollout_fields import collect_per_token
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from rlzoo.errors import UserError
 from rlzoo.rollouts.extension import SERIALS_PER_STEP, ResponseGenerator
 from rlzoo.rollouts.provisional_rewards import as_plain, owners_of
 from rlzoo.types import RolloutBatch, Rollouts
-from rlzoo.types.rollouts import merge_groups
+from rlzoo.types.joining import merge_groups
 from rlzoo.utils.ranks import require_same_call
 from rlzoo.utils.rng import derive_seed
 

@@ -8,7 +8,7 @@ import torch
 from lightning.pytorch.utilities import move_data_to_device
 
 from rlzoo.types import Prompt, Rollouts
-from rlzoo.types.rollouts import FIELDS
+from rlzoo.types.rollout_fields import FIELDS
 
 
 def copy_rollouts(rollouts: Rollouts) -> Rollouts:

@@ -16,7 +16,7 @@ from rlzoo.engines.base import (
     join_responses,
 )
 from rlzoo.types import Prompt
-from rlzoo.types.rollouts import collect_per_token
+from rlzoo.types.rollout_fields import collect_per_token
 from rlzoo.utils.rng import derive_seed
 
 

@@ -26,15 +26,11 @@ from rlzoo.types.batches import (
     Update,
     collate,
 )
+from rlzoo.types.episodes import Episode
+from rlzoo.types.joining import join_rollouts
 from rlzoo.types.prompts import ACCEPTED, TOLERANCE, InputKey, Prompt, get_cell
-from rlzoo.types.rollouts import (
-    CORRECT,
-    UNVERIFIABLE,
-    Episode,
-    Rollouts,
-    StoredResponse,
-    join_rollouts,
-)
+from rlzoo.types.rollouts import CORRECT, UNVERIFIABLE, Rollouts
+from rlzoo.types.stored import StoredResponse
 from rlzoo.types.turns import Span, Turn, turn_tokens
 
 __all__ = [

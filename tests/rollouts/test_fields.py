@@ -37,7 +37,7 @@ from rlzoo.types.fields import (
     TuplePerResponse,
     read_declarations,
 )
-from rlzoo.types.rollouts import FIELDS
+from rlzoo.types.rollout_fields import FIELDS
 from tests.helpers import warm
 from tests.loop.whole_runs import run
 
@@ -251,6 +251,12 @@ def test_pickle_has_one_tensor_for_each_value_of_tokens():
     state = random_rollouts(0).__getstate__()
     names = [name for name, declared in FIELDS.items() if isinstance(declared, PerToken)]
     assert {type(state[name]) for name in names} == {Tensor}
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("name", ["Episode", "Rollouts", "StoredResponse"])
+def test_pickle_finds_a_class_in_its_released_module(name):
+    assert pickle.loads(f"crlzoo.types.rollouts\n{name}\n.".encode()).__name__ == name
 
 
 def test_pickle_without_later_fields_opens():

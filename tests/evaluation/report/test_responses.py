@@ -11,7 +11,7 @@ from rlzoo.evaluation.report import responses
 from rlzoo.evaluation.report.responses import part_scores, rollout_data
 from rlzoo.evaluation.report.runs import Run, read_run
 from rlzoo.rewards.base import Verdict
-from rlzoo.types.rollouts import Episode
+from rlzoo.types.episodes import Episode
 from tests.evaluation.report.generated import Call, write_episodes
 
 PROMPT = "<|user|>Plan it."

@@ -1,0 +1,71 @@
+"""Joins the responses of several `Rollouts`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from rlzoo.errors import UserError
+from rlzoo.types.prompts import InputKey, Prompt
+from rlzoo.types.rollout_fields import FIELDS, AnyRollouts, RolloutFields
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+def join_rollouts(
+    parts: Sequence[AnyRollouts], prompts: list[Prompt], group_ids: Tensor
+) -> AnyRollouts:
+    """The responses of several `Rollouts`, one after the other.
+
+    Args:
+        group_ids: [N] index of each response's prompt in `prompts`.
+    """
+    sizes = [part.sizes for part in parts]
+    values = {
+        name: declared.join([getattr(part, name) for part in parts], sizes)
+        for name, declared in FIELDS.items()
+    }
+    return replace(parts[-1], **values | {"prompts": prompts, "group_ids": group_ids})
+
+
+def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
+    """`Rollouts.join` without its checks."""
+    indices: dict[str, int] = {}  # prompt id -> index in the result
+    prompts = list[Prompt]()
+    group_ids = list[int]()
+    for part in parts:
+        for i in part.group_ids.tolist():
+            prompt = part.prompts[i]
+            if indices.setdefault(prompt.id, len(prompts)) == len(prompts):
+                prompts.append(prompt)
+            group_ids.append(indices[prompt.id])
+    order = sorted(range(len(group_ids)), key=group_ids.__getitem__)
+    return join_rollouts(parts, prompts, parts[0].group_ids.new_tensor(group_ids)).at(order)
+
+
+def check_joinable(parts: Sequence[RolloutFields]) -> None:
+    """Raises a UserError unless the parts that a hook has made can be joined."""
+    if not parts:
+        raise UserError("Rollouts.join got no parts. `rollouts.at([])` has no responses.")
+    inputs: dict[str, InputKey] = {}
+    for prompt in (prompt for part in parts for prompt in part.prompts):
+        if inputs.setdefault(prompt.id, prompt.input_key) != prompt.input_key:
+            raise UserError(
+                f"Two different prompts have the id {prompt.id!r}, so they cannot form one"
+                " group. Give each its own name in generator.new_prompt(parent, name)."
+            )
+    for part in parts:
+        check_score_counts(part)
+
+
+def check_score_counts(rollouts: RolloutFields) -> None:
+    """Raises a UserError unless rewards and scores have one entry for each response."""
+    counts = {f"scores[{name!r}]": len(values) for name, values in rollouts.scores.items()}
+    for name, count in {"rewards": len(rollouts.rewards), **counts}.items():
+        if count != len(rollouts):
+            raise UserError(
+                f"rollouts.{name} has {count} entries for {len(rollouts)} responses. Give"
+                " each response one."
+            )

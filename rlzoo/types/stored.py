@@ -1,0 +1,60 @@
+"""Single responses that an algorithm keeps for later steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypedDict, cast
+
+from rlzoo.types.fields import PerStep
+from rlzoo.types.rollout_fields import FIELDS, AnyRollouts, RolloutFields
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+class StoredResponse(TypedDict):
+    """A response for experience replay, in types that a checkpoint may hold; see `Rollouts`.
+
+    Every stored response has these keys. Further fields of `Rollouts` add theirs.
+    """
+
+    prompt_id: str
+    token_ids: Tensor  # [L] int32
+    logprobs: Tensor  # [L] float32 nats, of the policy that generated it
+    policy_version: int
+    reward: float
+    parts: dict[str, float]
+    verdict: int
+    truncated: bool
+    answer: str | None
+    generated: Tensor | None  # [L] bool
+    episode: dict[str, Any] | None
+
+
+def store_response(rollouts: RolloutFields, i: int) -> StoredResponse:
+    """See `Rollouts.store`."""
+    stored: dict[str, Any] = {"prompt_id": rollouts.prompts[int(rollouts.group_ids[i])].id}
+    for name, declared in FIELDS.items():
+        if declared.key:
+            value = getattr(rollouts, name)
+            stored[declared.key] = None if value is None else declared.item(value, i)
+    return cast(StoredResponse, stored)
+
+
+def restore_responses(step: AnyRollouts, responses: Sequence[StoredResponse]) -> AnyRollouts:
+    """See `Rollouts.from_stored`."""
+    import torch
+
+    empty = step.at([]).without_totals()
+    if not responses:
+        return empty
+    sizes = [len(response["token_ids"]) for response in responses]
+    values: dict[str, Any] = {}
+    for name, declared in FIELDS.items():
+        if not isinstance(declared, PerStep):
+            items = [x.get(declared.key) if declared.key else None for x in responses]
+            values[name] = declared.from_items(items, sizes)
+    groups = {prompt.id: group for group, prompt in enumerate(step.prompts)}
+    values["group_ids"] = torch.tensor([groups[x["prompt_id"]] for x in responses])
+    return replace(empty, **values)
