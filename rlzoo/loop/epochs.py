@@ -5,6 +5,8 @@ from typing import Any
 
 from lightning import Trainer
 
+from rlzoo.compatibility.checkpoints import upgrade_epoch_count
+
 
 def updates_done(trainer: Trainer) -> int:
     """The batches that Lightning has trained on in this epoch."""
@@ -58,6 +60,22 @@ def progress_after(num_updates: int, epoch_length: int) -> dict[str, Any]:
             "is_last_batch": index + 1 == epoch_length,
         },
     }
+
+
+def restore_epochs(
+    trainer: Trainer, checkpoint: dict[str, Any], num_updates: int, epoch_length: int, exact: bool
+) -> None:
+    """Lets Lightning go on in the epoch of the checkpoint.
+
+    Args:
+        num_updates: of the run, by its position in the data.
+        exact: False after `resume=weights`, where Lightning does not read the checkpoint.
+    """
+    progress = progress_after(num_updates, epoch_length)
+    if exact:
+        upgrade_epoch_count(checkpoint, progress)
+    else:
+        trainer.fit_loop.load_state_dict(progress)
 
 
 def correct_progress(trainer: Trainer) -> None:

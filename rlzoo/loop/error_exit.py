@@ -29,10 +29,14 @@ from torch import nn
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.callbacks.preemption import Preempted
 from rlzoo.callbacks.state import DataPosition, Run
-from rlzoo.errors import UserError, one_line
+from rlzoo.errors import UserError, describe_raised, one_line
+from rlzoo.loop.epochs import is_update_applied
 from rlzoo.loop.hook_checks import overrides
 from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.loop.training_phase import TrainingPhase
 from rlzoo.models.gather import not_finite
+from rlzoo.utils.attendance import attendance
+from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
 
 log = logging.getLogger(__name__)
@@ -48,11 +52,15 @@ class Loop(Protocol):
 
     run: Run
     checkpoint: Checkpoint | None
+    training_phase: TrainingPhase
 
     @property
     def data(self) -> DataPosition: ...
+    def finish_step(self, trainer: Trainer) -> None: ...
     def abandon_step(self) -> None: ...
     def drop_spoiled_rewards(self) -> None: ...
+    def stop_for_signal(self, trainer: Trainer, signal: str) -> None: ...
+    def clean_up(self) -> None: ...
 
 
 class ValidationStage(Enum):
@@ -114,6 +122,46 @@ class ErrorExit:
             self.unsaved = step
         else:
             self.is_saved = True
+
+    def run_fit_loop(self, trainer: Trainer) -> None:
+        """Runs Lightning's loop, and saves before anything cleans up after an error.
+
+        `on_exception` cannot do that: it follows the hooks of other callbacks, cannot turn the
+        error into `Preempted`, and is not called in spawned ranks.
+        """
+        del vars(trainer.fit_loop)["run"]
+        try:
+            trainer.fit_loop.run()
+        except BaseException as error:
+            try:
+                self.save_after_error(trainer, error)
+            finally:
+                attendance.leave()
+                self.loop.clean_up()
+            raise
+
+    def save_after_error(self, trainer: Trainer, error: BaseException) -> None:
+        """Applies the rule of this module. Raises Preempted after a signal."""
+        with warn_on_error("Saving the run"):
+            try:
+                self.finish_trained_step(trainer, error)
+                if signal := self.handle(error, trainer):
+                    self.loop.stop_for_signal(trainer, signal)
+            except Preempted as preempted:
+                reason = error if isinstance(error, UserError) else describe_raised(error)
+                if trainer.is_global_zero:
+                    log.warning(f"The run stops early after {preempted}: {reason}")
+                raise
+
+    def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
+        """Ends a step whose updates are all done, if a callback's `on_train_batch_end` has failed
+        before the loop's. The step can then be saved."""
+        phase = self.loop.training_phase
+        if not phase.is_open or self.loop.checkpoint is None or not isinstance(error, Exception):
+            return
+        if phase.update.last and is_update_applied(trainer) and agree_on_error(error):
+            with warn_on_error("The end of the rollout step"):
+                self.loop.finish_step(trainer)
 
     def handle(self, error: BaseException, trainer: Trainer) -> str | None:
         """Gives up the step that has failed, and saves the last one if the rule allows it.

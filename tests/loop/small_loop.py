@@ -68,7 +68,7 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
     set_up(loop, run, LightningModule())
     loop.algo.updates = Data.updates_per_step
     loop.algo.passes = 1
-    loop.weight_sync = SimpleNamespace(sync=says("sync"))
+    loop.engine_control.weight_sync = SimpleNamespace(sync=says("sync"))
     loop.validation = SimpleNamespace(due=lambda *where: ["held out"], validate=validate)
     loop.rollout_log = SimpleNamespace(write=says("log"), send=lambda *_: None)
     loop.checkpoint = SimpleNamespace(save_if_due=says("save"), saved_at=0.0)

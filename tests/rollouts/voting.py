@@ -126,7 +126,7 @@ def make_loop(sampler: str, mode: str, length: Length, **settings) -> RolloutLoo
     )
     loop.memory = SimpleNamespace(repeat=lambda name, work: work())
     loop.rollout_log = mock.Mock()
-    loop.is_synced = True
+    loop.engine_control.is_synced = True
     loop.pace = SimpleNamespace(last_step=None)
     return loop
 

@@ -13,7 +13,7 @@ from rlzoo.callbacks.rollout_log import RolloutLog, SFTLog
 from rlzoo.callbacks.validation import Validation
 from rlzoo.callbacks.weight_sync import WeightSync
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck
-from rlzoo.loop.error_exit import PostponedErrors
+from rlzoo.loop.boundary import Boundary
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.loader import UpdateLoader
 from rlzoo.loop.trainer_checks import refuse
@@ -47,12 +47,13 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
 
     def updates(self) -> Iterator[Update]:
         """A block of updates."""
-        self.packed_tokens = self.algo.tokens_per_microbatch
+        phase = self.training_phase
+        phase.packed_tokens = self.algo.tokens_per_microbatch
         first = self.data.rollout_step * self.updates_per_step
-        for update in self.data.updates(self.packed_tokens, self.algo.logprob_passes.pads):
+        for update in self.data.updates(phase.packed_tokens, self.algo.logprob_passes.pads):
             update.repack = partial(self.microbatches, first + update.index)
             # All updates have nearly as many microbatches.
-            self.num_microbatches = self.updates_per_step * len(update.microbatches)
+            phase.num_microbatches = self.updates_per_step * len(update.microbatches)
             yield update
 
     def microbatches(self, index: int) -> list[RolloutBatch]:
@@ -71,19 +72,16 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
             return self.memory.repeat("a validation", validate)
 
     def end_step(self, trainer: Trainer) -> None:
-        self.start_validation(trainer)
-        errors = PostponedErrors()
-        self.call_custom_callbacks(trainer, errors)
+        boundary = Boundary(self, trainer)
+        boundary.start_validation()
+        boundary.call_custom_callbacks()
         write = partial(self.log.write, self.run, self.data, self.algo)
         with self.step_metrics.recording(discard=True):  # it validates, with `policy_scores`
             self.memory.repeat("a validation", write)
         publish(trainer, self.run.last_row)
-        if errors.first is None:
-            with errors.catch():
-                self.end_validation_epoch(trainer)
+        boundary.end_validation_epoch()
         self.log.send(self.run, self.data, trainer)
-        errors.raise_first()
-        self.end_validation(trainer)
+        boundary.close()
         self.save_and_stop(trainer)
 
     @property

@@ -2,6 +2,7 @@
 
 import csv
 import threading
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -23,12 +24,14 @@ def fail(*arguments: object) -> None:
     raise ServerError("no server answers")
 
 
-@pytest.mark.parametrize("part, method", [("weight_sync", "sync"), ("validation", "validate")])
+@pytest.mark.parametrize(
+    "part, method", [("engine_control.weight_sync", "sync"), ("validation", "validate")]
+)
 def test_trained_step_is_logged_before_a_server_error_is_raised(part, method):
     calls = []
     loop, trainer = loop_of(calls)
     loop.data.rollout_step = 1
-    setattr(getattr(loop, part), method, fail)
+    setattr(attrgetter(part)(loop), method, fail)
     with pytest.raises(ServerError, match="no server answers"):
         loop.end_step(trainer)
     assert calls[-2:] == ["own", "log"]

@@ -1,0 +1,66 @@
+"""Asks the sampler for budgets, and tells it the results; collective."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from rlzoo.logs.limits import pilot_reuse
+from rlzoo.samplers.base import Observation, budget_table
+from rlzoo.utils.ranks import raise_errors_of_others
+
+if TYPE_CHECKING:
+    from rlzoo.loop.rollout_base import RolloutLoopBase
+    from rlzoo.types import Rollouts
+
+
+def allocate(loop: RolloutLoopBase) -> None:
+    """Generates pilots if the sampler needs them, and sets the budgets."""
+    run = loop.run
+    data = loop.data
+    sampler = loop.sampler
+    prompts = data.allocation_prompts()
+    pilots = None
+    if sampler.pilots:
+        from rlzoo.loop.pilots import generate_pilots
+
+        loop.sync_weights()
+        pilots = generate_pilots(run, data, sampler, loop.algo, loop.memory.repeat)
+    with run.ledger.phase("planning"):
+        prompt_ids = [prompt.id for prompt in prompts]
+        budgets = sampler.allocate(prompt_ids, data.responses_per_allocation)
+        data.set_budgets(dict(zip(prompt_ids, budgets, strict=True)))
+    if not sampler.per_step:  # else further rounds add to them
+        table = budget_table(sampler, prompts, budgets, data.upcoming_step)
+        loop.rollout_log.write_budgets(data.allocation_index, table)
+    if pilots is not None:
+        keep_pilots(loop, pilots)
+    raise_errors_of_others()
+
+
+def keep_pilots(loop: RolloutLoopBase, pilots: Rollouts) -> None:
+    """Keeps those that will train, and logs all."""
+    data = loop.data
+    if reuse := pilot_reuse(loop.sampler, data):
+        budgets = data.upcoming_budgets() if reuse == "first_step" else data.budgets
+        pilots.selected = loop.run.pilots.fill(pilots, budgets or {})
+    name = f"rollouts/pilots_{pilots.rollout_step:06d}.parquet"
+    loop.rollout_log.write_rollouts(name, pilots, data)
+
+
+def observe(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
+    """Passes the results of a generation round to the sampler."""
+    run = loop.run
+    sampler = loop.sampler
+    norms = None
+    if sampler.needs == "norms" and not sampler.pilots:
+        from rlzoo.loop.pilots import NORMS, response_norms
+
+        if not run.generates_during_updates:
+            run.sleep_engine()
+        compute = partial(response_norms, run, sampler, loop.algo, rollouts)
+        norms = loop.memory.repeat(NORMS, compute)
+    observation = Observation.from_rollouts(rollouts, norms)
+    run.row |= sampler.metrics(observation)
+    sampler.observe(observation)
+    raise_errors_of_others()

@@ -1,0 +1,59 @@
+"""Keeps rewards that cannot be trusted out of updates, validation scores and checkpoints."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+from rlzoo.callbacks.rollout_log import RolloutLog
+from rlzoo.callbacks.state import Run
+from rlzoo.errors import UserError
+from rlzoo.loop.child_watch import ChildWatch
+from rlzoo.utils.ranks import all_gather
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.types import Rollouts
+
+
+class Loop(Protocol):
+    """What these checks use of `rlzoo.loop.rollout.RolloutLoop`."""
+
+    run: Run
+    data: RolloutDataModule
+    rollout_log: RolloutLog
+    child_watch: ChildWatch | None
+
+
+def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
+    """Saves the responses and raises a UserError if too many of them could not be scored."""
+    if rollouts.replayed:
+        return
+    problem = loop.run.generator.reward.reason_to_stop(rollouts)
+    if problem:
+        location = loop.rollout_log.keep(rollouts, loop.data.tokenizer)
+        raise UserError(f"{problem} {location}")
+
+
+def killing_signal(loop: Loop) -> str | None:
+    """The signal that has also ended child processes of a rank, if one has; collective."""
+    has_lost = loop.child_watch is not None and loop.child_watch.has_lost_children()
+    signals = all_gather(loop.run.received_signal if has_lost else None)
+    return next(filter(None, signals), None)
+
+
+def refuse_spoiled_rewards(loop: Loop) -> None:
+    """Raises on all ranks if a signal may have changed the latest rewards; collective."""
+    if signal := killing_signal(loop):
+        loop.run.received_signal = signal
+        raise UserError(
+            f"{signal} has also ended child processes, which a reward or a tool may need. The"
+            " latest rewards are discarded, since they may be wrong."
+        )
+
+
+def drop_spoiled_rewards(loop: Loop) -> None:
+    """Drops the groups of queued steps if a signal may have changed their rewards; collective."""
+    if killing_signal(loop):
+        loop.run.queue.close()
+        for step in loop.run.queue.steps:
+            step.drop_groups()

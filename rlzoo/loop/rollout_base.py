@@ -1,0 +1,315 @@
+"""Sets up, restores and closes the parts that the steps of `rlzoo.loop.rollout` work with."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, cast
+
+from lightning import LightningModule, Trainer
+from lightning.pytorch.callbacks import Timer
+
+from rlzoo.callbacks.rollout_log import RolloutLog, SFTLog
+from rlzoo.callbacks.state import Run
+from rlzoo.callbacks.validation import Validation
+from rlzoo.callbacks.weight_sync import WeightSync
+from rlzoo.config.assembly.checks import check_parts
+from rlzoo.config.assembly.connection import connect
+from rlzoo.errors import UserError
+from rlzoo.learning.traits import updates_per_step
+from rlzoo.logs.limits import StepCosts, run_length, step_costs
+from rlzoo.loop import reward_guard
+from rlzoo.loop.child_watch import ChildWatch
+from rlzoo.loop.costs import describe_costs
+from rlzoo.loop.engine_checks import EngineChecks
+from rlzoo.loop.engine_control import EngineControl
+from rlzoo.loop.epochs import updates_done
+from rlzoo.loop.hook_checks import has_validation_hooks
+from rlzoo.loop.lightning import LoopCallback
+from rlzoo.loop.loader import UpdateLoader
+from rlzoo.loop.mistakes.hook_names import warn_of_own_temperature
+from rlzoo.loop.step_records import pass_tokens
+from rlzoo.loop.step_start import StepStart
+from rlzoo.loop.trainer_checks import check_monitors
+from rlzoo.loop.trainer_state import get_callbacks, publish
+from rlzoo.memory.offload import Offload
+from rlzoo.models.checkpoints import run_state
+from rlzoo.rewards.calling import close
+from rlzoo.rewards.trainer_state import RunLength
+from rlzoo.rollouts.extension import ResponseGenerator
+from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.samplers.base import Sampler
+from rlzoo.utils.cleanup import warn_on_error
+from rlzoo.utils.ranks import all_gather, raise_errors_of_others
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.logs.progress import ProgressBars
+    from rlzoo.rollouts.datamodule import RolloutDataModule  # noqa: F401  in a string
+    from rlzoo.types import Prompt, Update
+
+
+log = logging.getLogger(__name__)
+
+
+class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
+    """The parts and the state of `RolloutLoop`, which adds the order of a step."""
+
+    unsupported = (SFTLog,)
+    rollout_log: RolloutLog
+    validation: Validation | None
+    step_began = (0.0, 0.0)  # the ledger's seconds and idle seconds at the start of the step
+    test_prompts: Sequence[Prompt] = ()
+    step_start: StepStart | None = None  # from the budgets of a step until its first update
+    response_generator: ResponseGenerator | None = None  # if the algorithm has `extend_rollouts`
+    child_watch: ChildWatch | None = None  # while the run handles signals
+    has_begun = False
+
+    @cached_property
+    def engine_control(self) -> EngineControl:
+        return EngineControl(self)
+
+    @cached_property
+    def engine_checks(self) -> EngineChecks:
+        return EngineChecks()
+
+    @property
+    def sampler(self) -> Sampler:
+        return self.data.sampler
+
+    def updates(self) -> Iterator[Update]:
+        """What the data loader yields."""
+        raise NotImplementedError
+
+    # --- before the first rollout step ------------------------------------------------------
+
+    def attach(self, trainer: Trainer) -> None:
+        super().attach(trainer)
+        algo = cast("PolicyAlgorithm", trainer.lightning_module)
+        warn_of_own_temperature(algo, vars(trainer)["datamodule"].temperature)
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        earlier = getattr(self, "run", None)
+        is_same_data = getattr(self, "data", None) is vars(trainer)["datamodule"]
+        super().setup(trainer, pl_module, stage)
+        data = self.data
+        # Parts that were built from settings have a memory forecast, and are already checked.
+        if stage == "fit" and data.forecast is None:
+            check_parts(self.algo, data, self.limits)
+        if earlier and earlier.ledger is self.run.ledger and is_same_data:
+            self.run.partial = earlier.partial  # a further `fit` continues the open groups
+            self.run.pilots = earlier.pilots
+            self.run.queue.resume(earlier.queue.steps)
+            if self.step_start is not None and self.step_start.is_restored:  # the step has failed
+                data.load_state_dict(self.step_start.data_state)
+        self.step_start = None
+        self.algo.mismatch.is_asynchronous = data.max_staleness > 0
+        self.sampler.log = self.algo.log  # type: ignore[attr-defined]  # as for a callback
+        self.sampler.log_dict = self.algo.log_dict  # type: ignore[attr-defined]
+        if stage == "test":
+            self.test_prompts = data.test_prompts()
+            if not self.test_prompts:
+                raise UserError(
+                    "trainer.test found no prompts in the data's test split. Give the data module"
+                    " `test_path` or `test_fraction`, or use trainer.validate."
+                )
+        if data.offloads_trainer:
+            self.run.offload = Offload(self.algo, self.run.engine, self.run.prefetches)
+        self.response_generator = None
+        if self.algo.extends_rollouts and not data.replay_files:
+            self.response_generator = ResponseGenerator(self.run.generator, data, self.sync_weights)
+        self.has_begun = False
+        self.engine_control.weight_sync = self.find(WeightSync) or WeightSync()
+        self.rollout_log = self.find(RolloutLog) or RolloutLog()
+        self.validation = self.find(Validation)
+        self.engine_checks.setup(self, stage)
+        self.loader = UpdateLoader(self.updates, data.steps_per_epoch * self.updates_per_step)
+        is_endless = self.run.is_endless(trainer.max_epochs) and trainer.max_steps == -1
+        if stage == "fit" and is_endless and not (data.replay_files or self.find(Timer)):
+            log.warning(
+                "No limit ends this run: limits.* are null and trainer.max_epochs is -1. It"
+                " continues until it receives SIGTERM, and then saves a checkpoint."
+            )
+
+    def validates(self, trainer: Trainer) -> bool:
+        return any(isinstance(callback, Validation) for callback in get_callbacks(trainer))
+
+    def make_run(self, bars: ProgressBars) -> Run:
+        data = self.data
+        algo = self.algo
+        if data.engine is None or data.reward is None:
+            raise UserError(
+                "This RolloutDataModule has no engine or no reward. Use rlzoo.RolloutDataModule,"
+                " which takes both by name, or pass engine= and reward=."
+            )
+        connect(algo, data)
+        generator = RolloutGenerator(
+            data.engine,
+            data.reward,
+            data.tokenizer,
+            data.params,
+            algo.ledger,
+            bars,
+            data.seed,
+            data.environment,
+            data.answers_to_check(),
+            data.group_sizes(),
+        )
+        return Run(
+            self.limits,
+            algo.ledger,
+            bars,
+            generator,
+            self.recording.record,
+            self.exact,
+            data.prefetch,
+            data.max_staleness,
+        )
+
+    def begin(self) -> None:
+        """Prints the costs of the run and starts the engine, before the first responses."""
+        run = self.run
+        data = self.data
+        algo = self.algo
+        if self.has_begun:
+            return
+        self.has_begun = True
+        run.generator.reward.run_length = self.expected_run_length(algo.trainer)
+        if not data.replay_files:
+            sizes = (self.step_costs, run.limits, self.validation)
+            run.bars.print_line(describe_costs(data, *sizes, algo.extends_rollouts))
+        self.engine_control.start(self.engine_checks)
+
+    def skip_lost_steps(self) -> None:
+        """Moves past the steps that another run has drawn, and that the queue does not have."""
+        while self.data.steps_ahead > len(self.run.queue.steps):
+            self.data.step_drawn()
+
+    def log_first_row(self, trainer: Trainer) -> None:
+        self.start_progress(trainer)
+        self.rollout_log.begin(self.run, self.data, trainer)
+        publish(trainer, self.run.last_row)
+        if not has_validation_hooks(trainer):  # else they may log what a callback monitors
+            check_monitors(trainer)
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        super().on_train_start(trainer, pl_module)
+        if self.preemption:
+            self.child_watch = ChildWatch()
+        self.mark_step_start()
+
+    # --- the engine and the GPU's memory ----------------------------------------------------
+
+    def start_engine_early(self, trainer: Trainer) -> None:
+        self.engine_control.start_early(trainer)
+
+    def sync_weights(self) -> None:
+        """Makes the engine ready to generate with the policy's weights; collective."""
+        self.engine_control.sync_weights()
+
+    def clear_gpu(self) -> int:
+        self.begin()  # a sleeping engine keeps some memory too
+        return self.engine_control.clear_gpu()
+
+    def bring_trainer_back(self) -> None:
+        if self.response_generator is not None and self.response_generator.history:
+            self.run.sleep_engine()  # the hook's next call wakes it
+
+    def repack_update(self, is_repeated: bool) -> None:
+        """Also counts the new microbatches, in place of former ones that were not begun."""
+        update = self.training_phase.update
+        replaced = 0 if is_repeated else pass_tokens(self.algo, update.microbatches)
+        super().repack_update(is_repeated)
+        added = pass_tokens(self.algo, update.microbatches) - replaced
+        self.run.ledger.record_passes("training", sum(all_gather(added)), backward=True)
+
+    # --- errors and checkpoints -------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Keeps the state that `abandon_step` restores, unless the step has begun already."""
+        if self.step_start is None:
+            self.step_start = StepStart(self.run, self.data)
+            self.algo.rollout_step = self.data.rollout_step
+
+    def on_train_batch_start(self, *args: Any) -> None:
+        if self.step_start is not None:
+            raise_errors_of_others()
+            self.step_start = None
+        super().on_train_batch_start(*args)
+
+    def abandon_step(self) -> None:
+        self.stop_generation()
+        if self.step_start is not None:
+            self.step_start.restore(self.run)
+
+    def drop_spoiled_rewards(self) -> None:
+        reward_guard.drop_spoiled_rewards(self)
+
+    def stop_generation(self) -> None:
+        with warn_on_error("Stopping the generation"):
+            self.run.queue.close()
+
+    def clean_up(self) -> None:
+        self.stop_generation()
+        for part in (self.child_watch, self.data.environment, self.response_generator):
+            close(part)
+        self.child_watch = None
+
+    def on_save_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        super().on_save_checkpoint(trainer, pl_module, checkpoint)
+        if self.step_start is not None and self.step_start.is_restored:
+            checkpoint[type(self.data).__qualname__] = self.step_start.data_state
+
+    def on_load_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        super().on_load_checkpoint(trainer, pl_module, checkpoint)
+        self.run.queue.load_state_dict(run_state(checkpoint)["queue"], self.data)
+
+    def still_due(self, updates: list[Update]) -> list[Update]:
+        """All updates of a rollout step, or fewer after a resume from within a step, so that later
+        steps end where Lightning validates and saves."""
+        done = updates_done(self.algo.trainer) % len(updates)
+        return updates[done:]
+
+    # --- the length and the costs of a run --------------------------------------------------
+
+    @property
+    def updates_per_step(self) -> int:
+        return updates_per_step(self.algo)
+
+    @property
+    def step_costs(self) -> StepCosts:
+        data = self.data
+        return step_costs(self.sampler, data, self.updates_per_step, data.prompts_per_epoch)
+
+    @property
+    def allocation_costs(self) -> StepCosts:
+        data = self.data
+        if data.replay_files:
+            return super().allocation_costs
+        return step_costs(self.sampler, data, self.updates_per_step, data.prompts_per_allocation)
+
+    def last_step(self, trainer: Trainer) -> int | None:
+        ends = (super().last_step(trainer), len(self.data.replay_files or ()))
+        return min((end for end in ends if end), default=None)
+
+    def expected_run_length(self, trainer: Trainer) -> RunLength:
+        """The optimizer steps of the run, as far as its limits tell them."""
+        updates = self.updates_per_step
+        totals = [trainer.max_steps] if trainer.max_steps > 0 else []
+        if length := run_length(self.run.limits, self.step_costs, trainer.max_epochs):
+            totals.append(length[0] * updates)
+        return RunLength(updates, updates * self.data.steps_per_epoch, min(totals, default=None))
+
+    def mark_step_start(self) -> None:
+        self.step_began = (self.run.ledger.seconds, self.run.ledger.idle_seconds)
+
+    def idle_share(self) -> float:
+        """The share of the rollout step so far in which neither engine nor trainer has worked."""
+        ledger = self.run.ledger
+        seconds, idle_seconds = self.step_began
+        return (ledger.idle_seconds - idle_seconds) / (ledger.seconds - seconds)
