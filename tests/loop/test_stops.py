@@ -81,6 +81,7 @@ def references(tmp_path_factory):
     "signal-generation-stale-auto-2",
     "bug-generation-stale-ddp-2",
     "bug-own_batch_end-on_policy-ddp-1",
+    "bug-own_validation_start-interval-ddp-1",
     "job-validation-on_policy-auto-2",
     "job-generation-stale-ddp-2",
     "service-generation-on_policy-auto-2",
@@ -102,8 +103,7 @@ def test_error_within_an_update_saves_nothing(tmp_path):
     assert not [*tmp_path.glob("checkpoints/*.ckpt")]
 
 
-@pytest.mark.heavy
-@pytest.mark.sweep("ddp", shares=16)
+@pytest.mark.sweep("fsdp", shares=16)
 @pytest.mark.parametrize(
     "strategy", ["ddp", "fsdp", pytest.param("deepspeed_zero3", marks=pytest.mark.deepspeed)]
 )
