@@ -48,7 +48,7 @@ help:
 	@echo "make docs                        set up .venv and build the documentation as a site"
 	@echo "make test                        set up .venv and run the quick tests"
 	@echo "make test-slow                   set up .venv and run the tests that make test leaves out"
-	@echo "make test-all                    both"
+	@echo "make test-all                    both; continues where it stopped, on the same code"
 	@echo "make test-ci [ROTATION=N]        both, without heavy tests and rare cases, as CI does"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
 	@echo "make test-newest-short           the part of that which CI runs"
@@ -132,8 +132,9 @@ test-arm: $(RUN_STAMP)
 test-slow: venv
 	.venv/bin/python -m pytest -m "slow and not browser"
 
+# --resume asks git which files are the code.
 test-all: venv
-	.venv/bin/python -m pytest -m "not browser"
+	.venv/bin/python -m pytest -m "not browser" $(if $(wildcard .git),--resume)
 
 # A number or `commit` adds a share of each sweep; tests/README.md.
 ROTATION ?= none

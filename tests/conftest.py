@@ -24,7 +24,12 @@ from tests.helpers.offline import guard_sockets, offline
 if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
     from transformers import Qwen2ForCausalLM
 
-pytest_plugins = ["pytester", "tests.helpers.sweeps", "tests.helpers.needs"]
+pytest_plugins = [
+    "pytester",
+    "tests.helpers.sweeps",
+    "tests.helpers.needs",
+    "tests.helpers.resumable",
+]
 collect_ignore = ["newest"]  # `make test-newest` names them, in another environment
 VOCABULARY = 40
 LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE")
@@ -128,7 +133,7 @@ def pytest_configure(config: pytest.Config) -> None:
     memoize_hydra()
     guard_sockets()
     if not hasattr(config, "workerinput"):  # of xdist: this process hands tests out
-        config.pluginmanager.register(OutputCheck())
+        config.pluginmanager.register(OutputCheck(config.getoption("results_folder", None)))
         return
     with warnings.catch_warnings(action="ignore"):  # what libraries say of each other
         from tests.helpers.forked import serve_from_here
