@@ -75,6 +75,7 @@ def test_xdist_continues_after_a_kill_and_a_crashed_worker(session, pytester):
     assert result.outlines[-1].startswith("NOT PASSED: 1 failed and 0 not run")
     ran, result = session("", *XDIST)
     assert (ran, result.ret) == ("b", 0)
+    assert result.outlines[-1] == f"{PASSED}; 1 only after failing."
 
 
 def test_test_that_was_not_called_has_not_passed(session):
