@@ -12,6 +12,8 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[1]
 OPTIONS = ("-p", "tests.helpers.resumable", "--disable-plugin-autoload", "--resume")
 XDIST = ("-p", "xdist.plugin", "-n", "1")
+MODULE = "test_three"
+TEST = f"{MODULE}.py::test"
 PASSED = "PASSED: every selected test on this code"
 TESTS = """
 import os, signal, time
@@ -36,7 +38,7 @@ def test(name, request):
 @pytest.fixture
 def session(pytester, monkeypatch):
     """Runs pytest, with a statement in test b. Returns the tests that ran, and the result."""
-    pytester.makepyfile(test_three=TESTS)
+    pytester.makepyfile(**{MODULE: TESTS})
     subprocess.run(["git", "init", "-q"], check=True)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
 
@@ -54,13 +56,13 @@ def test_failed_test_runs_again_and_stays_listed(fault, session):
     ran, result = session(fault, "-x")
     assert (ran, result.ret) == ("ab", 1)
     assert result.outlines[-1].startswith("NOT PASSED: 1 failed and 1 not run")
-    ran, result = session("", "test_three.py::test[c]")
+    ran, result = session("", f"{TEST}[c]")
     assert (ran, result.ret) == ("c", 1)
-    assert "failed: test_three.py::test[b]" in result.outlines
+    assert f"failed: {TEST}[b]" in result.outlines
     for expected in ("b", ""):
         ran, result = session()
         assert (ran, result.ret) == (expected, 0)
-        assert "failed, then passed: test_three.py::test[b]" in result.outlines
+        assert f"failed, then passed: {TEST}[b]" in result.outlines
         assert result.outlines[-1] == f"{PASSED}; 1 only after failing."
 
 
@@ -114,9 +116,9 @@ def test_results_count_only_for_code_that_stayed_the_same(session):
 
 def test_fingerprint_has_tracked_files_and_packages(tmp_path, monkeypatch):
     monkeypatch.setattr("sysconfig.get_path", lambda name: tmp_path)
-    page = tmp_path / "page.md"
+    page = tmp_path / "README.md"
     page.touch()
-    subprocess.run("git init -q && git add page.md", shell=True, cwd=tmp_path, check=True)
+    subprocess.run("git init -q && git add README.md", shell=True, cwd=tmp_path, check=True)
     fingerprints = {fingerprint(tmp_path)}
     for change in (lambda: page.write_text("x"), page.unlink, (tmp_path / "a-1.dist-info").mkdir):
         change()
