@@ -464,3 +464,22 @@ EXAMPLE = '"""\n    ```\n    f()\n    ```\n    """'
 )
 def test_the_program_is_the_last_python_block(text, program):
     assert last_program(text) == program
+
+
+@pytest.mark.parametrize(("name", "value"), [("add", 10), ("gcd", 2)])
+def test_function_that_needs_no_import_does_not_replace_the_tested_one(reward, name, value):
+    check = f"assert {name}(4, 6) == {value}"
+    for tests in (
+        [check],
+        [f"assert math.isclose({name}(4, 6), {value})"],
+        f"x = 1\nif __name__ == '__main__': {check}",
+        f"def test_it(): {check}",
+        {"fn_name": name, "inputs": [[4, 6]], "outputs": [value]},
+    ):
+        assert graded(reward, f"def {name}(a, b): return {value}", tests)[0] == 1, tests
+        assert graded(reward, "import math\nx = 0", tests)[0] == 0, tests
+
+
+def test_tests_may_use_functions_without_importing_them(reward):
+    for start in ("g = f", "from solution import f as g", "import solution as s\ng = s.f"):
+        assert graded(reward, ADD, f"{start}\nassert isclose(g(1, 2), 3)")[0] == 1, start

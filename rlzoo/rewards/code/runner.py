@@ -4,6 +4,7 @@
 process for each test. The kernel ends all of them with it, and removes their files.
 """
 
+import ast
 import atexit
 import builtins
 import gc
@@ -47,6 +48,7 @@ MODULES = (
     "string re datetime collections heapq bisect copy math random statistics itertools functools"
     " operator io sys json typing time fractions"
 ).split()
+PYTHON_BUILTINS = frozenset(vars(builtins))  # `prepare` adds the names of those modules
 PACKAGES = re.compile(  # whose import takes long
     r"\b(?:numpy|scipy|pandas|sympy|networkx|sklearn|numba|pytest)"
     r"(?:\.[a-z]\w*)*(?: import [a-z]\w*)?"
@@ -228,10 +230,30 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
     """The value of an expression, as `canonical` writes it. For a script, `PASSED` or why it cannot
     be run."""
     if job.is_script:
-        problem = run_script(call, names)
-        return UNRUNNABLE + problem if problem else PASSED
-    code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
-    return canonical(eval(code, names), job.from_json)
+        if problem := run_script(call, names):
+            return UNRUNNABLE + problem
+        result = PASSED
+    else:
+        code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
+        result = canonical(eval(code, names), job.from_json)
+    check_program_was_tested(call, names)
+    return result
+
+
+def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
+    """Raises a NameError if a test has used nothing of the program, but a function that needs no
+    import. Otherwise every program would solve the task to write `gcd`."""
+    nodes = [*ast.walk(ast.parse(call))]
+    variables = [node for node in nodes if isinstance(node, ast.Name)]
+    assigned = {node.id for node in variables if isinstance(node.ctx, ast.Store)}
+    used = {node.id for node in variables} - assigned
+    used |= {node.name for node in nodes if isinstance(node, ast.alias)}
+    defined = {name for name, value in program.items() if not isinstance(value, types.ModuleType)}
+    if used & {*defined, "solution"} - {"__name__", "__file__"}:
+        return
+    for name in sorted(used - PYTHON_BUILTINS):
+        if callable(vars(builtins).get(name)):
+            raise NameError(f"name {name!r} is not defined")
 
 
 def canonical(value: object, from_json: bool = False) -> str:
