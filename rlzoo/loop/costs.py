@@ -12,11 +12,13 @@ def describe_costs(
     limits: Limits,
     validation: Validation | None,
     is_extended: bool = False,
+    max_epochs: int | None = None,
 ) -> str:
     """The size of a rollout step, of the pilots, of a validation and of the run.
 
     Args:
         is_extended: whether the algorithm has `extend_rollouts`.
+        max_epochs: of the Trainer.
     """
     step = costs.responses
     rows = {"each step": f"{step:,} responses of up to {data.params.max_response_tokens:,} tokens"}
@@ -27,7 +29,7 @@ def describe_costs(
         )
         rows["pilots"] = f"{pilots:,} responses {every(data.steps_per_allocation)}; they {use}"
     extra_pilots = costs.pilots - costs.reused
-    length = run_length(limits, costs)
+    length = run_length(limits, costs, max_epochs)
     notes = []
     if is_extended and (limits.max_responses or limits.max_tokens):
         notes.append("The algorithm may generate more, which counts towards the limits too.")

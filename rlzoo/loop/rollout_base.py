@@ -178,7 +178,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         run.generator.reward.run_length = self.expected_run_length(algo.trainer)
         if not data.replay_files:
             sizes = (self.step_costs, run.limits, self.validation)
-            run.bars.print_line(describe_costs(data, *sizes, algo.extends_rollouts))
+            costs = describe_costs(data, *sizes, algo.extends_rollouts, algo.trainer.max_epochs)
+            run.bars.print_line(costs)
         self.engine_control.start(self.engine_checks)
 
     def skip_lost_steps(self) -> None:
