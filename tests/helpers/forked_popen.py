@@ -12,6 +12,7 @@ from unittest import mock
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
+from rlzoo.engines.servers import supervisor
 from tests.helpers.forked import SERVER
 
 IN_NAMESPACE = ["ip", "netns", "exec"]
@@ -33,7 +34,8 @@ class ForkedPopen(subprocess.Popen):
 
     def can_fork(self, command):
         is_program = command[0] == sys.executable and python_arguments(command)[0] != "-c"
-        return is_program and "pass_fds" not in self.options
+        watches_parent = supervisor.__file__ in command  # which would be the server
+        return is_program and not watches_parent and "pass_fds" not in self.options
 
     def _execute_child(self, args, *rest):
         command, network = [*map(str, args)], f"/proc/{os.getpid()}/ns/net"

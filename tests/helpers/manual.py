@@ -5,8 +5,9 @@
 - Other Python is executed, in one scope.
 - `rlzoo ...` and `python SCRIPT` run in this process. Other commands run in bash. Commands that
   install or check rlzoo (`SETUP`) are left out.
-- A block that begins with `# Needs a GPU` or `# Needs several GPUs` is not run. Its settings are
-  composed and its imports are resolved. It may name its file in the second line.
+- A block that begins with `# Needs a GPU` or `# Needs several GPUs` runs in tests/gpu_commands.
+  Since CI leaves most of these out, their settings are composed and their imports resolved here.
+  Such a block may name its file in the second line.
 """
 
 import ast

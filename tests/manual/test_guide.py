@@ -1,11 +1,9 @@
 """Runs the guide's pages in order, in one project, with shorter runs.
 
-The run for a GPU is planned as it is written, and must fit. It then runs on the CPU with the tiny
-policy, and with files of sums in place of GSM8K.
+The run for a GPU is planned as it is written, and must fit. tests/gpu_commands runs it.
 """
 
 import csv
-import json
 import re
 import subprocess
 
@@ -25,8 +23,6 @@ SHORT_RUN = (
     " datamodule.max_prompt_tokens=128 datamodule.max_response_tokens=32"
     " limits.max_responses=16 report=false"
 )
-LOCAL_SUITE = "eval.gsm8k.path=sums.jsonl eval.gsm8k.max_response_tokens=32"
-LOCAL_DATA = "data.path=solutions.jsonl data.val_path=sums.jsonl"
 STAND_INS = {
     "make run": f"rlzoo {FIRST_RUN} run_dir=outputs/DATE/TIME {SHORT_RUN}",
     "max_responses: 1024": "max_responses: 64\nresponses_per_step: 64",
@@ -34,10 +30,6 @@ STAND_INS = {
     "[:100]": "[:10]",
     "[100:]": "[100:200]",  # of which 8 are validated
     "--seeds 3": "--seeds 1 --jobs 1",
-    "# Needs a GPU\n": "",
-    GPU_RUN: f"{GPU_RUN} trainer=cpu model.path=tiny {LOCAL_DATA} {LOCAL_SUITE} {SHORT_RUN}",
-    "model=Qwen/Qwen2.5-1.5B-Instruct": "model=tiny",
-    "eval=gsm8k_lora": f"eval=gsm8k_lora {LOCAL_SUITE}",
 }
 
 
@@ -46,14 +38,6 @@ class StudyPopen(ForkedPopen):
 
     def can_fork(self, command: list[str]) -> bool:
         return super().can_fork(command) and "algo=mine.WithNLL" not in command
-
-
-def sums(numbers: range) -> str:
-    """Questions with worked solutions, in the format of GSM8K."""
-    rows = [
-        {"question": f"What is {n} + 7?", "answer": f"{n}+7={n + 7} #### {n + 7}"} for n in numbers
-    ]
-    return "\n".join(map(json.dumps, rows))
 
 
 def test_make_has_the_targets_of_the_manual():
@@ -88,8 +72,7 @@ def test_run_for_a_gpu_fits(tmp_path):
 def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
     monkeypatch.setattr(subprocess, "Popen", StudyPopen)
-    files = {"sums.jsonl": sums(range(30, 34)), "solutions.jsonl": sums(range(10, 30))}
-    reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, files=files)
+    reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, tested_elsewhere=["rlzoo export"])
 
     assert "prompts that teach" in reader.output_of("trial=true")
     row = rlzoo.load(tmp_path / "outputs/nll").metrics.iloc[-1]
@@ -102,9 +85,5 @@ def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
     assert "vs GRPO" in (tmp_path / "study" / "table.md").read_text()
     with reader.in_folder():
         assert reader.scope["run"].metrics["mine/nll"].iloc[-1] > 0
-    for written in (
-        *("report.html", "study/table.tex", "study/figure.pdf", "trained/config.json"),
-        *("outputs/evaluation/comparison/comparison.csv", "exported/adapter/adapter_config.json"),
-        *("outputs/gsm8k/policy/config.json", "outputs/gsm8k/adapter/adapter_config.json"),
-    ):
+    for written in ("report.html", "study/table.tex", "study/figure.pdf", "trained/config.json"):
         assert (tmp_path / written).is_file(), written

@@ -34,4 +34,8 @@ def run_module(module: str, *arguments: object, gpus: int = NUM_GPUS) -> None:
             os.killpg(process.pid, signal.SIGKILL)  # ranks that hang
     print(output)
     assert process.returncode == 0, output
+    assert_ended_cleanly(output)
+
+
+def assert_ended_cleanly(output: str) -> None:
     assert not any(text in output for text in ("Traceback", "frame #0", RELEASED_TWICE)), output

@@ -30,6 +30,8 @@ PATCHES = {  # a module, and the function of this package that gets it
     "vllm.v1.worker.gpu_worker": "engine.cuda_platform:skip_warmup",
     "vllm.model_executor.models.registry": "engine.cuda_platform:inspect_in_process",
     "vllm.v1.worker.gpu.sample.logprob": "engine.shortcuts:score_in_pytorch",
+    "vllm.v1.worker.gpu.sample.gumbel": "engine.shortcuts:sample_in_pytorch",
+    "vllm.v1.sample.ops.topk_topp_sampler": "engine.shortcuts:truncate_in_pytorch",
     "vllm.v1.sample.ops.topk_topp_triton": "engine.kernels:filter_in_pytorch",
     "vllm.model_executor.layers.rotary_embedding.common": "engine.kernels:rotate_in_pytorch",
     "vllm.vllm_flash_attn.flash_attn_interface": "engine.attention:replace_flash_attention",

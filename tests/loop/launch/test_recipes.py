@@ -1,4 +1,7 @@
-"""The recipes of three papers: each composes and trains, and its page says what is true of it."""
+"""The recipes of three papers: each composes and fits, and its page says what is true of it.
+
+tests/gpu_commands/test_paper_recipes.py trains them.
+"""
 
 import csv
 import functools
@@ -18,7 +21,6 @@ from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.utils.values import leaves
 from tests.config.composed import compose
-from tests.helpers import warm
 
 ROOT = Path(__file__).parents[3]
 PAPERS = ("minimalist", "gvm", "open_rs")
@@ -34,23 +36,6 @@ BARE = [
     name for name in FILES if name not in NAMED
 ]  # open-rs's, and those that leave the model open
 GVM = ["gvm/raft_pp", "gvm/grpo"]
-TINY = (  # in place of what only a hub and GPUs have
-    "model=tiny",
-    "data=arithmetic",
-    "data/template=plain",
-    "eval=[]",
-    "trainer=cpu",
-    "trainer.devices=1",
-    "strategy=auto",
-    "datamodule.max_prompt_tokens=128",
-    "datamodule.max_response_tokens=32",
-    *(text for text in warm.SMALL if not text.startswith(("sampler=", "algo.", "limits."))),
-)
-TWO_STEPS = "limits.max_responses=32"
-PLANNED = (  # by GVM, over 8 prompts with 8 pilots each
-    "sampler=gvm_paper",
-    "limits.max_responses=96",
-)
 
 
 @functools.cache
@@ -98,16 +83,6 @@ def test_a_pair_of_gvms_differs_in_the_sampler_alone(name):
     )
     differ = {key for key in uniform.keys() | gvm.keys() if uniform.get(key) != gvm.get(key)}
     assert differ and {key.partition(".")[0] for key in differ} == {"sampler"}
-
-
-@pytest.mark.slow
-@pytest.mark.sweep("minimalist/ppo")
-@pytest.mark.parametrize("name", BARE)
-def test_every_recipe_trains_two_rollout_steps(name, tmp_path):
-    sampler = PLANNED if name.startswith("gvm/") else (TWO_STEPS,)
-    warm.passed(tmp_path, f"experiment={name}", *TINY, *sampler, small=False)
-    with open(tmp_path / "metrics.csv", newline="") as file:
-        assert [row["rollout_step"] for row in csv.DictReader(file)][-1] == "2"
 
 
 @pytest.mark.slow

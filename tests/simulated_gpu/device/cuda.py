@@ -40,10 +40,9 @@ WITHOUT_EFFECT = (
 
 def add_gpus(_torch: ModuleType) -> None:
     faulthandler.enable(os.dup(2))  # it shows who has touched the memory of a sleeping engine
-    # A forked process replaces PyTorch's thread pool at the first use. Autograd starts a thread for
-    # each GPU, and when several of them do so at once, PyTorch aborts ("Invalid thread pool!").
-    torch.set_num_threads(torch.get_num_threads())
-    # Those threads would free tensors after `backward` has returned, and counts of bytes vary.
+    renew_thread_pool()
+    os.register_at_fork(after_in_child=renew_thread_pool)
+    # Autograd's threads would free tensors after `backward` has returned, and counts of bytes vary.
     torch.autograd.set_multithreading_enabled(False)
     backend().set_device_count(device_count())
     set_total_memory(int(float(os.environ.get("SIMULATED_GPU_BYTES", H100.total_memory))))
@@ -51,6 +50,12 @@ def add_gpus(_torch: ModuleType) -> None:
     adapt_storages()
     kernels.register_aten()
     nccl.replace_process_groups()
+
+
+def renew_thread_pool() -> None:
+    """A forked process replaces PyTorch's thread pool at the first use. Autograd starts a thread
+    for each GPU, and when several do so at once, PyTorch aborts ("Invalid thread pool!")."""
+    torch.set_num_threads(torch.get_num_threads())
 
 
 def replace_functions() -> None:

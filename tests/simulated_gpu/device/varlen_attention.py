@@ -9,6 +9,9 @@ import torch
 from torch import Tensor
 
 MAX_HEAD_SIZE = 256
+LONG_SEQUENCE = 1024  # tokens from which the matrix of attention weights takes seconds
+fused_forward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
+fused_backward = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward
 
 
 def varlen_attention(
@@ -34,8 +37,12 @@ def varlen_attention(
     """
     outputs = []
     for s, t in checked_sequences(q, k, v, offsets, offsets_k):
-        _, _, values, weights = attention_weights(q[s], k[t], v[t], scale, window)
-        outputs.append((weights @ values).transpose(0, 1))
+        if is_long_and_causal(q[s], k[t], window):
+            (output,), _ = fused_forward(*as_batches(q[s], k[t], v[t]), 0.0, True, scale=scale)
+        else:
+            _, _, values, weights = attention_weights(q[s], k[t], v[t], scale, window)
+            output = weights @ values
+        outputs.append(output.transpose(0, 1))
     logsumexp, rng_state = torch.zeros(q.shape[1], len(q)), torch.zeros(2, dtype=torch.uint64)
     return torch.cat(outputs).to(q.dtype), logsumexp, rng_state
 
@@ -61,6 +68,9 @@ def varlen_attention_backward(
     heads, scale = k.shape[1], q.shape[-1] ** -0.5 if scale is None else scale
     parts = []
     for s, t in checked_sequences(q, k, v, offsets, offsets_k):
+        if is_long_and_causal(q[s], k[t], window):
+            parts.append(fused_gradients(grad[s], q[s], k[t], v[t], scale))
+            continue
         queries, keys, values, weights = attention_weights(q[s], k[t], v[t], scale, window)
         grad_out = grad[s].transpose(0, 1).float()
         grad_weights = grad_out @ values.transpose(1, 2)
@@ -70,6 +80,22 @@ def varlen_attention_backward(
         grad_v = (weights.transpose(1, 2) @ grad_out).unflatten(0, (heads, -1)).sum(1)
         parts.append([x.transpose(0, 1) for x in (grad_scores @ keys, grad_k, grad_v)])
     return tuple(torch.cat(grads).to(q.dtype) for grads in zip(*parts, strict=True))
+
+
+def is_long_and_causal(q: Tensor, k: Tensor, window: Sequence[int] | None) -> bool:
+    return len(q) == len(k) >= LONG_SEQUENCE and tuple(window or ()) == (-1, 0)
+
+
+def as_batches(*sequences: Tensor) -> list[Tensor]:
+    """Each [tokens, heads, head size] as [1, heads, tokens, head size] in float32."""
+    return [x.transpose(0, 1).float()[None] for x in sequences]
+
+
+def fused_gradients(grad: Tensor, q: Tensor, k: Tensor, v: Tensor, scale: float) -> list[Tensor]:
+    grad, *inputs = as_batches(grad, q, k, v)
+    results = fused_forward(*inputs, 0.0, True, scale=scale)
+    gradients = fused_backward(grad, *inputs, *results, 0.0, True, scale=scale)
+    return [x[0].transpose(0, 1) for x in gradients]
 
 
 def checked_sequences(q: Tensor, k: Tensor, v: Tensor, *offsets: Tensor) -> list[tuple[slice, ...]]:

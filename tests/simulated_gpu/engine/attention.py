@@ -12,6 +12,8 @@ from torch.utils._pytree import tree_map_only
 from tests.simulated_gpu.device.graphs import kernel
 from tests.simulated_gpu.patches import constant
 
+FP8 = torch.float8_e4m3fn
+
 
 def replace_flash_attention(interface: ModuleType) -> None:
     interface.FA2_AVAILABLE = True
@@ -69,12 +71,27 @@ def attend(
         else:
             positions = torch.arange(int(seqused_k[row]))
             places = (block_table[row, positions // k.shape[1]], positions % k.shape[1])
-        keys, values = (x[places].float().repeat_interleave(repeats, 1) for x in (k, v))
-        scores = torch.einsum("qhd,khd->hqk", q[start:end].float(), keys)
+        queries = dequantized(q[start:end], options.get("q_descale"))
+        keys = dequantized(k[places], options.get("k_descale")).repeat_interleave(repeats, 1)
+        values = dequantized(v[places], options.get("v_descale")).repeat_interleave(repeats, 1)
+        scores = torch.einsum("qhd,khd->hqk", queries, keys)
         if q_v is not None:
             scores += torch.einsum("qhd,khd->hqk", q_v[start:end].float(), values)
         scores *= softmax_scale or q.shape[-1] ** -0.5
         out[start:end] = torch.einsum("hqk,khd->qhd", attention_weights(scores, **options), values)
+
+
+def dequantized(x: Tensor, scales: Tensor | None) -> Tensor:
+    """In float32. All sequences and heads have the same scale."""
+    if x.dtype != FP8 or scales is None:
+        return x.float()
+    return x.float() * scales.flatten()[0]
+
+
+def quantized(x: Tensor, scale: Tensor) -> Tensor:
+    """The bytes of an fp8 cache."""
+    limit = torch.finfo(FP8).max
+    return (x.float() / scale).clamp(-limit, limit).to(FP8).view(torch.uint8)
 
 
 def attention_weights(
@@ -105,8 +122,10 @@ def attention_weights(
 
 
 @kernel
-def write_cache(key, value, key_cache, value_cache, slots, *_) -> None:
+def write_cache(key, value, key_cache, value_cache, slots, dtype="auto", *scales) -> None:
     """Puts each token into its slot. That of padding is negative."""
+    if dtype.startswith("fp8"):
+        key, value = map(quantized, (key, value), scales)
     slots = on_host(slots)
     (rows,) = torch.where(slots >= 0)
     for new, cache in on_host([(key, key_cache), (value, value_cache)]):

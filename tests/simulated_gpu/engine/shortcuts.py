@@ -5,6 +5,7 @@ from collections import defaultdict
 from types import ModuleType
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from tests.simulated_gpu.patches import constant
@@ -31,6 +32,35 @@ def score_in_pytorch(logprob: ModuleType) -> None:
     if is_quick():
         logprob.compute_token_logprobs = token_logprobs
         logprob._ranks_kernel = defaultdict(constant(write_ranks))  # for any grid
+
+
+def truncate_in_pytorch(sampler: ModuleType) -> None:
+    """The interpreter would take seconds for top-p of one token."""
+    if is_quick():
+        sampler.apply_top_k_top_p_triton = sampler.apply_top_k_top_p_pytorch
+
+
+def sample_in_pytorch(gumbel: ModuleType) -> None:
+    """The interpreter would run a kernel for each 1,024 logits. Drafts keep that kernel."""
+    if not is_quick():
+        return
+    interpreted = gumbel.gumbel_sample
+
+    def sample(logits, requests, temperatures, seeds, positions, **options):
+        if options.get("is_drafting") or options["apply_temperature"]:
+            return interpreted(logits, requests, temperatures, seeds, positions, **options)
+        requests = requests.long()
+        keys = zip(seeds[requests].tolist(), positions.tolist(), strict=True)
+        noise = torch.stack([gumbel_noise(hash(key), logits.shape[1]) for key in keys])
+        is_random = temperatures[requests, None] > 0
+        return (logits + is_random * noise.to(logits.device)).argmax(1)
+
+    gumbel.gumbel_sample = sample
+
+
+def gumbel_noise(seed: int, size: int) -> Tensor:
+    generator = torch.Generator().manual_seed(seed)
+    return -torch.empty(size, device="cpu").exponential_(generator=generator).log()
 
 
 def token_logprobs(logits: Tensor, token_ids: Tensor) -> Tensor:

@@ -1,0 +1,23 @@
+import functools
+import sys
+
+import pytest
+import torch
+
+
+@pytest.fixture(scope="session")
+def machine(tmp_path_factory):
+    if torch.backends.cuda.is_built() or sys.platform != "linux":
+        pytest.skip("vLLM on the simulated GPU needs Linux and a CPU build of PyTorch")
+    from tests.gpu_commands.shell import gpu_machine
+
+    with gpu_machine(tmp_path_factory.mktemp("hf_home")) as variables:
+        yield variables
+
+
+@pytest.fixture
+def run(machine, tmp_path):
+    """Runs printed commands in `tmp_path`."""
+    from tests.gpu_commands.shell import run_script
+
+    return functools.partial(run_script, folder=tmp_path, variables=machine)
