@@ -112,6 +112,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("lengths", {})
     run.setdefault("has_verdicts", None)
     run.setdefault("source_verdicts", {})
+    run.setdefault("splits_long_groups", False)
     run.setdefault("reductions", {})
     if "queue" not in run:
         ahead = run.pop("ahead", None)

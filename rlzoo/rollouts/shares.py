@@ -8,6 +8,7 @@ from typing import NamedTuple
 from rlzoo.learning.microbatching import balance
 
 RESPONSE_SLICES = 16  # minimum per rank: more slices even out lengths, and prefill more prompts
+LONG_SLICE = 20  # generated tokens per prompt token, from which another prefill costs little
 
 
 class Slice(NamedTuple):
@@ -35,7 +36,11 @@ def share_whole_groups(
 
 
 def split_over_ranks(
-    prompt_tokens: Sequence[int], budgets: Sequence[int], response_tokens: float, num_ranks: int
+    prompt_tokens: Sequence[int],
+    budgets: Sequence[int],
+    response_tokens: float,
+    num_ranks: int,
+    splits_long_groups: bool = True,
 ) -> list[list[Slice]]:
     """Splits the responses of a request over ranks, balanced by expected tokens.
 
@@ -47,6 +52,8 @@ def split_over_ranks(
         budgets: [P] responses of each prompt, >= 1.
         response_tokens: expected tokens of a response, > 0.
         num_ranks: >= 1.
+        splits_long_groups: also splits smaller groups, as far as their mean slice still generates
+            LONG_SLICE times the tokens of its prompt.
 
     Returns:
         The slices of each rank, in order. A single rank has whole groups.
@@ -57,7 +64,10 @@ def split_over_ranks(
     for prompt, (cost, n) in enumerate(zip(costs, budgets, strict=True)):
         # A slice generates at least as many tokens as it prefills.
         most = int(n * response_tokens / max(1, prompt_tokens[prompt]))
-        count = max(1, min(num_ranks, n, math.ceil(cost / largest), most))
+        count = math.ceil(cost / largest)
+        if splits_long_groups:
+            count = max(count, most // LONG_SLICE)
+        count = max(1, min(num_ranks, n, count, most))
         cuts = [n * k // count for k in range(count + 1)]
         slices += [Slice(prompt, *cut) for cut in itertools.pairwise(cuts)]
     sizes = [prompt_tokens[i] + (stop - start) * response_tokens for i, start, stop in slices]

@@ -52,6 +52,13 @@ def test_ranks_have_at_most_a_tenth_more_tokens_than_the_mean(prompts, responses
         assert line in output
 
 
+def test_splitting_long_groups_relieves_the_slowest_rank(capsys):
+    bench.main(["--long", "--seeds", "3"])
+    lines = [x.split() for x in capsys.readouterr().out.splitlines() if x.startswith("8k/0.7")]
+    slowest = {words[1]: float(words[-1]) for words in lines}
+    assert 1 < slowest["shipped"] < slowest["large"] - 0.05
+
+
 def test_a_step_smaller_than_its_largest_budget_is_refused():
     with pytest.raises(UserError, match="--responses must be at least 150"):
         bench.main(["--responses", "64"])

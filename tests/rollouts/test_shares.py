@@ -2,7 +2,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rlzoo.rollouts.shares import RESPONSE_SLICES, Slice, split_over_ranks
+from rlzoo.models.checkpoints import read_state, run_state
+from rlzoo.rollouts import generate
+from rlzoo.rollouts.shares import LONG_SLICE, RESPONSE_SLICES, Slice, split_over_ranks
+from rlzoo.types import Prompt
+from tests.helpers.released import FIXTURES
+from tests.rollouts.generators import drawer_of
 
 PROMPTS = st.lists(st.tuples(st.integers(1, 300), st.integers(1, 150)), max_size=20)
 LENGTH = st.floats(1, 1000)
@@ -57,11 +62,35 @@ def test_prompts_weigh_too():
 
 
 @given(PROMPTS, LENGTH, st.integers(2, 9))
-def test_only_large_groups_are_split_over_ranks(groups, length, parts):
+def test_only_large_or_long_groups_are_split_over_ranks(groups, length, parts):
     shares, _ = shares_of(groups, length, parts)
     grain = sum(p + n * length for p, n in groups) / parts / RESPONSE_SLICES
     for prompt, start, stop in (piece for share in shares for piece in share):
         read, n = groups[prompt]
         if stop - start < n:
-            assert read + n * length > grain * 0.999
+            is_long = (stop - start + 1) * length >= LONG_SLICE * read
+            assert is_long or read + n * length > grain * 0.999
             assert (stop - start + 1) * length >= read  # n may not divide evenly
+
+
+@pytest.mark.parametrize("length, size", [(400, 8), (500, 4), (1000, 2), (16_000, 1)])
+def test_longer_responses_spread_a_group_over_more_ranks(length, size):
+    shares, _ = shares_of([(100, 8)] * 256, length, 8)
+    for share in shares:
+        assert {stop - start for _, start, stop in share} == {size}
+        assert len({piece.prompt for piece in share}) == len(share)
+
+
+@pytest.mark.parametrize("is_released, size", [(True, 8), (False, 4)])
+def test_a_run_keeps_its_split_through_two_resumes(is_released, size, monkeypatch):
+    monkeypatch.setattr(generate, "world", lambda: (0, 2))
+    state = drawer_of(None).state_dict()
+    if is_released:
+        state = run_state(read_state(FIXTURES / "format_9/checkpoints/last.ckpt"))
+    prompts = [Prompt(f"p{i}", "", "", token_ids=(3,)) for i in range(64)]
+    for _ in range(2):
+        generator = drawer_of(None)
+        generator.load_state_dict(state)
+        requests = generator.request(prompts, [8] * 64, "train", 0).requests
+        assert {len(request.seeds) for request in requests} == {size}
+        state = generator.state_dict()

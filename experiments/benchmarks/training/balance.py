@@ -21,7 +21,13 @@ every piece included. `shipped` is rlzoo's way (every response expected at the
 mean); for comparison `prompt means` expects of a prompt the mean of its 8 pilots, `single
 responses` has pieces of one response, and `whole groups` balances groups by their number of
 responses. What is left in `single responses` is the chance of single lengths, which nothing known
-beforehand evens out.
+beforehand evens out. `large groups only` splits no group for the length of its responses.
+`slowest` is the slowest rank's tokens over those of a perfect split that reads each prompt once.
+
+`--long` measures only the sampling phase, with equal budgets and responses of at most 32,768
+tokens. Lengths are log-normal, with sigma 0.5 within a group. `8k/0.7` has the median 8,000, and
+sigma 0.7 between prompts; in `8k/0`, a length does not depend on the prompt.
+
 The last line is JSON with
     slowest_over_mean: update phase, worst of all cases and seeds;
     optimizer_step_slowest_over_mean, microbatch_slowest_over_mean: the worst single ones;
@@ -43,11 +49,20 @@ from rlzoo.errors import check_at_least
 from rlzoo.learning.microbatching import assign_microbatches, balance
 from rlzoo.learning.pieces import rollout_of
 from rlzoo.rollouts.shares import Slice, split_over_ranks
+from rlzoo.samplers.base import round_to_total
 from rlzoo.samplers.gvm import GVM, gvm_weights
 
 LIMIT, PILOTS, LARGEST = 4096, 8, 150  # tokens; responses; responses
 ATTENTION = 12 * 1536  # sequence length at which attention costs as much as the rest
 BUDGETS, UPDATES = (4_096, 16_384, 65_536), (1, 4)  # tokens of a microbatch; optimizer steps
+LONG_LIMIT = 32_768  # tokens
+LONG_LENGTHS = {  # the median in tokens, and sigma between prompts
+    "2k/0.7": (2000, 0.7),
+    "8k/0.7": (8000, 0.7),
+    "8k/0.35": (8000, 0.35),
+    "8k/0": (8000, 0.0),
+    "2k/0": (2000, 0.0),
+}
 
 Lengths = Callable[[np.random.Generator, float, int], np.ndarray]  # (rng, accept rate, n) -> [n]
 
@@ -87,6 +102,24 @@ def make_step(name: str, prompts: int, responses: int, seed: int) -> Step:
         [budgets[i] for i in indices],
         [lengths_of(rng, accept_rates[i], PILOTS) for i in indices],
         [lengths_of(rng, accept_rates[i], budgets[i]) for i in indices],
+    )
+
+
+def make_long_step(name: str, prompts: int, responses: int, seed: int) -> Step:
+    rng = np.random.default_rng(seed)
+    median, sigma = LONG_LENGTHS[name]
+    budgets = [n for n in round_to_total(np.ones(prompts), responses) if n]
+    medians = median * rng.lognormal(0, sigma, len(budgets))
+
+    def lengths(prompt: int, n: int) -> np.ndarray:
+        tokens: np.ndarray = medians[prompt] * rng.lognormal(0, 0.5, n)
+        return tokens.clip(1, LONG_LIMIT).astype(int)
+
+    return Step(
+        [int(tokens) for tokens in rng.integers(50, 301, len(budgets))],
+        budgets,
+        [lengths(i, PILOTS) for i in range(len(budgets))],
+        [lengths(i, n) for i, n in enumerate(budgets)],
     )
 
 
@@ -202,11 +235,13 @@ def sampling_phase(step: Step, ranks: int) -> dict[str, Drawn]:
     means = [mean] * len(budgets)
     pilots = [float(group.mean()) for group in step.pilots]
     shares = split_over_ranks(prompts, budgets, mean, ranks)
+    large_only = split_over_ranks(prompts, budgets, mean, ranks, splits_long_groups=False)
     pieces = sorted(piece for share in shares for piece in share)
     single = [Slice(i, j, j + 1) for i, n in enumerate(budgets) for j in range(n)]
     whole = [[Slice(i, 0, budgets[i]) for i in part] for part in balance(budgets, ranks)]
     return {
         "shipped": drawn(step, shares, means),
+        "large groups only": drawn(step, large_only, means),
         "prompt means": drawn(step, dealt(step, pieces, pilots, ranks), pilots),
         "single responses": drawn(step, dealt(step, single, means, ranks), means),
         "whole groups": drawn(step, whole, means),
@@ -243,26 +278,31 @@ def main(argv: list[str]) -> None:
     parser.add_argument("--prompts", type=int, default=128, help="of a rollout step")
     parser.add_argument("--responses", type=int, default=1024, help="of a rollout step")
     parser.add_argument("--seeds", type=int, default=20, help="rollout steps of each distribution")
+    parser.add_argument("--long", action="store_true", help="long responses and equal budgets")
     args = parser.parse_args(argv)
     for key in ("ranks", "seeds"):
         check_at_least(f"--{key}", getattr(args, key), 1)
     check_at_least("--prompts", args.prompts, 2)
     check_at_least("--responses", args.responses, LARGEST)
+    make = make_long_step if args.long else make_step
     update: dict[tuple[str, int, int], list[dict[str, float]]] = {}
     sampling: dict[tuple[str, str], list[Drawn]] = {}
-    for name in DISTRIBUTIONS:
+    for name in LONG_LENGTHS if args.long else DISTRIBUTIONS:
         for seed in range(args.seeds):
-            step = make_step(name, args.prompts, args.responses, seed)
-            for budget in BUDGETS:
+            step = make(name, args.prompts, args.responses, seed)
+            for budget in () if args.long else BUDGETS:
                 for updates in UPDATES:
                     result = update_phase(step, seed, args.ranks, budget, updates)
                     update.setdefault((name, budget, updates), []).append(result)
             for way, figures in sampling_phase(step, args.ranks).items():
                 sampling.setdefault((name, way), []).append(figures)
     worst = {case: worst_of(result) for case, result in update.items()}
-    print_update(worst)
+    headline = sampling_headline(sampling)
+    if worst:
+        print_update(worst)
+        headline = update_headline(worst) | headline
     print_sampling(sampling)
-    print(json.dumps(headline(worst, sampling)))
+    print(json.dumps({name: round(figure, 4) for name, figure in headline.items()}))
 
 
 def worst_of(rows: list[dict[str, float]]) -> dict[str, float]:
@@ -282,25 +322,27 @@ def print_sampling(sampling: dict[tuple[str, str], list[Drawn]]) -> None:
     print(
         "sampling phase: slowest rank over the mean; prompts read again: tokens over whole groups'"
     )
-    columns = ("expected worst", "actual worst", "actual mean", "read again mean")
+    columns = ("expected worst", "actual worst", "actual mean", "read again mean", "slowest mean")
     print(f"{'lengths':<11}{'shares':<20}" + "".join(f"{c:>16}" for c in columns))
     for (name, way), rows in sampling.items():
         figures = np.array(rows)  # [seeds, 3]
-        shown = (figures[:, 0].max(), figures[:, 1].max(), *figures[:, 1:].mean(0))
+        slowest = (figures[:, 1] * figures[:, 2]).mean()
+        shown = (figures[:, 0].max(), figures[:, 1].max(), *figures[:, 1:].mean(0), slowest)
         print(f"{name:<11}{way:<20}" + "".join(f"{figure:>16.3f}" for figure in shown))
 
 
-def headline(
-    worst: dict[tuple[str, int, int], dict[str, float]],
-    sampling: dict[tuple[str, str], list[Drawn]],
-) -> dict[str, float]:
+def update_headline(worst: dict[tuple[str, int, int], dict[str, float]]) -> dict[str, float]:
     top = worst_of(list(worst.values()))
-    shipped = [f for (_, way), rows in sampling.items() if way == "shipped" for f in rows]
-    figures = {
+    return {
         "slowest_over_mean": top["update phase"],
         "optimizer_step_slowest_over_mean": top["optimizer step"],
         "microbatch_slowest_over_mean": top["microbatch"],
+    }
+
+
+def sampling_headline(sampling: dict[tuple[str, str], list[Drawn]]) -> dict[str, float]:
+    shipped = [f for (_, way), rows in sampling.items() if way == "shipped" for f in rows]
+    return {
         "sampling_slowest_over_mean": max(rows.actual for rows in shipped),
         "sampling_expected_slowest_over_mean": max(rows.expected for rows in shipped),
     }
-    return {name: round(figure, 4) for name, figure in figures.items()}
