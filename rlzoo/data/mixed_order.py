@@ -145,12 +145,16 @@ class MixedOrder(PromptOrder):
         self.chosen = ChosenPrompts(allocation_index, number_repeats(prompts), np.array(indices))
 
     def others(
-        self, used: set[str], sources: Sequence[str | None], rollout_step: int
+        self,
+        used: set[str],
+        sources: Sequence[str | None],
+        rollout_step: int,
+        sampler: Sampler | None = None,
     ) -> list[Prompt]:
         if not self.orders:
-            return super().others(used, sources, rollout_step)
+            return super().others(used, sources, rollout_step, sampler)
         unused = {
-            name: order.others(used, [name] * sources.count(name), rollout_step)
+            name: order.others(used, [name] * sources.count(name), rollout_step, sampler)
             for name, order in self.orders.items()
             if name in sources
         }

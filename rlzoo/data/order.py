@@ -1,6 +1,5 @@
 """The order in which a run reads its training prompts, and its position in that order."""
 
-import itertools
 import logging
 import math
 from collections.abc import Callable, Sequence
@@ -106,15 +105,26 @@ class PromptOrder:
         return {i: p for i, p in prompts if len(p.token_ids) <= self.max_prompt_tokens}
 
     def others(
-        self, used: set[str], sources: Sequence[str | None], rollout_step: int
+        self,
+        used: set[str],
+        sources: Sequence[str | None],
+        rollout_step: int,
+        sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """A prompt of each of these sources, as far as it has any whose id is not in `used`."""
+        """A prompt of each of these sources, as far as it has any whose id is not in `used`. A
+        sampler, if one is given, chooses among them."""
         count = len(sources)
         order = self.permutation("others", rollout_step)
-        step = max(1, count)
-        chunks = (self.take(order[i : i + step]) for i in range(0, len(order), step))
-        unused = (p for chunk in chunks for p in chunk.values() if p.id not in used)
-        return list(itertools.islice(unused, count))
+        sampler = sampler or Sampler()
+        size = max(1, count) * sampler.pool
+        chosen = list[Prompt]()
+        for start in range(0, len(order), size):
+            if len(chosen) == count:
+                break
+            candidates = self.take(order[start : start + size])
+            if unused := {i: p for i, p in candidates.items() if p.id not in used}:
+                chosen += choose(sampler, unused, count - len(chosen)).values()
+        return chosen
 
     def check_epoch_size(self, prompts_per_epoch: int) -> None:
         """Raises a UserError if the data has fewer prompts than an epoch."""

@@ -206,6 +206,10 @@ sections:
       meaning: >-
         rank correlation between the accept rates that the sampler predicted and the observed ones.
         Near 0, the predictions are outdated or noise
+    - names: [plan/filled]
+      meaning: >-
+        with `sampler.oversample=true`: the step's mixed groups over those that it needs. Below 1,
+        it trains on fewer groups; those above 1 do not train
     - names: [plan/gain]
       meaning: >-
         factor by which `sampler=auto` estimates that it saves tokens, over about the last 20 steps.

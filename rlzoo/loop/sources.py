@@ -113,6 +113,9 @@ def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
     """The prompts of the upcoming step, with their budgets less the pilots that train."""
     rollout_step = data.upcoming_step
     prompts, budgets = data.next_prompts()
+    spares = data.spare_prompts(prompts)
+    prompts = prompts + spares
+    budgets = budgets + [data.responses_per_prompt] * len(spares)
     pilots = run.pilots.counts(data)
     missing = [n - pilots[prompt.id] for prompt, n in zip(prompts, budgets, strict=True)]
     data.step_queued()

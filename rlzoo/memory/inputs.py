@@ -215,9 +215,10 @@ def with_generation(
     trained = generation.responses_per_step
     if generation.partial_rollout_tokens:  # the responses of so many steps may run and end together
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
+    generated = trained * generation.max_oversampling
     responses = math.inf
     if size is not None and size.validated is not None:
-        under_way = trained * (generation.max_staleness + 1)
+        under_way = generated * (generation.max_staleness + 1)
         responses = max(under_way, size.validated * generation.val_responses) / ranks
     engine = EngineMemory()
     if generation.engine is not None:
@@ -246,7 +247,7 @@ def with_generation(
         update_tokens=math.inf if workload.has_agent else update_tokens,
         has_agent=workload.has_agent,
         responses=responses,
-        queued=generation.max_staleness * trained / ranks * inputs.longest * QUEUED_TOKEN,
+        queued=generation.max_staleness * generated / ranks * inputs.longest * QUEUED_TOKEN,
         step=typical_step(generation, workload, ranks / engine.parallel) if is_vllm else None,
     )
 

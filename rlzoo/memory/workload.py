@@ -46,6 +46,7 @@ class Generation(NamedTuple):
     partial_rollout_tokens: int | None = None
     offload_trainer: bool | Literal["auto"] = "auto"
     max_staleness: int = 0
+    max_oversampling: int = 1  # see `Sampler`
 
 
 class Trainable(Described, Protocol):

@@ -1,6 +1,8 @@
 """The position of a run in its data: the prompts that have budgets, and those that are next."""
 
+import math
 from collections.abc import Sequence
+from itertools import cycle, islice
 
 from transformers import PreTrainedTokenizerBase
 
@@ -23,6 +25,7 @@ class BudgetPosition:
     sampler: Sampler
     order: PromptOrder
     num_train: int
+    responses_per_prompt: int
     responses_per_step: int
     steps_per_epoch: int
     steps_per_allocation: int
@@ -47,6 +50,19 @@ class BudgetPosition:
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
         """Replacements for prompts of these sources, whose ids are not in `used`; maybe fewer."""
         return self.order.others(used, sources, self.rollout_step)
+
+    def spare_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
+        """The prompts that the sampler adds to those of the upcoming step, from the same sources.
+        They do not move the position in the data."""
+        sampler = self.sampler
+        if sampler.max_oversampling == 1:
+            return []
+        num_prompts = math.ceil(self.responses_per_step / self.responses_per_prompt)
+        limit = (sampler.max_oversampling - 1) * num_prompts
+        count = min(sampler.num_spare_prompts(num_prompts), limit)
+        sources = [prompt.source for prompt in islice(cycle(prompts), count)]
+        used = {prompt.id for prompt in prompts}
+        return self.order.others(used, sources, self.upcoming_step, sampler)
 
     # Budgets
 

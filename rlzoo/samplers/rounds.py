@@ -1,14 +1,17 @@
 """Samplers that generate a rollout step in rounds, until prompts have useful responses."""
 
+import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from rlzoo.compatibility.checkpoints import with_missing_keys
 from rlzoo.errors import UserError
+from rlzoo.rewards.base import ROUNDING
 from rlzoo.samplers.base import (
     BoundedSampler,
     Observation,
@@ -20,6 +23,8 @@ from rlzoo.samplers.base import (
 from rlzoo.types import Rollouts
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
+COUNT_DECAY = 0.7  # per rollout step, so the share of mixed groups is that of about three steps
+
 
 class Dynamic(Uniform):
     """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with uniform budgets.
@@ -29,20 +34,91 @@ class Dynamic(Uniform):
 
     Args:
         max_rounds: generation rounds of a rollout step. Prompts of the last round are not replaced.
+        oversample: generates the replacements in advance, so that a step has a single round. The
+            recent share of mixed groups decides their number, up to `max_rounds` times the step's
+            prompts in all. The first mixed groups in the order of the prompts train, however long
+            their responses are. Without verdicts, a group is mixed if its rewards differ.
     """
 
     replaces = True
 
-    def __init__(self, max_rounds: AtLeast1 = 4) -> None:
-        self.max_rounds = max_rounds
+    def __init__(self, max_rounds: AtLeast1 = 4, oversample: bool = False) -> None:
+        if oversample and max_rounds == 1:
+            raise UserError(
+                "sampler.oversample=true with sampler.max_rounds=1 allows no spare prompt: its one"
+                " round has at most max_rounds times the prompts of a step. Set"
+                " sampler.max_rounds=4."
+            )
+        self.oversample = oversample
+        self.max_rounds = 1 if oversample else max_rounds
+        if oversample:
+            self.max_oversampling = max_rounds
+            self.baseline = "kept"
         self._unanimous: set[str] = set()  # prompts of the last round
+        self._num_needed = 0  # mixed groups that fill a step; 0 until a step is oversampled
+        self._num_mixed = 1.0  # of the recent groups; the first step expects a half
+        self._num_observed = 2.0
+
+    def bounds(self, prompts: int, total: int) -> tuple[int, int]:
+        if self.oversample and total <= prompts:
+            raise UserError(
+                "sampler.oversample=true trains only on mixed groups, and with"
+                " datamodule.responses_per_prompt=1 there are none. Set it to at least 2."
+            )
+        return super().bounds(prompts, total)
+
+    def num_spare_prompts(self, num_prompts: int) -> int:
+        """The number of prompts until enough groups are mixed is negative binomial. A step takes
+        its mean plus one standard deviation."""
+        self._num_needed = num_prompts
+        share = max(self._num_mixed / self._num_observed, 1 / self.max_oversampling)
+        mean = num_prompts / share
+        std = math.sqrt(num_prompts * (1 - share)) / share
+        return round(mean + std) - num_prompts
 
     def observe(self, observation: Observation) -> None:
-        groups = zip(observation.prompt_ids, observation.correct, strict=True)
-        self._unanimous = {i for i, correct in groups if all(correct) or not any(correct)}
+        is_mixed = self._mixed_mask(observation)
+        groups = zip(observation.prompt_ids, is_mixed, strict=True)
+        self._unanimous = {prompt_id for prompt_id, mixed in groups if not mixed}
+        self._num_mixed = COUNT_DECAY * self._num_mixed + sum(is_mixed)
+        self._num_observed = COUNT_DECAY * self._num_observed + len(is_mixed)
+
+    def _mixed_mask(self, observation: Observation) -> list[bool]:
+        if self.oversample and not observation.has_verdicts:  # else `keep` could drop every group
+            return [len(x) > 1 and max(x) - min(x) > ROUNDING for x in observation.rewards]
+        return [any(correct) and not all(correct) for correct in observation.correct]
 
     def done(self, prompt_id: str) -> bool:
         return prompt_id not in self._unanimous
+
+    def keep(self, rollouts: Rollouts) -> Tensor | None:
+        if not self._num_needed:
+            return None
+        is_mixed = torch.tensor([self.done(prompt.id) for prompt in rollouts.prompts])
+        is_kept = is_mixed & (is_mixed.cumsum(0) <= self._num_needed)
+        return is_kept[rollouts.group_ids]
+
+    def metrics(self, observation: Observation) -> dict[str, float]:
+        columns = super().metrics(observation)
+        if self._num_needed:
+            columns["plan/filled"] = sum(self._mixed_mask(observation)) / self._num_needed
+        return columns
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self.oversample:
+            return {}
+        return {
+            "num_needed": self._num_needed,
+            "num_mixed": self._num_mixed,
+            "num_observed": self._num_observed,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self.oversample:
+            state = with_missing_keys(state, Dynamic.state_dict(self))
+            self._num_needed = state["num_needed"]
+            self._num_mixed = state["num_mixed"]
+            self._num_observed = state["num_observed"]
 
 
 class Speed(BoundedSampler):

@@ -530,6 +530,10 @@
 - [a posterior never forgets, AcceptRateEstimates.discounted, self.discount ** (self.now - step), 1.0 + 0 * step, tests/samplers/test_zoo.py]
 - [the second round goes to the surest prompts, TwoRounds.allocate, self.rates.variance(prompt_ids), 1 - self.rates.variance(prompt_ids), tests/samplers/test_zoo.py]
 - [VIP takes a response for worth more the more there are, VIP.allocate, "variance[i] / (n * (n - 1))", "variance[i] * n", tests/samplers/test_zoo.py]
+- ["oversampling: surplus groups train", Dynamic.keep, "is_mixed.cumsum(0) <= self._num_needed", "True", tests/samplers/test_oversampling.py]
+- ["oversampling: a step has no margin", Dynamic.num_spare_prompts, mean + std, mean, tests/samplers/test_oversampling.py]
+- ["oversampling: queued steps share their spare prompts", BudgetPosition.spare_prompts, "self.order.others(used, sources, self.upcoming_step, sampler)", "self.order.others(used, sources, self.rollout_step, sampler)", tests/samplers/test_oversampling.py]
+- [a released run gets another split over ranks, RolloutGenerator.request, "split_over_ranks(*sizes, self.splits_long_groups)", "split_over_ranks(*sizes)", tests/rollouts/test_shares.py]
 - [degenerate prompts are not replaced, Dynamic.done, prompt_id not in self._unanimous, "True", tests/rollouts/test_datamodule.py]
 
 # rlzoo/strategies

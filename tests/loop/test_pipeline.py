@@ -118,7 +118,7 @@ def test_nothing_is_drawn_that_a_limit_would_leave_untrained(tmp_path, beside):
     [
         (("engine=vllm",), "VLLMEngine generates in the trainer's process"),
         (("engine=transformers_process", "algo.tis_cap=null"), "Set algo.tis_cap=2.0"),
-        (("engine=transformers_process", "sampler=dynamic"), "Use sampler=uniform"),
+        (("engine=transformers_process", "sampler=dynamic"), "Use sampler.oversample=true"),
         (
             ("engine=transformers_process", "datamodule.prompts_per_epoch=4"),
             "Raise datamodule.prompts",

@@ -14,6 +14,7 @@ CASES = {  # the settings of both runs, and those of the first one
     "pods": ((), ("sampler=pods", "sampler.group_size=2")),
     "rounds": ((), ("sampler=reinforce_ada", "sampler.per_round=2")),
     "dynamic": (("algo=rloo",), ("sampler=dynamic",)),
+    "oversampled": (("algo=reinforce",), ("sampler=dynamic", "sampler.oversample=true")),
     "truncated": ((), ("reward.truncated=drop", "datamodule.max_response_tokens=20")),
     "solutions": (("algo=opsd",), ()),
 }

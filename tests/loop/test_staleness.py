@@ -215,7 +215,7 @@ def test_the_queue_stays_full_between_epochs_unless_pilots_drain_it(sampler, tmp
 @pytest.mark.parametrize(
     "options, fix",
     [
-        (("sampler=dynamic",), "sampler=auto"),
+        (("sampler=dynamic",), "sampler.oversample=true"),
         (("sampler=reinforce_ada",), "sampler=auto"),
         (("algo=iterative_dpo",), "algo=grpo"),
         (("partial_rollout_tokens=8",), "partial_rollout_tokens"),

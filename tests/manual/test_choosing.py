@@ -36,6 +36,12 @@ def test_automatic_rate_starts_low_and_is_measured(reader):
     assert steps["step_kl"].notna().all()
 
 
+def test_oversampled_steps_have_one_round(reader):
+    steps = rlzoo.load(reader.folder / "outputs/one_round").metrics.dropna(subset="reward")
+    assert set(steps["rounds"]) == {1}
+    assert steps["plan/filled"].max() > 0
+
+
 def test_gvm_sets_unequal_budgets_within_its_bounds(reader):
     budgets = reader.scope["budgets"]["budget"]
     assert 4 <= budgets.min() < budgets.max() <= 16

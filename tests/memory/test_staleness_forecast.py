@@ -17,10 +17,10 @@ def model():
     return empty_model(LARGE["1.5B"])
 
 
-def forecast(model, engine, max_staleness):
+def forecast(model, engine, max_staleness, *settings):
     sizes = ("responses_per_step=32", "prompts_per_epoch=64", f"max_staleness={max_staleness}")
     options = ("trainer=gpu", f"engine={engine}", *(f"datamodule.{size}" for size in sizes))
-    workload = describe_workload(compose("model=hf", "model.path=somewhere", *options))
+    workload = describe_workload(compose("model=hf", "model.path=somewhere", *options, *settings))
     return forecast_memory(memory_inputs(workload, model, GPU, False, DataSize(64, validated=1)))
 
 
@@ -29,6 +29,13 @@ def test_cache_holds_all_steps_but_only_between_updates(model):
     engine = one.inputs.engine
     assert four.sampling["engine"] - one.sampling["engine"] == pytest.approx(96 * engine.row)
     assert four.training == one.training and four.inputs.can_offload
+
+
+def test_spare_prompts_need_room_in_the_engine_but_not_in_updates(model):
+    rounds = forecast(model, "transformers", 1, "sampler=dynamic").inputs
+    spare = forecast(model, "transformers", 1, "sampler=dynamic", "sampler.oversample=true").inputs
+    assert (spare.responses, spare.queued) == (4 * rounds.responses, 4 * rounds.queued)
+    assert spare.update_tokens == rounds.update_tokens
 
 
 def test_engine_in_its_own_process_stays_awake(model):

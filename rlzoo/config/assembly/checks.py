@@ -16,6 +16,7 @@ from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler, Uniform
+from rlzoo.samplers.rounds import Dynamic
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +144,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
     elif data.sampler.max_rounds > 1:
         problem = (
             "this sampler needs the rewards of a round before it generates the next. Use"
-            " sampler=uniform or gvm"
+            f" {one_round_setting(data.sampler) or 'sampler=uniform or gvm'}"
         )
     elif data.sampler.per_step:
         problem = (
@@ -157,6 +158,13 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
         )
     if problem:
         raise UserError(f"pipeline=one_step: {problem}; or set pipeline=none.")
+
+
+def one_round_setting(sampler: Sampler) -> str | None:
+    """The setting with which a sampler needs no further rounds, if it has one."""
+    if isinstance(sampler, Dynamic):
+        return "sampler.oversample=true, which fills a step in one round"
+    return None
 
 
 def check_staleness(algo: Algorithm, data: AssembledData) -> None:
@@ -181,7 +189,8 @@ def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
     if data.sampler.max_rounds > 1:
         return (
             f"{type(data.sampler).__name__} needs the rewards of a round before it generates the"
-            " next, within one rollout step. Use sampler=auto, uniform or gvm"
+            " next, within one rollout step. Use"
+            f" {one_round_setting(data.sampler) or 'sampler=auto, uniform or gvm'}"
         )
     if (size := engine.tensor_parallel) > 1:
         return (
@@ -229,6 +238,12 @@ def check_partial_rollouts(
         problem = (
             f"{name} adds responses to a group by the rewards of the same rollout step, which come"
             " steps later. Use sampler=auto, uniform, gvm or dynamic"
+        )
+    elif sampler.max_oversampling > 1:
+        problem = (
+            f"{name} chooses among all groups that start in a rollout step, but they may end in"
+            " different ones. Use sampler=dynamic with sampler.oversample=false, whose replacements"
+            " then start in the next step"
         )
     elif sampler.reuse not in (False, "auto"):
         problem = (

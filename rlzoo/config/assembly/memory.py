@@ -206,6 +206,7 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
     data = cfg.datamodule
     sampler = given.sampler
     pilots = value_at(cfg, "sampler.pilots") if sampler is None else sampler.pilots
+    oversampling = value_at(cfg, "sampler.oversample") and value_at(cfg, "sampler.max_rounds")
     return Generation(
         responses_per_step=data.responses_per_step,
         val_responses=data.val_responses,
@@ -216,4 +217,5 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         partial_rollout_tokens=data.get("partial_rollout_tokens"),
         offload_trainer=data.get("offload_trainer", "auto"),
         max_staleness=data.get("max_staleness", 0),
+        max_oversampling=(oversampling or 1) if sampler is None else sampler.max_oversampling,
     )
