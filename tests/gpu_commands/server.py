@@ -50,7 +50,9 @@ class RunCommand(socketserver.BaseRequestHandler):
         print("$", shlex.join(command), flush=True)
         # Programs that the command starts are the real ones.
         variables["PATH"] = variables["PATH"].partition(os.pathsep)[2]
-        process = ForkedLauncher(in_python(command), env=variables, start_new_session=True)
+        # vLLM's server spawns its engine, which could not import the torchvision of a fork.
+        start = subprocess.Popen if command[0] == "vllm" else ForkedLauncher
+        process = start(in_python(command), env=variables, start_new_session=True)
         while process.poll() is None and not self.client_has_ended():
             pass
         with contextlib.suppress(ProcessLookupError, BrokenPipeError):
@@ -89,6 +91,8 @@ def listen() -> None:
 def main() -> None:
     gc.disable()  # until `serve_from_here` has frozen what was imported
     enable_torchvision()  # before transformers is imported
+    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
+
     from rlzoo.engines.vllm.base import import_vllm, isolated
     from rlzoo.memory import forecast
     from rlzoo.models.cpu import keep_freed_memory
@@ -101,6 +105,7 @@ def main() -> None:
             importlib.import_module(name)
     keep_freed_memory()  # as CUDA's allocator does
     gc.unfreeze = constant()  # after it, each of vLLM's collections would take a second
+    dynamic_rendezvous.get_method_name = constant("")  # it searches all modules for each log line
     # Larger microbatches are not faster on this GPU, so a run rehearses just its longest sequence.
     forecast.MAX_TOKENS["cuda"] = forecast.TOKENS_STEP
     forked.serve_from_here()

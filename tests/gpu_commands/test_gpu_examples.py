@@ -58,6 +58,8 @@ def test_each_reason_is_for_one_example():
 def test_example_runs(page, script, run, tmp_path):
     with chdir(tmp_path):
         write_data_files(page, script)
+    if "#SBATCH" in script and "model=" not in script:  # the page tells the reader to add them
+        script = f"{script.rstrip()} model=Qwen/Qwen2.5-Math-7B data=gsm8k"
     run(script)
     trainings = outcomes.run_dirs(tmp_path)
     assert bool(trainings) == bool(re.search(r"rlzoo[ .]run", script))
