@@ -27,7 +27,7 @@ SECTIONS = {
     " learning.selection.unsolved_groups types.StoredResponse types.Turn types.turn_tokens"
     " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm",
     "Algorithms": "loop.supervised.SFT algos.distillation.OPD algos.distillation.OPSD"
-    " algos.distillation.SDPO algos.distillation.HDPO",
+    " algos.distillation.SDPO algos.distillation.HDPO algos.distillation.Distillation",
     "Writing a sampler": "Sampler samplers.base.Observation samplers.round_to_total",
     "Samplers": "samplers.ReinforceAda samplers.Speed samplers.TwoRounds",
     "Rewards": "as_reward rewards.base.Reward rewards.base.Verdict rewards.base.Scores"
@@ -51,6 +51,7 @@ MEMBERS = {  # the methods and properties that users call or override
     " extend_rollouts estimate_added logprobs reset_reference",
     "ResponseGenerator": "generate from_responses new_prompt",
     "RolloutBatch": "given_mask",
+    "Distillation": "token_divergence",
     "OPSD": "hints",
     "AvgAtK": "update",
     "Rollouts": "correct lengths masks excluded is_stored is_added is_given sources prompt_ids at"

@@ -49,6 +49,7 @@ from rlzoo.memory.forecast import (
     DoesNotFit,
     Forecast,
     assumptions,
+    average_note,
     exceeding_phase,
     gb,
     generation_seconds,
@@ -349,15 +350,19 @@ def trainer_flops(
     elif (added := algo.estimate_added()) and added.trains:
         responses += work.added
     models = 2 if setting.critic else 1
-    has_teacher = needs_reference_model(algo) or isinstance(algo, OPSD)
+    has_reference = needs_reference_model(algo)
+    teachers = sum(t.active for t in setting.teachers) / max(1, len(setting.teachers))
+    if isinstance(algo, OPSD):
+        has_reference = "ref_logprobs" in algo.logprob_passes.read_scores
+        teachers = forecast.inputs.shape.active
+    teacher_passes = algo.passes if setting.distributions else 1
     scored_updates = 1 - algo.logprob_passes.unscored_updates(first=False) / updates_per_step(algo)
-    scored = scored_updates + has_teacher + (models - 1)
+    scored = scored_updates + has_reference + (models - 1)
     backward = 1 if setting.adapters is not None else 2  # frozen weights have no gradient
     passes = models * (1 + backward + setting.recompute) * algo.passes
-    teachers = sum(t.active for t in setting.teachers) / max(1, len(setting.teachers))
     return {
         "scoring": forward * scored * responses,
-        "teacher": 2 * teachers * float(lengths[0]) * responses,
+        "teacher": 2 * teachers * teacher_passes * float(lengths[0]) * responses,
         "training": forward * passes * responses,
         "planning": forward * work.pilots,  # at most: only correct pilots are scored
     }
@@ -438,7 +443,8 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield f"The trainer stays on the GPU (offload_trainer). {offload_times_note(times)}"
     if forecast.inputs.step is not None and exceeding_phase(forecast) is None:
         yield batch_note(forecast, forecast.inputs.step)
-    yield from filter(None, (queue_note(forecast.inputs), quantization_note(forecast.inputs)))
+    notes = (note(forecast.inputs) for note in (queue_note, average_note, quantization_note))
+    yield from filter(None, notes)
     for assumption in assumptions(forecast.inputs):
         subject = "Memory and hours are" if assumption == UNKNOWN_TEACHER else "Memory is"
         yield f"{subject} with {assumption}."

@@ -28,6 +28,7 @@ MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards
     "max_response_tokens": "datamodule.max_response_tokens",
     "max_responses": "limits.max_responses",
     "stop": "datamodule.stop",
+    "top_k": "datamodule.top_k",
     "template": "data.template",
     "system": "data.template.system",
     "user_prefix": "data.template.user_prefix",

@@ -248,6 +248,8 @@ def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
     assert rollouts.selected is not None, "call `training_groups` first"
     if credit is None:
         advantages = torch.full((len(rollouts),), torch.nan)
+        if rollouts.needs_forward is not None:
+            advantages[~rollouts.needs_forward] = 0
     elif isinstance(credit.advantages, Tensor):
         advantages = credit.advantages.float()
     else:

@@ -15,6 +15,8 @@ class Traits(NamedTuple):
     supports_auto_lr: bool = True  # False if the default learning rate must be a number
     has_group_schedules: bool = False  # whether the schedule of a frozen parameter group waits
     loads_critic: bool | None = None  # that of `init_from`; None drops it with a warning
+    compares_distributions: bool = False  # whether teachers run in each training pass
+    average_rate: float | None = None  # by which frozen["average"] follows the policy in each step
 
 
 class Described(Protocol):

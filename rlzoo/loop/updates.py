@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import torch
 from torch import Tensor
@@ -30,11 +30,13 @@ from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.replay import detach_scores, restore_step, training_record
 from rlzoo.loop.step_records import at_indices, record_costs, record_results, restore_rewards
 from rlzoo.loop.stored_responses import add_stored_responses, get_stored_responses
+from rlzoo.models.frozen import AVERAGE
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, DeclaredScores, NoSuchScore, RolloutBatch, Rollouts, Update
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.algos.base.protocols import Student
 
 SCORING = "a scoring pass"
 ScoreGroups = Callable[[Sequence[Rollouts]], None]  # as `RolloutGenerator.score_groups`
@@ -144,6 +146,10 @@ def kept_by_sampler(batch: Rollouts, own: Rollouts | None, sampler: Sampler) -> 
 def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
     """Starts a rollout step, before anything is computed from its responses."""
     algo.logprob_passes.begin_step(rollouts)
+    if (rate := algo.traits.average_rate) is not None:
+        has_begun = AVERAGE in algo.frozen.averages  # else it copies the weights, however loaded
+        with algo.ledger.phase("teacher"):
+            algo.reset_reference(rate if has_begun else 1.0, AVERAGE)
 
 
 @honors_override("training_groups")
@@ -212,7 +218,10 @@ def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
     if algo.rejected == "zero":
         pairs = zip(credit.advantages, rollouts.selected, strict=True)
         credit = credit._replace(advantages=[a if train else 0 * a for a, train in pairs])
-    if algo.teachers is not None and algo.uses_advantages:
+    if algo.traits.compares_distributions:
+        teachers = cast("Student", algo).assign_teachers(scored)
+        credit = credit._replace(targets={**credit.targets, "teacher_index": teachers})
+    elif algo.teachers is not None and algo.uses_advantages:
         credit = algo.teachers.add_advantages(credit, scored)
     return credit
 
@@ -293,6 +302,8 @@ def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
         return None
     if (ends := early_ends(rollouts.episodes)) and ends.are_most:
         return ends.title.lower()
+    if algo.traits.compares_distributions and not algo.uses_advantages:
+        return "no response has a teacher, or a hint for it"
     names = ("old_logprobs", "teacher_logprobs")
     policy, teacher = (rollouts.scores.get(name, []) for name in names)
     if any(map(len, teacher)) and all(map(torch.equal, policy, teacher)):

@@ -98,7 +98,8 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
         offloaded=generation_seconds(offloaded, inputs.step, inputs.gpu),
         moving=moving_seconds(offloaded.offloaded, inputs.engine.parallel * inputs.engine.weights),
     )
-    offloads = times.is_clear_gain and offloaded.offloaded + inputs.queued <= inputs.spare_host
+    taken = inputs.queued + formulas.host_average(inputs.shape, inputs.setting)
+    offloads = times.is_clear_gain and offloaded.offloaded + taken <= inputs.spare_host
     return (offloaded if offloads else resident)._replace(offload_times=times)
 
 
@@ -312,6 +313,17 @@ def queue_note(inputs: MemoryInputs) -> str:
     )
 
 
+def average_note(inputs: MemoryInputs) -> str:
+    """A sentence if an averaged teacher takes host memory worth naming; else empty."""
+    size = formulas.host_average(inputs.shape, inputs.setting)
+    if size < MIN_PART:
+        return ""
+    return (
+        f"The averaged teacher also takes up to {gb(size)} GB of host memory in the first process,"
+        " and as much in each checkpoint (algo.reference)."
+    )
+
+
 def quantization_note(inputs: MemoryInputs) -> str:
     """A sentence if the engine gains nothing from a trainer in 4 bits; else empty."""
     engine = inputs.engine
@@ -357,7 +369,7 @@ def forecast_line(forecast: Forecast) -> str:
     if "planning" in phases:
         texts.append(f"setting budgets {gb(phases['planning'])}")
     offloading = offload_note(forecast) if forecast.offloaded else ""
-    notes = [offloading, queue_note(inputs), quantization_note(inputs)]
+    notes = [offloading, queue_note(inputs), average_note(inputs), quantization_note(inputs)]
     return " ".join(filter(None, [", ".join(texts) + ".", *notes]))
 
 

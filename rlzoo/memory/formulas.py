@@ -34,6 +34,7 @@ PACKED_BYTES = 0.5  # of a weight in 4 bits
 SCALE_BYTES = 4 / 64  # its share of the float32 scale of its block
 EXPERTS = re.compile("experts|moe")  # in the name of a weight that joins those of all experts
 TILES = 4  # at once: logits, probabilities, their gradient, and a temporary
+DIVERGENCE_TILES = 10  # at once, in the backward pass of the Jensen-Shannon divergence
 
 
 class Shape(NamedTuple):
@@ -93,6 +94,8 @@ class Setting(NamedTuple):
     moments: int = 8  # bytes per parameter of the optimizer's state; 8 for AdamW
     device: Literal["cpu", "cuda"] = "cuda"
     quantized: bool = False  # the frozen linear layers have 4 bits
+    average: bool = False  # a frozen copy of the policy that is its moving average
+    distributions: bool = False  # the loss compares those of policy and teacher
 
     @property
     def models(self) -> int:
@@ -195,6 +198,25 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
     return TILES * TILE[setting.device] + hidden + gradient + excess
 
 
+def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
+    """Bytes beyond `head` for a divergence of distributions.
+
+    These are further tiles, the hidden states of both models, a block's gradient of the head, and
+    the heads that are gathered or cast as a whole.
+    """
+    teachers = setting.teachers or (shape,)
+    tiles = (DIVERGENCE_TILES - TILES) * TILE[setting.device]
+    hidden = 4 * tokens * (shape.width + max(teacher.width for teacher in teachers))
+    weight = 2 if setting.compute_dtype == "half" else 4
+    gradient = 0 if setting.adapters is not None else weight * shape.head
+    copied = 0
+    if setting.compute_dtype == "autocast":
+        copied = shape.head + sum(teacher.head for teacher in teachers if teacher.tied)
+    elif setting.sharding in ("fsdp", "zero3"):
+        copied = sum(teacher.head for teacher in teachers)
+    return tiles + hidden + gradient + setting.linear_bytes * copied
+
+
 def exchange(shape: Shape, setting: Setting) -> float:
     """Bytes of the buffers for communication between ranks during the backward pass.
 
@@ -220,6 +242,8 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     parts["exchange"] = setting.models * exchange(shape, setting)
     parts["activations"] = tokens * (layers.peak + (setting.models - 1) * layers.stored)
     parts["logits"] = head(shape, setting, layers, tokens)
+    if setting.distributions:
+        parts["logits"] += divergence(shape, setting, tokens)
     per_parameter = setting.moments + (4 if setting.sharding.startswith("zero") else 0)
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
@@ -266,9 +290,10 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
 def frozen_models(shape: Shape, setting: Setting) -> dict[str, float]:
     """The reference, which with LoRA is the policy without adapters, and the teachers."""
     has_copy = setting.reference and setting.adapters is None
+    teachers = (*setting.teachers, shape) if setting.average else setting.teachers
     return {
         "reference": frozen(shape, setting) if has_copy else 0,
-        "teacher": sum(frozen(teacher, setting) for teacher in setting.teachers),
+        "teacher": sum(frozen(teacher, setting) for teacher in teachers),
     }
 
 
@@ -279,6 +304,12 @@ def frozen(shape: Shape, setting: Setting) -> float:
         return 2 * halved + 4 * (shape.parameters - halved)
     ranks = setting.ranks if setting.sharding in ("fsdp", "zero3") else 1
     return setting.linear_bytes * shape.parameters / ranks
+
+
+def host_average(shape: Shape, setting: Setting) -> float:
+    """Most bytes of rank 0's host memory for the float32 average of a teacher in half precision."""
+    is_half = setting.compute_dtype != "float32" or setting.bytes_per_weight == 2
+    return 4 * shape.parameters if setting.average and is_half else 0
 
 
 def idle_bytes(shape: Shape, setting: Setting) -> float:

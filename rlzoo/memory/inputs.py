@@ -297,6 +297,8 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         quantized=options.get("quantization") is not None,
         critic=algo.traits.has_separate_critic,
         reference=needs_reference_model(algo),
+        average=algo.traits.average_rate is not None,
+        distributions=algo.traits.compares_distributions,
         offload=hardware.offload,
         fused=bool(optimizer_arguments(algo).get("fused")),
         moments=MOMENTS["AdamW"] if moments is None else moments,

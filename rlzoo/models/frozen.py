@@ -27,6 +27,7 @@ from rlzoo.types import RolloutBatch
 from rlzoo.utils.ranks import all_gather, world
 
 SUFFIX = "_logprobs"  # the score of a frozen model is NAME_logprobs
+AVERAGE = "average"  # the name of the model that follows the policy by `Traits.average_rate`
 
 
 def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBatch:

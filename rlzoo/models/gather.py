@@ -26,6 +26,11 @@ def is_partitioned(parameter: Tensor) -> bool:
     return hasattr(parameter, "ds_id")
 
 
+def has_shards(model: nn.Module) -> bool:
+    """Whether FSDP or ZeRO-3 shards a model, so that all ranks must make each pass together."""
+    return isinstance(model, FSDPModule) or any(map(is_partitioned, model.parameters()))
+
+
 def full_shape(tensor: Tensor) -> torch.Size:
     """Shape of the full tensor, also if ZeRO-3 shards it or it is packed in 4 bits."""
     unpacked = getattr(tensor, "quant_state", tensor)

@@ -16,11 +16,10 @@ import numpy as np
 import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor, nn
-from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
-from rlzoo.models.gather import is_partitioned
+from rlzoo.models.gather import has_shards
 from rlzoo.models.vocabulary import product_dtype
 from rlzoo.utils.ranks import all_gather, world
 
@@ -82,7 +81,7 @@ class Tolerance:
 
     def on_any_shard(self, condition: bool) -> bool:
         """Whether a condition holds on any of the ranks that have to make a pass together."""
-        if isinstance(self.model, FSDPModule) or any(map(is_partitioned, self.model.parameters())):
+        if has_shards(self.model):
             return any(all_gather(condition))
         return condition
 

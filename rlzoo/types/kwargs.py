@@ -259,7 +259,11 @@ class VinePPOKwargs(SharedKwargs, total=False):
 
 
 class HDPOKwargs(SharedKwargs, total=False):
-    reference: Literal["current", "initial"]
+    reference: Literal["current", "initial", "average"]
+    teacher_rate: float
+    divergence: Literal["sampled", "reverse", "forward", "mixed"]
+    top_k: int | None
+    top_k_of: Literal["teacher", "student"]
     scheduler: Any
     updates: int
     passes: int
@@ -273,6 +277,9 @@ class HDPOKwargs(SharedKwargs, total=False):
 
 
 class OPDKwargs(SharedKwargs, total=False):
+    divergence: Literal["sampled", "reverse", "forward", "mixed"]
+    top_k: int | None
+    top_k_of: Literal["teacher", "student"]
     scheduler: Any
     passes: int
     aggregation: Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
@@ -285,6 +292,9 @@ class OPDKwargs(SharedKwargs, total=False):
 
 
 class OPSDKwargs(SharedKwargs, total=False):
+    divergence: Literal["sampled", "reverse", "forward", "mixed"]
+    top_k: int | None
+    top_k_of: Literal["teacher", "student"]
     scheduler: Any
     updates: int
     passes: int

@@ -234,6 +234,11 @@ def test_logprobs(capsys):
     assert min(found["memory_ratio"], found["time_ratio"], found["norm_time_ratio"]) > 0
 
 
+def test_divergence(capsys):
+    found = figures("divergence", capsys, "--tokens", "8", "--vocabulary", "64", "--top-k", "4")
+    assert found["8"]["tensor_bytes"] > found["8"]["logits_bytes"] == 2048
+
+
 def test_loop(tmp_path):
     """TRL has an environment of its own; test_bench_loop.py starts rlzoo's side."""
     with pytest.raises(UserError, match="run `make trl` first"):

@@ -113,6 +113,9 @@ def test_a_plan_has_the_cost_of_a_teacher(tmp_path):
     options = ("model=qwen25_math_15b", "trainer=gpu", "plan=h100", "algo=opd")
     output = warm.passed(tmp_path, *options, "algo.teacher=Qwen/Qwen2.5-Math-7B", small=False)
     assert re.search(r"^teacher +16\.\d ", output, re.MULTILINE) and "hours of teacher" in output
+    output = warm.passed(tmp_path, *options[:-1], "algo=sdpo_paper", small=False)
+    assert re.search(r"^teacher +3\.\d ", output, re.MULTILINE) and "hours of teacher" in output
+    assert "The averaged teacher also takes" in output
 
 
 @pytest.mark.slow

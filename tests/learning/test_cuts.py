@@ -36,7 +36,8 @@ from tests.helpers.zoo import NAMES, build, gradient, prepared
 
 ATTENTIONS = ("packed_shared_prompts", "packed", "sdpa")
 OWN_LOSSES = ("raft", "cispo", "sapo", "dppo", "ppo", "opd")  # which are sums over tokens
-HINTED = ("opsd", "sdpo", "hdpo")  # each sequence gets a hint, so merging changes their teacher
+# Each sequence gets a hint, so merging changes their teacher.
+HINTED = ("opsd", "sdpo", "hdpo", "opsd_paper", "sdpo_paper")
 
 
 def assert_same(actual, expected):

@@ -244,7 +244,8 @@ def test_kl_and_entropy_enter_the_loss_with_their_weights(name):
     rollouts = mixed()
     changes = {"kl_coef": 0.5, "entropy_coef": 0.25}
     plain, added = train_all(build(name)), build(name, **changes)
-    for parameter in added.frozen["ref"].parameters():
+    references = [algo.frozen["ref"] for algo in (plain, added) if "ref" in algo.frozen]
+    for parameter in (p for reference in references for p in reference.parameters()):
         parameter.data *= 0.7  # a reference that differs
     (batch,), (same,) = prepared(added, rollouts), prepared(plain, mixed())
     batch.old_logprobs = same.old_logprobs = 0.9 * batch.engine_logprobs

@@ -4,7 +4,7 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import ONE_STEP
+from tests.manual.short_runs import QUIET
 
 pytestmark = pytest.mark.slow
 
@@ -12,11 +12,17 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
     stand_ins = {
-        "max_responses=1024": "max_responses=64",
+        "max_responses=1024": "max_responses=32",
         "responses_per_step=64 ": "",
-        "max_responses=256": "max_responses=32",
+        "max_responses=256": "max_responses=16",
     }
-    settings = (*ONE_STEP, "data.num_train=64", "data.num_val=4")
+    settings = (
+        *QUIET,
+        "responses_per_step=16",
+        "val_responses=1",
+        "data.num_train=64",
+        "data.num_val=4",
+    )
     folder = tmp_path_factory.mktemp("distillation")
     return follow_page("docs/distillation.md", folder, replace=stand_ins, run_settings=settings)
 
@@ -44,8 +50,14 @@ def test_loss_estimates_the_reverse_kl(reader):
     assert run.metrics["loss"].iloc[-1] == pytest.approx(expected, abs=1e-4)
 
 
-def test_divergence_of_distributions_is_logged(reader):
-    assert load(reader, "distributions").metrics["divergence"].iloc[-1] > 0
+@pytest.mark.parametrize("name", ["distributions", "sdpo"])
+def test_divergence_of_distributions_is_logged(reader, name):
+    assert load(reader, name).metrics["divergence"].iloc[-1] > 0
+
+
+def test_own_divergence_trains(reader):
+    metrics = load(reader, "clipped").metrics.iloc[-1]
+    assert metrics["grad_norm"] > 0 and metrics["divergence"] < 0.05
 
 
 def test_teacher_adds_a_tenth_to_grpos_advantages(reader):
@@ -60,7 +72,7 @@ def test_hint_gives_advantages(reader):
 
 
 def test_recorded_teacher_is_replayed(reader):
-    sizes = "responses_per_prompt=1 max_responses=32 run_dir=outputs/replayed"
+    sizes = "responses_per_prompt=1 max_responses=16 run_dir=outputs/replayed"
     reader.run(f"rlzoo run algo=opd replay=outputs/student/rollouts sampler=uniform {sizes}")
     losses = [load(reader, name).metrics["loss"].iloc[-1] for name in ("student", "replayed")]
     assert losses[0] == pytest.approx(losses[1], abs=1e-5)

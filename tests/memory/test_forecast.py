@@ -19,7 +19,7 @@ from transformers import (
 
 from rlzoo.cli.plan import memory_notes
 from rlzoo.config.assembly import memory
-from rlzoo.config.assembly.memory import describe_workload, fit_memory
+from rlzoo.config.assembly.memory import describe_workload, fit_memory, forecast_resumed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import fitting, formulas, inputs
@@ -165,6 +165,29 @@ def test_a_teacher_has_its_own_size(large, tmp_path):
     assert "algo.teacher as large as the policy" in forecasts.forecast_line(unknown)
     served = foreseen(large["1.5B"], *opd, "algo.teacher=http://localhost:8000")
     assert served.training["teacher"] == 0
+
+
+@pytest.mark.slow
+def test_averaged_teacher_counts_beside_the_reference(large):
+    options = ("trainer=gpu", "algo.kl_coef=0.1", "algo.tokens_per_microbatch=4096")
+    sampled = foreseen(large["1.5B"], *options, "algo=sdpo")
+    averaged = foreseen(large["1.5B"], *options, "algo=sdpo_paper")
+    assert sampled.training["teacher"] == 0 and "averaged" not in forecasts.forecast_line(sampled)
+    assert averaged.training["teacher"] == averaged.training["reference"] > 3e9
+    assert averaged.training["logits"] > sampled.training["logits"] + 1e9
+    assert "teacher also takes up to 6.2 GB of host memory" in forecasts.forecast_line(averaged)
+
+
+@pytest.mark.slow
+def test_resumed_run_keeps_microbatches_from_without_divergence(large):
+    inputs = foreseen(large["1.5B"], "trainer=gpu", "algo=opsd_paper", total=42e9).inputs
+    uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
+    sizes = {forecasts.forecast_memory(x).tokens for x in (inputs, uncounted)}
+    assert len(sizes) == 2
+    for tokens in sizes:
+        assert (
+            forecast_resumed(inputs, {"algo": {"tokens_per_microbatch": tokens}}).tokens == tokens
+        )
 
 
 @pytest.mark.slow

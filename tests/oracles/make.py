@@ -371,8 +371,8 @@ def trl_loss(
 
 
 def trl_distillation(x: Arrays) -> Arrays:
-    """Divergences of token distributions. TRL compares the student's top k, rlzoo the teacher's, so
-    that student and teacher change places there."""
+    """Divergences of token distributions. TRL compares the student's top k, so student and teacher
+    change places for the teacher's."""
     from trl.experimental.gkd import GKDTrainer
     from trl.experimental.sdpo import loss_utils
 
@@ -396,6 +396,16 @@ def trl_distillation(x: Arrays) -> Arrays:
                 student,
                 distillation_topk=TOP_K,
                 distillation_alpha=1.0 - beta,
+                distillation_add_tail=True,
+            ),
+        )
+        store(
+            f"student_top/{name}",
+            lambda student, beta=beta: loss_utils.compute_topk_self_distillation_loss(
+                student,
+                teacher,
+                distillation_topk=TOP_K,
+                distillation_alpha=beta,
                 distillation_add_tail=True,
             ),
         )

@@ -252,12 +252,14 @@ def test_masked_importance_sampling_is_that_of_openrlhf(level, mode, limits):
 
 
 @pytest.mark.parametrize("kind", ["reverse", "forward", "mixed"])
-@pytest.mark.parametrize("top_k", [None, 5])
-def test_divergences_from_a_teacher_are_those_of_trl(top_k, kind):
+@pytest.mark.parametrize(
+    "prefix, top", [("", ()), ("top/", (5,)), ("student_top/", (5, "student"))]
+)
+def test_divergences_from_a_teacher_are_those_of_trl(prefix, top, kind):
     teacher = given("teacher_logits").log_softmax(-1)
-    name = f"distillation/{'' if top_k is None else 'top/'}{kind}"
+    name = f"distillation/{prefix}{kind}"
     assert_as_peer(
-        lambda student: token_divergence(student.log_softmax(-1), teacher, kind, top_k),
+        lambda student: token_divergence(student.log_softmax(-1), teacher, kind, *top),
         given("student_logits"),
         "trl",
         name,

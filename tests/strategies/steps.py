@@ -99,6 +99,10 @@ DISTILLED = [  # by another model, or by the policy with another prompt
     Case("grpo", parts=2, changes=(("teacher_coef", 0.5),)),
     Case("sdpo", parts=2),
     Case("hdpo", parts=2, rights=1),
+    Case("opd", parts=2, changes=(("divergence", "forward"), ("teacher_column", "subject"))),
+    Case("sdpo_paper", parts=4, rights=1, changes=(("top_k", 5), ("kl_coef", 0.2))),  # few hints
+    Case("opsd_paper", parts=2, tied=True, lora=True, updates=2, checkpointing=True),
+    Case("opsd", parts=2, tied=True, updates=2, changes=(("divergence", "reverse"),)),
 ]
 EPISODES = [  # some are in pieces, unless the loss reads whole responses
     Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),)),
@@ -137,6 +141,8 @@ class OneStep(lightning.LightningDataModule):
         if self.case.episodes:
             rollouts = recorded_episodes()
             rollouts = unmerged(rollouts) if self.case.every_response else rollouts
+        for i, prompt in enumerate(rollouts.prompts):  # "rare" has one response, and so one rank
+            vars(prompt)["row"] = {"subject": "rare" if i == 1 else "common"}
         rewards = torch.zeros(10)
         rewards[[0, 3, 4, 5, 8][: self.case.rights]] = 1.0
         return judged(rollouts, rewards)
@@ -185,6 +191,9 @@ def made(case: Case, folder: Path) -> PolicyAlgorithm:
     changes = {"updates": case.updates} | dict(case.changes)
     if case.algo == "opd" or "teacher_coef" in changes:
         changes["teacher"] = functools.partial(load_frozen, str(policy_folder(folder, False, 1)))
+    if "teacher_column" in changes:
+        other = functools.partial(load_frozen, str(policy_folder(folder, True)))
+        changes["teacher"] = {"common": changes["teacher"], "rare": other}
     policy = functools.partial(
         load_policy,
         path,

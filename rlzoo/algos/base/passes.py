@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from torch import Tensor
 
 from rlzoo.algos.base.extra_passes import ExtraPasses
-from rlzoo.algos.base.protocols import ScoringAlgorithm
+from rlzoo.algos.base.protocols import NO_TEACHER, ScoringAlgorithm
 from rlzoo.learning.microbatching import update_groups
 from rlzoo.learning.pieces import Cuts, cuts_of
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches, select_scores
@@ -199,14 +199,19 @@ class LogprobPasses:
         return dataclasses.replace(rollouts, scores=scores)
 
     def with_gradient(self, groups: Sequence[Sequence[int]], credit: Credit) -> set[int]:
-        """The responses that need a training pass: all, or those in a group with an advantage if
-        nothing else in the loss has a gradient."""
+        """The responses that need a training pass: all, or those in a group with an advantage or
+        a teacher's distributions, if nothing else in the loss has a gradient."""
         algo = self.algo
         methods = (getattr(algo, name) for name in LOSS_METHODS)
         needs_advantage = all(hasattr(method, "zero_without_advantage") for method in methods)
-        if needs_advantage and algo.uses_advantages and not (algo.kl_coef or algo.entropy_coef):
-            has_advantage = [bool((tokens != 0).any()) for tokens in credit.advantages]
-            groups = [group for group in groups if any(has_advantage[i] for i in group)]
+        has_teachers = algo.traits.compares_distributions and "teacher_index" in credit.targets
+        is_known = needs_advantage and (algo.uses_advantages or has_teachers)
+        if is_known and not (algo.kl_coef or algo.entropy_coef):
+            trained = {i for i, tokens in enumerate(credit.advantages) if (tokens != 0).any()}
+            if has_teachers:
+                teachers = credit.targets["teacher_index"]
+                trained |= {i for i, index in enumerate(teachers) if index != NO_TEACHER}
+            groups = [group for group in groups if not trained.isdisjoint(group)]
         return {i for group in groups for i in group}
 
     def groups_to_score(

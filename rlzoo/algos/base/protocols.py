@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from rlzoo.models.frozen import FrozenModels
     from rlzoo.types import Credit, RolloutBatch, Rollouts
 
+NO_TEACHER = -1  # the `teacher_index` of a response that has none
+
 
 @runtime_checkable
 class TrainingLoop(Protocol):
@@ -75,6 +77,12 @@ class ScoringAlgorithm(TrainedModule, Described, Protocol):
     def policy_scores(self, batch: RolloutBatch) -> dict[str, Tensor]: ...
 
     def score_batch(self, batch: RolloutBatch) -> dict[str, Tensor]: ...
+
+
+class Student(Protocol):
+    """An algorithm that compares distributions (`rlzoo.algos.distillation.Distillation`)."""
+
+    def assign_teachers(self, rollouts: Rollouts) -> Tensor: ...
 
 
 class TeacherScores(Protocol):

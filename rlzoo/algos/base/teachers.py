@@ -13,7 +13,8 @@ def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
     """Gives an algorithm teachers, in its constructor."""
     algo.teachers = teachers
     algo.traits = algo.traits._replace(teacher_models=tuple(teachers.models.values()))
-    algo.credit_scores = (*algo.credit_scores, "old_logprobs")
+    if not algo.traits.compares_distributions:
+        algo.credit_scores = tuple(dict.fromkeys((*algo.credit_scores, "old_logprobs")))
 
 
 def teachers_class(teachers: Any) -> Callable[..., TeacherScores]:

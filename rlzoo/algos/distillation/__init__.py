@@ -1,6 +1,7 @@
 """Algorithms that learn from the log-probs of a teacher.
 
-Begin with `opd.py`. `teachers.py` computes the log-probs of the teachers.
+Begin with `opd.py`. `teachers.py` computes the log-probs of the teachers, and `base.py` has the
+loss that compares whole distributions.
 """
 
 from typing import TYPE_CHECKING
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING
 from rlzoo.compatibility import import_lazily
 
 if TYPE_CHECKING:
+    from rlzoo.algos.distillation.base import Distillation as Distillation
     from rlzoo.algos.distillation.hdpo import HDPO as HDPO
     from rlzoo.algos.distillation.opd import OPD as OPD
     from rlzoo.algos.distillation.opsd import OPSD as OPSD

@@ -1,20 +1,48 @@
 """Divergence between the token distributions of a student and a teacher, over the vocabulary."""
 
-from typing import Literal
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.checkpoint import checkpoint
+from torch.autograd.function import once_differentiable
 from transformers import PreTrainedModel
 
+from rlzoo.errors import UserError
 from rlzoo.models.gather import as_forward, gather_parameters
-from rlzoo.models.vocabulary import Head, product_dtype, slices, tile_elements, transform_of
+from rlzoo.models.vocabulary import (
+    Head,
+    LogitTransform,
+    full_precision,
+    product_dtype,
+    slices,
+    tile_elements,
+    transform_of,
+)
 
 Divergence = Literal["reverse", "forward", "mixed"]
 
 
+class TeacherStates(NamedTuple):
+    """What gives the distributions of a model at m positions."""
+
+    hidden: Tensor  # [m, D] last hidden states
+    head: Head | None = None  # None is the policy's own
+
+
+class Comparison(NamedTuple):
+    """The positions of a microbatch that have the same teacher."""
+
+    positions: Tensor  # [m] int64, indices among its response tokens
+    models: Sequence[TeacherStates]  # the teacher, and any others that the divergence reads
+
+
 def token_divergence(
-    student: Tensor, teacher: Tensor, kind: Divergence = "reverse", top_k: int | None = None
+    student: Tensor,
+    teacher: Tensor,
+    kind: Divergence = "reverse",
+    top_k: int | None = None,
+    top_k_of: Literal["teacher", "student"] = "teacher",
 ) -> Tensor:
     """[M] divergence at each position, nats.
 
@@ -23,12 +51,14 @@ def token_divergence(
 
     Args:
         student, teacher: [M, V] log-probs.
-        top_k: compares the teacher's k most likely tokens and the sum of all others; None compares
-            the full vocabulary. Without that sum, the student could lower the reverse KL by moving
+        top_k: compares the k most likely tokens and the sum of all others; None compares the full
+            vocabulary. Without that sum, the student could lower the reverse KL by moving
             probability to tokens that are not compared.
+        top_k_of: whose most likely tokens these are.
     """
     if top_k is not None and top_k < student.shape[-1] - 1:
-        top = teacher.topk(top_k).indices
+        ranked = teacher if top_k_of == "teacher" else student.detach()
+        top = ranked.topk(top_k).indices
         student = keep_top(student, top)
         teacher = keep_top(teacher, top)
     if kind == "reverse":
@@ -60,39 +90,107 @@ def frozen_head(model: PreTrainedModel, temperature: float) -> Head:
 def vocabulary_divergence(
     policy: PreTrainedModel,
     hidden: Tensor,
-    teacher: Head,
-    teacher_hidden: Tensor,
-    kind: Divergence = "reverse",
-    top_k: int | None = None,
+    comparisons: Sequence[Comparison],
+    temperature: float,
+    divergence: Callable[..., Tensor] = token_divergence,
 ) -> Tensor:
-    """[M] `token_divergence` from hidden states; has gradient for the policy.
+    """[M] divergences from hidden states, with gradient for the policy; 0 without a teacher.
 
     Logits exist for some positions at a time; the backward pass computes them again. That is why
-    the teacher's head has to be full: ranks have different numbers of positions, and would gather
+    a teacher's head has to be full: ranks have different numbers of positions, and would gather
     it in different orders. Models of a family may pad their heads to different sizes; the tokens
-    that only one of them has are left out.
+    that one of them lacks are left out.
 
     Args:
-        hidden, teacher_hidden: [M, D] last hidden states of policy and teacher.
+        hidden: [M, D] last hidden states of the policy.
+        divergence: takes [m, V] log-probs of the policy and of each model of a comparison.
     """
     module = policy.get_output_embeddings()
-    transform = transform_of(policy)
 
-    def compare(states: Tensor, teacher_states: Tensor) -> Tensor:
-        head = Head.of(module, teacher.temperature, transform)
-        common = slice(min(len(head.weight), len(teacher.weight)))
-        student, other = (
-            h.part(common).logits(x.to(h.dtype)).log_softmax(-1)
-            for h, x in ((head, states), (teacher, teacher_states))
+    def compare_all(states: Tensor) -> Tensor:
+        head = Head.of(module, temperature, transform_of(policy))
+        blocks = [*split_comparisons(comparisons, head)]
+        values: Tensor = BlockDivergence.apply(  # type: ignore[no-untyped-call]
+            states, head.weight, head.bias, head[2:], blocks, divergence
         )
-        return token_divergence(student, other, kind, top_k)
+        return values
 
-    def compare_all(states: Tensor, teacher_states: Tensor) -> Tensor:
-        width = max(1, tile_elements(states.device) // len(teacher.weight))
-        parts = [
-            checkpoint(compare, states[rows], teacher_states[rows], use_reentrant=False)
-            for rows in slices(len(states), width)
-        ]
-        return torch.cat(parts) if parts else states.sum(-1)
+    return as_forward(module, compare_all, hidden)
 
-    return as_forward(module, compare_all, hidden, teacher_hidden)
+
+def split_comparisons(comparisons: Sequence[Comparison], head: Head) -> Iterator[Comparison]:
+    """Blocks of positions whose logits have the size of a tile."""
+    for positions, models in comparisons:
+        size = len((models[0].head or head).weight)
+        width = max(1, tile_elements(head.weight.device) // size)
+        for rows in slices(len(positions), width):
+            yield Comparison(positions[rows], [x._replace(hidden=x.hidden[rows]) for x in models])
+
+
+class BlockDivergence(torch.autograd.Function):
+    """`compare_block` of each block, which the backward pass computes again.
+
+    No allocation outlasts its block. With `torch.utils.checkpoint` the small nodes of each graph
+    would, and keep glibc from reusing the tiles between them: gigabytes for 1,000 tokens on a CPU.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        settings: tuple[torch.dtype, float, LogitTransform],
+        blocks: Sequence[Comparison],
+        divergence: Callable[..., Tensor],
+    ) -> Tensor:
+        ctx.arguments = settings, blocks, divergence
+        ctx.save_for_backward(hidden, weight, bias)
+        head = Head(weight, bias, *settings).part(slice(None))
+        values = hidden.new_zeros(len(hidden), dtype=torch.float32)
+        for positions, models in blocks:
+            values[positions] = compare_block(hidden[positions], head, models, divergence)
+        return values
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad_values: Tensor) -> tuple[Tensor | None, ...]:
+        hidden, weight, bias = ctx.saved_tensors
+        settings, blocks, divergence = ctx.arguments
+        if not torch._C._autograd._get_current_graph_task_keep_graph():
+            del ctx.arguments  # the graph lives on during the next pass, and would hold the heads
+        weight = weight.detach().requires_grad_(ctx.needs_input_grad[1])
+        bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])
+        head = Head(weight, bias, *settings)
+        grad_hidden = torch.zeros_like(hidden)
+        for positions, models in reversed(blocks):
+            states = hidden[positions].requires_grad_()
+            with torch.enable_grad():
+                values = compare_block(states, head, models, divergence)
+            torch.autograd.backward(values, grad_values[positions])
+            assert states.grad is not None
+            grad_hidden[positions] = states.grad
+        grad_bias = None if bias is None else bias.grad
+        return grad_hidden, weight.grad, grad_bias, None, None, None
+
+
+def compare_block(
+    hidden: Tensor, head: Head, models: Sequence[TeacherStates], divergence: Callable[..., Tensor]
+) -> Tensor:
+    """[m] float32 divergences of the policy, with these hidden states and head, from a teacher."""
+    size = min(len(head.weight), *(len((x.head or head).weight) for x in models))
+    with full_precision(hidden):
+        with torch.no_grad():
+            teachers = [head_logprobs(x.head or head, x.hidden, size) for x in models]
+        values = divergence(head_logprobs(head, hidden, size), *teachers)
+    if values.shape != (len(hidden),):
+        raise UserError(
+            f"token_divergence returned the shape {list(values.shape)} for log-probs of the shape"
+            f" {[len(hidden), size]}. Return a value for each position, as sum(-1) does."
+        )
+    return values.float()
+
+
+def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
+    """[m, size] float32 log-probs over the first `size` tokens of a head."""
+    return head.part(slice(size)).logits(hidden.to(head.dtype)).log_softmax(-1)

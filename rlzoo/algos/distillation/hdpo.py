@@ -3,7 +3,8 @@ from typing import Any, Unpack
 
 from torch import Tensor
 
-from rlzoo.algos.distillation.opsd import OPSD, hint_advantages
+from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.distillation.opsd import OPSD
 from rlzoo.learning.advantages import group_advantages
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
@@ -30,6 +31,8 @@ class HDPO(OPSD):
     """
 
     traits = Traits(uses_rewards=True)
+    keeps_policy_gradient = True
+    policy_loss = PolicyAlgorithm.policy_loss  # its clips apply with any divergence
 
     def __init__(
         self,
@@ -53,5 +56,5 @@ class HDPO(OPSD):
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times the hint's."""
         by_reward = group_advantages(rollouts.rewards, rollouts.group_ids)
-        taught = hint_advantages(rollouts)
+        taught = super().compute_advantages(rollouts)
         return [a + self.teacher_coef * t for a, t in zip(by_reward, taught, strict=True)]

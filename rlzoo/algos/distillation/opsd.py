@@ -2,30 +2,57 @@ import dataclasses
 import logging
 from collections.abc import Mapping, Sequence
 from os.path import commonprefix
-from typing import Any, Literal, Unpack
+from typing import Annotated, Any, Literal, NamedTuple, Unpack
 
+import torch
 from torch import Tensor
 
-from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.base.needs import Needs
+from rlzoo.algos.base.protocols import NO_TEACHER
+from rlzoo.algos.distillation.base import Distillation
+from rlzoo.algos.distillation.teacher_passes import TeacherInput, sequences_by_teacher
+from rlzoo.errors import UserError
 from rlzoo.learning.pieces import Entry, pieces_of
 from rlzoo.learning.scoring import write_scores
 from rlzoo.learning.traits import Traits
+from rlzoo.models.frozen import AVERAGE
 from rlzoo.models.loading import longest_sequence
+from rlzoo.models.lora.adapters import lora_of
 from rlzoo.models.source import Policy
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.math.extraction import without_thoughts
-from rlzoo.types import BatchRow, OptimizerFactory, Overridable, Prompt, Rollouts
+from rlzoo.types import (
+    BatchRow,
+    EmptyStepBatch,
+    OptimizerFactory,
+    Overridable,
+    Prompt,
+    RolloutBatch,
+    Rollouts,
+)
 from rlzoo.types.images import IMAGE
 from rlzoo.types.kwargs import OPSDKwargs
-from rlzoo.utils.values import LearningRate
+from rlzoo.utils.values import LearningRate, Share
 
 log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
+TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}  # by `reference`
 
 
-class OPSD(PolicyAlgorithm):
+class HintedPrompt(NamedTuple):
+    """The tokens of a prompt of the data, without and with a hint."""
+
+    plain: Sequence[int]
+    hinted: Sequence[int]
+
+    def sequences(self, row: BatchRow) -> list[BatchRow]:
+        """The sequences of a response, each with the hint in its prompt."""
+        return [x._replace(prompt_ids=insert_hint(x.prompt_ids, *self)) for x in row.sequences()]
+
+
+class OPSD(Distillation):
     """On-policy self-distillation (arXiv:2601.18734).
 
     The teacher is the policy itself, with a worked solution as a hint in its prompt. The advantage
@@ -33,19 +60,23 @@ class OPSD(PolicyAlgorithm):
     train, nor do those that are too long for the model together with it. Rewards only measure
     accuracy. In an agent's episode, the first prompt of each sequence gets the hint.
 
-    Departs from the paper in two ways: it compares the generated tokens, not whole distributions;
-    and the teacher is the current policy, while the paper's code recommends the initial one.
+    The defaults depart from the paper in two ways: they compare the generated tokens, not whole
+    distributions; and the teacher is the current policy, not the initial one. opsd_paper.yaml has
+    the authors' choices, and docs/distillation.md lists what still differs.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
-        reference: the weights of the teacher: "current" or "initial".
+        reference: the weights of the teacher: "current", "initial", or "average", an exponential
+            moving average of the policy's. The reference of `kl_coef` stays the initial policy.
+        teacher_rate: the share of the way to the policy that the average moves in a rollout step.
+
+    `Distillation` explains `divergence`, `top_k` and `top_k_of`.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """
 
-    credit_scores = ("old_logprobs",)
     traits = Traits(uses_rewards=False)
 
     def __init__(
@@ -55,12 +86,25 @@ class OPSD(PolicyAlgorithm):
         *,
         lr: LearningRate | None = None,
         lora: Mapping[str, Any] | None = None,
-        reference: Literal["current", "initial"] = "current",
+        reference: Literal["current", "initial", "average"] = "current",
+        teacher_rate: Annotated[Share, Needs("reference", ("average",))] = 0.05,
         **shared: Unpack[OPSDKwargs],
     ) -> None:
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.reference = reference
-        self.traits = self.traits._replace(needs_reference_model=reference == "initial")
+        self.traits = self.traits._replace(
+            needs_reference_model=reference == "initial",
+            average_rate=teacher_rate if reference == "average" else None,
+        )
+        self._hinted_prompts: dict[int, HintedPrompt] = {}  # by `batch.teacher_index`
+        if reference == "average":
+            refuse_average_with(self.policy_source.options.get("lora", lora))
+
+    def build_models(self) -> None:
+        super().build_models()
+        if self.traits.average_rate is not None:
+            refuse_average_with(lora_of(self.policy))  # a loaded model may bring adapters
+            self.frozen[AVERAGE] = self.policy_source.build()
 
     def hints(self, rollouts: Rollouts) -> Sequence[str | Tensor | None]:
         """Returns the teacher's hint for each of the N responses: a text, token ids or None. The
@@ -83,12 +127,11 @@ class OPSD(PolicyAlgorithm):
         (encoded,) = data.source.template.encode([hinted], data.tokenizer, MAX_PROMPT_TOKENS)
         return tuple(encoded.token_ids)
 
-    def add_scores(self, rollouts: Rollouts) -> None:
-        """Computes `hinted_logprobs` of the responses that have a hint."""
+    def _encode_hints(self, rollouts: Rollouts) -> dict[int, HintedPrompt]:
+        """By index, the prompts of the responses that have a hint and fit the model with it."""
         longest = longest_sequence(self.policy.config) or MAX_PROMPT_TOKENS
         encoded: dict[tuple[str, int], tuple[int, ...]] = {}  # responses to a prompt share hints
-        hinted: dict[Entry, BatchRow] = {}  # each sequence of each response
-        indices = []
+        prompts = {}
         num_too_long = 0
         for i, (hint, row) in enumerate(zip(self.hints(rollouts), rollouts.rows(), strict=True)):
             if hint is None:
@@ -97,23 +140,54 @@ class OPSD(PolicyAlgorithm):
             key = prompt.id, id(hint)
             if key not in encoded:
                 encoded[key] = self.hinted_ids(prompt, hint)
-            rows = [
-                x._replace(prompt_ids=insert_hint(x.prompt_ids, prompt.token_ids, encoded[key]))
-                for x in row.sequences()
-            ]
+            hinted = HintedPrompt(prompt.token_ids, encoded[key])
+            rows = hinted.sequences(row)
             if any(len(x.prompt_ids) + len(x.response_ids) > longest for x in rows):
                 num_too_long += 1
                 continue
-            entries: Sequence[Entry] = pieces_of(rollouts, i) or [i]
-            hinted.update(zip(entries, rows, strict=True))
-            indices.append(i)
+            prompts[i] = hinted
         if num_too_long and not self.ledger.counts["hints/too_long"]:
             log.warning(
-                f"{num_too_long} of {num_too_long + len(indices)} responses have no teacher: with"
+                f"{num_too_long} of {num_too_long + len(prompts)} responses have no teacher: with"
                 f" the hint in their prompt they exceed the model's {longest} positions."
                 " `hints/too_long` in ledger.csv counts them. Lower datamodule.max_response_tokens."
             )
         self.ledger.counts["hints/too_long"] += num_too_long
+        return prompts
+
+    def assign_teachers(self, rollouts: Rollouts) -> Tensor:
+        assert rollouts.selected is not None, "set by training_groups"
+        prompts = {i: x for i, x in self._encode_hints(rollouts).items() if rollouts.selected[i]}
+        self._hinted_prompts = prompts
+        indices = torch.full((len(rollouts),), NO_TEACHER)
+        tokens = 0
+        for i, row in zip(prompts, rollouts.rows(prompts), strict=True):
+            indices[i] = i
+            tokens += sum(
+                len(x.prompt_ids) + len(x.response_ids) for x in prompts[i].sequences(row)
+            )
+        self.ledger.record_passes("teacher", self.passes * tokens)
+        return indices
+
+    def teacher_inputs(self, batch: RolloutBatch) -> dict[str, TeacherInput]:
+        name = TEACHER_NAMES[self.reference]
+        if isinstance(batch, EmptyStepBatch):  # the rehearsal of an update has no hints
+            return {name: TeacherInput.of(batch, batch.response_mask)}
+        rows = []
+        for index, row in sequences_by_teacher(batch):
+            if index != NO_TEACHER:
+                rows += self._hinted_prompts[index].sequences(row)
+        return {name: TeacherInput.of(batch, batch.teacher_index != NO_TEACHER, rows)}
+
+    def add_scores(self, rollouts: Rollouts) -> None:
+        """Computes `hinted_logprobs` of the responses that have a hint, for the advantages."""
+        if self.traits.compares_distributions:
+            return
+        prompts = self._encode_hints(rollouts)
+        hinted: dict[Entry, BatchRow] = {}  # each sequence of each response
+        for i, row in zip(prompts, rollouts.rows(prompts), strict=True):
+            entries: Sequence[Entry] = pieces_of(rollouts, i) or [i]
+            hinted.update(zip(entries, prompts[i].sequences(row), strict=True))
         rollouts.scores.pop("hinted_logprobs", None)
         logprobs = self.teacher_logprobs([*hinted.values()])
         write_scores(rollouts, "hinted_logprobs", zip(hinted, logprobs, strict=True))
@@ -124,14 +198,25 @@ class OPSD(PolicyAlgorithm):
             Prompt("", "", "", token_ids=(*x.prompt_ids,), media_hash=x.media_hash, images=x.images)
             for x in rows
         ]
-        model = "ref" if self.reference == "initial" else "policy"
+        model = TEACHER_NAMES[self.reference]
         logprobs = self.logprobs(contexts, [x.response_ids for x in rows], model, phase="teacher")
         pairs = zip(logprobs, rows, strict=True)
         return [x if row.generated is None else x * row.generated for x, row in pairs]
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token's log-prob with the hint minus without it."""
+        """Returns N x [L] advantages: each token's log-prob with the hint minus without it.
+        They are 0 if the loss is a divergence of distributions."""
+        if self.traits.compares_distributions:
+            return [torch.zeros(size) for size in rollouts.sizes]
         return hint_advantages(rollouts)
+
+
+def refuse_average_with(lora: object) -> None:
+    if lora is not None:
+        raise UserError(
+            "algo.reference=average does not work with LoRA, since it averages a copy of all"
+            " weights. Set algo.reference=initial or current, or train without lora."
+        )
 
 
 def insert_hint(

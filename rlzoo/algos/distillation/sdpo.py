@@ -10,9 +10,10 @@ class SDPO(OPSD):
     The teacher is the policy with a correct response to the same prompt in its prompt. Prompts
     without one do not train.
 
-    Departs from the paper in three ways: it compares the generated tokens, not whole distributions;
-    the teacher is the current policy, not an average of past ones; and the hint has no feedback of
-    the verifier.
+    The defaults depart from the paper in two ways: they compare the generated tokens, not whole
+    distributions; and the teacher is the current policy, not an average of past ones.
+    sdpo_paper.yaml has the authors' choices, and docs/distillation.md lists what still differs.
+    The hint has no feedback of the verifier.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.

@@ -90,9 +90,9 @@ class Teachers:
                 )
 
     @property
-    def is_one_model(self) -> bool:
-        """Whether there is a single teacher, in memory."""
-        return "teacher" in self.models and not is_address(self.models["teacher"])
+    def are_in_memory(self) -> bool:
+        """Whether there are teachers, and none is behind a server."""
+        return bool(self.models) and not any(map(is_address, self.models.values()))
 
     def name_of(self, prompt: Prompt) -> str:
         """The name of a prompt's teacher; a UserError if it has none."""
@@ -148,9 +148,7 @@ class Teachers:
         """Computes `teacher_logprobs` of all responses, unless they are recorded or each training
         pass on `groups` computes them."""
         self.warn_if_endless(rollouts)
-        if not student.uses_advantages:
-            tokens = sum(rollouts.num_tokens(i) for group in groups for i in group)
-            student.ledger.record_passes("teacher", student.passes * tokens)
+        if student.traits.compares_distributions or not student.uses_advantages:
             return
         if not self.models:
             check_recorded(rollouts)

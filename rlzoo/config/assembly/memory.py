@@ -135,6 +135,10 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
     tokens = value_at(resumed, "algo.tokens_per_microbatch")
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
+    if inputs.setting.distributions and tokens != forecast.tokens:  # they did not count that loss
+        uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
+        released = forecast_resumed(uncounted, resumed)
+        return released if released.tokens == tokens else forecast
     return forecast
 
 

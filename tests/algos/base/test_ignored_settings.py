@@ -123,7 +123,9 @@ def test_every_need_names_an_argument_and_its_values():
         arguments = signature_of({"_target_": path}).arguments
         for name, need in declared_needs(algorithm).items():
             if need is not None and name in arguments:
-                assert all(fits(arguments[need.setting], x) for x in need.values or [0.5]), need
+                needed = arguments[need.setting]
+                assert all(fits(needed, x) for x in need.values), need
+                assert need.values or fits(needed, 0.5) or fits(needed, 1), need
 
 
 def test_mask_without_a_cap_is_said_to_apply_to_old_tokens(caplog):

@@ -168,9 +168,10 @@ def test_report_shows_the_images(qwen_run):
         ("qwen2_5_vl", ["datamodule.partial_rollout_tokens=2", "limits.max_responses=32"]),
         ("idefics3", ["algo=opd", "algo.teacher=${model.path}", "trainer.precision=bf16-mixed"]),
         ("llava", ["algo=opsd"]),
+        ("llava", ["algo=opsd_paper"]),
         ("internvl", ["model.lora={r:2}", "model.quantization=nf4"]),
     ],
-    ids=["ppo", "gvm", "partial", "opd", "opsd", "qlora"],
+    ids=["ppo", "gvm", "partial", "opd", "opsd", "opsd_paper", "qlora"],
 )
 def test_all_models_of_a_run_share_one_pass_for_an_image(
     family, overrides, saved, rows, tmp_path, encoded

@@ -111,11 +111,12 @@ def teacher(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.sweep("opd")
-@pytest.mark.parametrize("algorithm", ["opd", "hdpo"])
+@pytest.mark.parametrize("algorithm", ["opd", "hdpo", "sdpo_paper"])
 @pytest.mark.heavy
 def test_distillation_that_is_killed_ends_as_one_left_alone(algorithm, teacher, tmp_path):
     options = (*OPTIONS, "limits.max_responses=144", "strategy=fsdp")
-    options += (f"algo={algorithm}", "algo.teacher_coef=0.1")
+    setting = "teacher_rate" if algorithm == "sdpo_paper" else "teacher_coef"
+    options += (f"algo={algorithm}", f"algo.{setting}=0.1")
     if algorithm == "opd":
         options += (f"algo.teacher={teacher}",)
     run_to_the_end(tmp_path / "alone", options)

@@ -1,0 +1,53 @@
+"""Distillation with a policy gradient on each of the student's k most likely tokens.
+
+`TopKOPD` has the loss of thunlp/OPD, and with a teacher for each subject that of Open-MOPD.
+`DirectOPD` has that of Direct-OPD, whose script adds a KL penalty with an adaptive weight.
+"""
+
+from typing import Any
+
+from torch import Tensor
+
+from rlzoo.algos.distillation import OPD
+from rlzoo.models.policy import load_frozen
+
+
+def top_k_loss(student: Tensor, rewards: Tensor, k: int | None) -> Tensor:
+    """[M] minus the mean of [M, V] rewards over the student's top k, with its policy gradient."""
+    size = student.shape[-1]
+    logprobs, tokens = student.topk(min(k or size, size))
+    advantages = (logprobs.softmax(-1) * rewards.gather(-1, tokens)).detach()
+    ratios = (logprobs - logprobs.detach()).exp()
+    return -(ratios * advantages).sum(-1)
+
+
+class TopKOPD(OPD):
+    def __init__(
+        self, *args: Any, divergence: Any = "reverse", top_k: int | None = 16, **shared: Any
+    ) -> None:
+        super().__init__(*args, divergence=divergence, top_k=top_k, **shared)
+
+    def token_divergence(self, student: Tensor, teacher: Tensor, *others: Tensor) -> Tensor:
+        return top_k_loss(student, teacher - student, self.top_k)
+
+
+class DirectOPD(TopKOPD):
+    """Rewards what RL has changed in the teacher; `teacher_base` is the teacher before its RL.
+
+    Its loss is no distance from a teacher, by which `lr="auto"` steers. Set `lr` to a number.
+    """
+
+    other_models = ("teacher_base",)
+
+    def __init__(self, *args: Any, teacher_base: str, **shared: Any) -> None:
+        super().__init__(*args, **shared)
+        self.teacher_base = teacher_base
+        in_memory = (*self.traits.teacher_models, teacher_base)
+        self.traits = self.traits._replace(teacher_models=in_memory)
+
+    def build_models(self) -> None:
+        super().build_models()
+        self.frozen["teacher_base"] = load_frozen(self.teacher_base)
+
+    def token_divergence(self, student: Tensor, teacher: Tensor, *others: Tensor) -> Tensor:
+        return top_k_loss(student, teacher - others[0], self.top_k)

@@ -1,0 +1,144 @@
+"""What the algorithms of distillation share: the loss that compares whole distributions."""
+
+import logging
+from typing import Annotated, Any, Literal
+
+import torch
+from torch import Tensor
+
+from rlzoo.algos.base import PolicyAlgorithm
+from rlzoo.algos.base.needs import CLIP_SETTINGS, TIS_SETTINGS, Needs, ignores
+from rlzoo.algos.base.protocols import NO_TEACHER
+from rlzoo.algos.distillation.divergence import (
+    Comparison,
+    token_divergence,
+    vocabulary_divergence,
+)
+from rlzoo.algos.distillation.teacher_passes import TeacherInput, teacher_states
+from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
+from rlzoo.models.logprobs import response_hidden, response_scores, scatter
+from rlzoo.models.source import Policy
+from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
+from rlzoo.utils.values import AtLeast1
+
+log = logging.getLogger(__name__)
+
+
+class Distillation(PolicyAlgorithm):
+    """Base class of OPD and OPSD, which compare either the sampled tokens or distributions.
+
+    Distributions are too large to store, so their teachers run in each training pass.
+
+    Args:
+        divergence: "sampled" compares the generated tokens: their advantage is log p_teacher -
+            log p_student, the policy gradient of the reverse KL. The others compare distributions
+            and are the loss itself: "reverse" KL(student || teacher), "forward" KL(teacher ||
+            student), "mixed" their Jensen-Shannon divergence.
+        top_k: number of the most likely tokens that are compared, with all others as one; None
+            compares the full vocabulary.
+        top_k_of: whose most likely tokens these are: the "teacher"'s or the "student"'s.
+
+    Attributes:
+        other_models: names in `frozen`. These models read the teacher's input too, and
+            `token_divergence` gets their distributions.
+        keeps_policy_gradient: whether the advantages train beside a divergence of distributions.
+    """
+
+    other_models: tuple[str, ...] = ()
+    keeps_policy_gradient = False
+    teacher_coef = 1.0
+
+    def __init__(
+        self,
+        policy: Policy,
+        optimizer: OptimizerFactory | None = None,
+        *,
+        divergence: Literal["sampled", "reverse", "forward", "mixed"] = "sampled",
+        top_k: Annotated[
+            AtLeast1 | None, Needs("divergence", ("reverse", "forward", "mixed"))
+        ] = None,
+        top_k_of: Annotated[Literal["teacher", "student"], Needs("top_k")] = "teacher",
+        **shared: Any,
+    ) -> None:
+        if divergence != "sampled":  # before `check_options` reads these
+            self.uses_advantages = self.keeps_policy_gradient
+            self.traits = self.traits._replace(compares_distributions=True)
+        else:
+            self.credit_scores = (*self.credit_scores, "old_logprobs")
+        super().__init__(policy, optimizer, **shared)
+        self.divergence = divergence
+        self.top_k = top_k
+        self.top_k_of = top_k_of
+        is_replaced = type(self).token_divergence is not Distillation.token_divergence
+        if is_replaced and divergence == "sampled":
+            log.warning(
+                f"{type(self).__name__}.token_divergence has no effect with"
+                " algo.divergence=sampled. Set algo.divergence=reverse, forward or mixed."
+            )
+
+    def token_divergence(self, student: Tensor, teacher: Tensor, *others: Tensor) -> Tensor:
+        """Returns the [M] losses of M positions. The default follows `divergence` and `top_k`.
+
+        Called for a block of positions at a time, and again in the backward pass. So it must treat
+        each position by itself, and must not log, change any state or use random numbers.
+
+        Args:
+            student: [M, V] float32 log-probs of all tokens, with gradient.
+            teacher: the same of the teacher, without gradient.
+            others: the same of each of `other_models`.
+        """
+        assert self.divergence != "sampled"
+        return token_divergence(student, teacher, self.divergence, self.top_k, self.top_k_of)
+
+    def assign_teachers(self, rollouts: Rollouts) -> Tensor:
+        """Returns [N] numbers for `batch.teacher_index`: that of each response's teacher, or
+        `NO_TEACHER`. Called once in each rollout step, and counts the teachers' tokens."""
+        raise NotImplementedError
+
+    def teacher_inputs(self, batch: RolloutBatch) -> dict[str, TeacherInput]:
+        """Returns what each teacher reads of a microbatch, by its name as `logprobs` takes it. All
+        ranks have the same names in the same order."""
+        raise NotImplementedError
+
+    def _run_teachers(self, batch: RolloutBatch) -> list[Comparison]:
+        comparisons = []
+        with self.ledger.phase("teacher"), torch.no_grad():
+            for name, inputs in self.teacher_inputs(batch).items():
+                teacher = teacher_states(self, name, inputs)
+                others = [teacher_states(self, x, inputs, is_extra=True) for x in self.other_models]
+                if len(inputs.positions):
+                    comparisons.append(Comparison(inputs.positions, [teacher, *others]))
+        return comparisons
+
+    @token_level
+    def policy_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
+        """In training with a `divergence`, also returns its value at each token, [B, T]."""
+        if not (self.traits.compares_distributions and torch.is_grad_enabled()):
+            return super().policy_scores(batch)
+        comparisons = self._run_teachers(batch)  # before the student's activations take memory
+        policy = self.policy
+        hidden = response_hidden(policy, batch)
+        scores = response_scores(policy, batch, self.temperature, hidden, self.entropy_gradient)
+        divergence = vocabulary_divergence(
+            policy, hidden, comparisons, self.temperature, self.token_divergence
+        )
+        return scores._asdict() | {"divergence": scatter(divergence, batch.response_mask)}
+
+    @token_level
+    @zero_without_advantage
+    @ignores(*CLIP_SETTINGS, *TIS_SETTINGS, unless=Needs("divergence", ("sampled",)))
+    def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
+        """Returns the clipped surrogate, or 0 if the loss is a divergence of distributions."""
+        if self.uses_advantages:
+            return super().policy_loss(logprobs, batch)
+        return LossOutput((0 * logprobs).sum(), {})
+
+    @token_level
+    @zero_without_advantage
+    def auxiliary_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput | None:
+        """Returns the divergence from the teacher's distribution, if that is the loss."""
+        if not self.traits.compares_distributions:
+            return None
+        weights = batch.weights * (batch.teacher_index != NO_TEACHER)
+        total = (weights * scores["divergence"]).sum()
+        return LossOutput(self.teacher_coef * total, {"divergence": total.detach()})
