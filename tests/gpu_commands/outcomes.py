@@ -10,7 +10,7 @@ from tests.gpu_commands.shrinking import STEPS
 
 
 def run_dirs(folder: Path) -> list[Path]:
-    return sorted({file.parent.resolve() for file in folder.rglob("ledger.csv")})
+    return sorted({file.parent.resolve() for file in folder.rglob("metrics.csv")})
 
 
 def settings_of(run_dir: Path) -> dict:
@@ -20,7 +20,8 @@ def settings_of(run_dir: Path) -> dict:
 def assert_updated(run_dir: Path) -> None:
     metrics = pd.read_csv(run_dir / "metrics.csv")
     assert metrics["updates"].iloc[-1] > 0
-    assert metrics["grad_norm"].max() > 0
+    is_supervised = settings_of(run_dir)["algo"]["_target_"].endswith("SFT")
+    assert metrics["loss" if is_supervised else "grad_norm"].max() > 0
 
 
 def assert_finished(run_dir: Path) -> None:

@@ -21,6 +21,8 @@ from tests.simulated_gpu.patches import STARTUP, VARIABLES, gpu_names
 SECONDS = 900
 SECOND_TERMINAL = re.compile(r"# In a second terminal.*\n")
 SERVER_IS_READY = "Application startup complete"
+# At the end, torchrun on one node may find that the node with the rendezvous has left already.
+LOST_RENDEZVOUS = re.compile(r"(frame #.*\n|<omitting.*\n)+\n.*The node .* has failed to")
 SLURM_JOB = {
     "SLURM_JOB_ID": "1",
     "SLURM_JOB_NAME": "job",
@@ -106,5 +108,5 @@ def run_script(script: str, folder: Path, variables: dict[str, str]) -> str:
         nodes = [start(commands) for commands in on_each_node(script)]
         wait_until(lambda: all(node.poll() == 0 for node in nodes), nodes, log)
         output = log.read_text()
-    assert_ended_cleanly(output)
+    assert_ended_cleanly(LOST_RENDEZVOUS.sub("", output))
     return output

@@ -60,7 +60,7 @@ def training_sizes(settings: list[str], port: int) -> dict[str, object]:
     sizes = gpu_counts(cfg)
     sizes |= {f"data.{key}": 2 for key in ("val_prompts", "num_val") if key in cfg.data}
     if is_supervised(cfg):
-        return sizes | {"limits.max_updates": STEPS}
+        return sizes | {"limits.max_updates": STEPS, "datamodule.updates_per_step": 1}
     if str(cfg.algo.get("teacher")).startswith("http"):
         sizes["algo.teacher"] = f"http://{LOOPBACK}:{port}"
     if cfg.engine.get("addresses"):

@@ -58,6 +58,12 @@ def sample_in_pytorch(gumbel: ModuleType) -> None:
     gumbel.gumbel_sample = sample
 
 
+def normalize_in_pytorch(input_norm: ModuleType) -> None:
+    """The interpreter would take minutes for the pixels of vLLM's profiling pass."""
+    if is_quick():
+        input_norm.FusedMMInputNorm.forward_cuda = input_norm.FusedMMInputNorm.forward_native
+
+
 def gumbel_noise(seed: int, size: int) -> Tensor:
     generator = torch.Generator().manual_seed(seed)
     return -torch.empty(size, device="cpu").exponential_(generator=generator).log()
