@@ -189,15 +189,23 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
             state = "saved." if last_checkpoint(cfg).exists() else "no checkpoint is saved."
             print(f"rlzoo: {signal_}: {state} {go_on(cfg)}", file=sys.stderr)
         sys.exit(INTERRUPTED if str(signal_) == "SIGINT" else PREEMPTED)
-    except (KeyboardInterrupt, SystemExit):  # Lightning turns Ctrl-C into the second
-        if is_first():
-            print(f"\nInterrupted. {saved_state(cfg)} {go_on(cfg)}", file=sys.stderr)
-        sys.exit(INTERRUPTED)
-    except Exception as error:
+    except (Exception, KeyboardInterrupt, SystemExit) as error:
+        if is_interrupt(error):
+            if is_first():
+                print(f"\nInterrupted. {saved_state(cfg)} {go_on(cfg)}", file=sys.stderr)
+            sys.exit(INTERRUPTED)
         message = explain(error, cfg)
         if message is None or cfg.debug is True:
             traceback.print_exc()
         fail(message or describe_raised(error))
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Whether a signal has raised it. Lightning calls `sys.exit` after Ctrl-C, and has a subclass
+    of SystemExit for SIGTERM; any other call of `sys.exit` is the user's."""
+    if type(error) is SystemExit:
+        return isinstance(error.__context__, KeyboardInterrupt)
+    return isinstance(error, KeyboardInterrupt | SystemExit)
 
 
 def message_of(error: UserError) -> str:

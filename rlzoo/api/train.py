@@ -325,7 +325,9 @@ def fit(cfg: DictConfig) -> None:
             try_run(cfg) if cfg.trial else train_from(cfg)
             # In the last step the run is complete, but the program is to stop too.
             stopped_by = next((signal.Signals(number).name for number in received), None)
-        except (KeyboardInterrupt, SystemExit):  # Lightning turns the first into the second
+        except (KeyboardInterrupt, SystemExit) as error:
+            if not run.is_interrupt(error):
+                raise
             stopped_by = "SIGINT"
         except Preempted as signal_:
             stopped_by = str(signal_)

@@ -6,6 +6,7 @@ refuse (`rlzoo.cli.plan_checks`).
 """
 
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -62,7 +63,7 @@ from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import PROMPT_LENGTH, GenerationWork, responses_at_once, segment_length
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import flops
-from rlzoo.models.loading import model_directory
+from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.utils.targets import target_of
 
 MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of the maximum length
@@ -94,10 +95,12 @@ class Work(NamedTuple):
     ended_by: str | None  # the first limit; None if there is none and this is one epoch
     added: int = 0  # responses that `extend_rollouts` generates
     added_mean: float = 0.0  # new tokens of one
+    validated_length: float = 1.0  # of a response of validation, as a multiple of `mean`
 
     @property
     def tokens(self) -> float:
-        whole_responses = self.responses + self.pilots - self.reused + self.validated
+        validated = self.validated * self.validated_length
+        whole_responses = self.responses + self.pilots - self.reused + validated
         return self.mean * whole_responses + self.added_mean * self.added
 
 
@@ -163,7 +166,8 @@ def estimate(
     validated = size and size.validated
     added = algo.estimate_added()
     updates = updates_per_step(algo)
-    work = [count_work(cfg, share * longest, validated, updates, added) for share in shares]
+    context = longest_sequence(model.config)
+    work = [count_work(cfg, x * longest, validated, updates, added, context) for x in shares]
     if gpu is None or gpu.peak is None or exceeding_phase(forecast):
         return Plan(forecast, gpu, work, [{} for _ in work], segment_tokens=tokens, added=added)
     hours_of = partial(phase_hours, cfg, algo, forecast, model, gpu)
@@ -213,6 +217,7 @@ def count_work(
     num_validated: int | None = None,
     updates: int | None = None,
     added: AddedResponses | None = None,
+    context: int | None = None,
 ) -> Work:
     """The work of a run until its first limit.
 
@@ -221,11 +226,14 @@ def count_work(
         num_validated: questions of the validation set, if they were counted.
         updates: of a rollout step; None reads the settings.
         added: by the algorithm's `extend_rollouts`.
+        context: the model's positions, which limit the responses of validation too.
     """
     costs, length = expected_length(cfg, mean, updates, added)
     steps, ended_by = length or (costs.steps_per_epoch, None)
     plans = math.ceil(steps / costs.steps_per_epoch)
-    times, validated = validations(cfg, steps, costs.mean_responses, num_validated)
+    times, by_limit = validations(cfg, steps, costs.mean_responses, num_validated)
+    validated = by_limit.total()
+    most_tokens = sum(count * min(limit, context or limit) for limit, count in by_limit.items())
     return Work(
         mean=mean,
         steps=steps,
@@ -239,38 +247,41 @@ def count_work(
         ended_by=ended_by,
         added=steps * costs.added,
         added_mean=mean * added.length if added else 0.0,
+        validated_length=most_tokens / max(1, validated) / cfg.datamodule.max_response_tokens,
     )
 
 
 def validations(
     cfg: DictConfig, steps: int, per_step: float, prompts: int | None
-) -> tuple[int, int]:
-    """How often a run is validated, first and last included, and the responses of that.
+) -> tuple[int, Counter[int]]:
+    """How often a run is validated, first and last included, and the number of these responses for
+    each maximum length.
 
     Args:
         per_step: responses of a rollout step, pilots included.
         prompts: of the validation set; None: as many as the configuration allows.
     """
     if OmegaConf.select(cfg, "callbacks.validation") is None:
-        return 0, 0
+        return 0, Counter()
     k = cfg.datamodule.val_responses
     if prompts is None:
         prompts = sum(
             x.get("num_val") or x.get("val_prompts") or 0 for x in data_nodes(cfg).values()
         )
-    # The interval of each set, None for the default one, and its responses.
-    costs: list[tuple[int | None, int]] = [(None, prompts * k)]
+    limit = cfg.datamodule.get("val_max_response_tokens") or cfg.datamodule.max_response_tokens
+    # Each set has an interval (None for the default one), responses, and their maximum length.
+    costs: list[tuple[int | None, int, int]] = [(None, prompts * k, limit)]
     for name, suite in suites(cfg).items():
-        costs.append((suite.every, (questions(name, suite) or 0) * (suite.k or k)))
+        responses = (questions(name, suite) or 0) * (suite.k or k)
+        costs.append((suite.every, responses, suite.max_response_tokens or limit))
     interval = cfg.val_every
     if interval == "auto":
-        cost = sum(cost for every, cost in costs if every is None)
+        cost = sum(cost for every, cost, _ in costs if every is None)
         interval = math.ceil(cost * (1 - VALIDATION_SHARE) / VALIDATION_SHARE / per_step)
-    total = sum(
-        count_validations(steps, interval if every is None else every) * cost
-        for every, cost in costs
-    )
-    return count_validations(steps, interval), total
+    by_limit = Counter[int]()
+    for every, cost, tokens in costs:
+        by_limit[tokens] += count_validations(steps, interval if every is None else every) * cost
+    return count_validations(steps, interval), by_limit
 
 
 def suites(cfg: DictConfig) -> dict[str, DictConfig]:
@@ -311,13 +322,15 @@ def phase_hours(
     num_engines = servers.split.num_servers if servers else ranks / engine.parallel
     generating = servers.generation_seconds if servers else partial(generation_seconds, forecast)
     if forecast.inputs.step is not None or (servers and servers.fits):
-        for name, times, responses, mean, longest in (
-            ("generation", work.steps, work.responses - work.reused, work.mean, segment),
-            ("added responses", work.steps, work.added, work.added_mean, limit),
-            ("pilots", work.plans, work.pilots, work.mean, limit),
-            ("validation", work.validations, work.validated, work.mean, limit),
+        val_mean = work.validated_length * work.mean
+        val_limit = round(work.validated_length * limit)
+        added_prefix = work.mean - work.added_mean
+        for name, times, responses, prefix, mean, longest in (
+            ("generation", work.steps, work.responses - work.reused, 0, work.mean, segment),
+            ("added responses", work.steps, work.added, added_prefix, work.added_mean, limit),
+            ("pilots", work.plans, work.pilots, 0, work.mean, limit),
+            ("validation", work.validations, work.validated, 0, val_mean, val_limit),
         ):
-            prefix = work.mean - mean
             per_engine = responses / max(1, times) / num_engines
             at_once = GenerationWork(per_engine, prompt + prefix, mean, longest)
             seconds[name] = responses and times * generating(at_once, gpu)

@@ -91,7 +91,7 @@ Generation:
   - {trl: top_k, verl: rollout.top_k, to: datamodule.top_k=VALUE, values: {"-1": 0}}
   - {trl: min_p repetition_penalty generation_kwargs, verl: rollout.do_sample, note: "not supported: responses are sampled from the policy itself"}
   - {trl: num_generations_eval, verl: rollout.val_kwargs.n, to: datamodule.val_responses=VALUE}
-  - {verl: rollout.val_kwargs.temperature, to: datamodule.val_temperature=VALUE}
+  - {verl: rollout.val_kwargs.temperature, to: datamodule.val_temperature=VALUE, note: "only with val_kwargs.do_sample=True; verl is greedy otherwise, so set 0"}
   - {verl: rollout.val_kwargs.top_p, to: datamodule.val_top_p=VALUE}
   - {verl: rollout.val_kwargs.top_k, to: datamodule.val_top_k=VALUE, values: {"-1": 0}}
   - {verl: rollout.val_kwargs.do_sample, to: datamodule.val_temperature, values: {"false": 0}, note: "0 is greedy; by default a validation samples like the training"}

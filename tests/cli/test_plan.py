@@ -221,3 +221,22 @@ def test_idle_experts_add_no_hours_of_training(tmp_path):
         model = ("model=hf", f"model.path={tmp_path / str(experts)}")
         hours.append(plan.plan_run(compose(*model, "trainer=gpu", "plan=h100")).hours[0])
     assert hours[1]["training"] == pytest.approx(hours[0]["training"], rel=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setting", "length"),
+    [
+        ("datamodule.val_max_response_tokens=2048", 2),
+        ("datamodule.val_max_response_tokens=32768", 4),  # the model has 4,096 positions
+        ("eval.math500.max_response_tokens=2048", 1.5),
+    ],
+)
+def test_longer_validation_takes_more_tokens_and_hours(setting, length):
+    run = ("experiment=gvm/grpo_uniform_qwen25_math_15b", "plan=h100", "data.val_prompts=500")
+    run = (*run, "datamodule.max_response_tokens=1024")
+    usual = plan.plan_run(compose(*run))
+    longer = plan.plan_run(compose(*run, setting))
+    work = usual.work[-1]
+    assert longer.work[-1].tokens - work.tokens == (length - 1) * 1024 * work.validated
+    assert longer.hours[-1]["validation"] > usual.hours[-1]["validation"]
