@@ -66,7 +66,7 @@ from rlzoo.models import flops
 from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.utils.targets import target_of
 
-MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of the maximum length
+MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of its maximum length
 DEFAULT_GPU = "h100"  # for plan=true on a machine without a GPU
 QUESTIONS = {  # in the benchmarks of conf/eval
     "gsm8k": 1319,

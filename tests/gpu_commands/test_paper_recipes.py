@@ -6,7 +6,7 @@ import pytest
 from tests.gpu_commands import outcomes
 from tests.helpers.doc_pages import ROOT
 from tests.helpers.manual import read_blocks
-from tests.loop.launch.test_recipes import FILES, NAMED
+from tests.helpers.recipes import FILES, NAMED
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm]
 

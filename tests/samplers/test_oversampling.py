@@ -18,7 +18,7 @@ from rlzoo.types import Prompt
 from tests.helpers import warm
 from tests.helpers.recorded import judged
 from tests.rollouts import voting
-from tests.rollouts.test_datamodule import TOKENIZER, Draws, make
+from tests.rollouts.without_engine import TOKENIZER, Draws, make
 
 
 def observe_mixed(sampler, is_mixed):

@@ -90,7 +90,7 @@ def teacher_hidden(
         passes: list[list[int]] = []
         batches = [rows]
     else:
-        passes = split_rows(rows, algo.tokens_per_microbatch, padded=not is_packed(model))
+        passes = rows_of_passes(rows, algo.tokens_per_microbatch, padded=not is_packed(model))
         batches = [collate([rows[i] for i in indices], algo.pad_token_id) for indices in passes]
     num_passes = max(all_gather(len(batches))) if has_shards(model) else len(batches)
     outputs = [*map(run, batches)]
@@ -105,7 +105,7 @@ def teacher_hidden(
     return torch.cat([by_row[i] for i in range(len(rows))]) if rows else torch.zeros(0, 0)
 
 
-def split_rows(rows: list[BatchRow], max_tokens: int, padded: bool) -> list[list[int]]:
+def rows_of_passes(rows: list[BatchRow], max_tokens: int, padded: bool) -> list[list[int]]:
     """Indices of the rows of each pass."""
     sizes = [group_size([len(row.prompt_ids) + len(row.response_ids)]) for row in rows]
     return [indices for indices in pack(sizes, 1, max_tokens, padded)[0] if indices]

@@ -10,28 +10,18 @@ import statistics
 from pathlib import Path
 
 import pytest
-import yaml
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cli.estimates import SIZES, read_config
 from rlzoo.cli.plan import plan_run
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
 from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.utils.values import leaves
 from tests.config.composed import compose
+from tests.helpers.recipes import FILES, NAMED, PAPERS
 
 ROOT = Path(__file__).parents[3]
-PAPERS = ("minimalist", "gvm", "open_rs")
-MODELS = ("qwen25_math_7b", "qwen25_math_15b", "llama32_3b")
-FILES = {  # by the name that experiment= takes
-    f"{paper}/{path.stem}": yaml.safe_load(path.read_text())
-    for paper in PAPERS
-    for path in sorted((conf_dir() / "experiment" / paper).glob("*.yaml"))
-    if path.stem != "paper"  # what its recipes share
-}
-NAMED = {name: model for name in FILES for model in MODELS if name.endswith(f"_{model}")}
 BARE = [
     name for name in FILES if name not in NAMED
 ]  # open-rs's, and those that leave the model open
