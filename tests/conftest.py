@@ -38,6 +38,8 @@ settings.load_profile("same")
 DEAREST = (  # files of half a minute and more, so that the processes end together
     "test_combinations.py",
     "test_stored_runs.py",
+    "test_paper_recipes.py",
+    "test_gpu_examples.py",
     "test_staleness.py",
     "test_extended_runs.py",
     "test_runs.py",
