@@ -17,6 +17,7 @@ from tests.helpers.manual import Reader, follow_page, read_blocks
 MAKEFILE = (ROOT / "Makefile").read_text()
 FIRST_RUN = "run algo=grpo sampler=gvm"
 GPU_RUN = "experiment=gsm8k_lora trainer.devices=1"
+READ_GPU_RUN = ("model=outputs/gsm8k", "rlzoo export")
 SHORT_RUN = (
     "datamodule.prompts_per_epoch=4 datamodule.responses_per_prompt=4"
     " datamodule.responses_per_step=16 datamodule.val_responses=1"
@@ -72,7 +73,7 @@ def test_run_for_a_gpu_fits(tmp_path):
 def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
     monkeypatch.setattr(subprocess, "Popen", StudyPopen)
-    reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, tested_elsewhere=["rlzoo export"])
+    reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, tested_elsewhere=READ_GPU_RUN)
 
     assert "prompts that teach" in reader.output_of("trial=true")
     row = rlzoo.load(tmp_path / "outputs/nll").metrics.iloc[-1]
