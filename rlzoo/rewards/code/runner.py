@@ -232,11 +232,14 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
     if job.is_script:
         if problem := run_script(call, names):
             return UNRUNNABLE + problem
-        result = PASSED
-    else:
-        code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
-        result = canonical(eval(code, names), job.from_json)
-    check_program_was_tested(call, names)
+        check_program_was_tested(call, names)
+        return PASSED
+    code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
+    result = canonical(eval(code, names), job.from_json)
+    # Parsing large arguments again would count towards the limits of a correct program.
+    calls_program = any(callable(names.get(name)) for name in code.co_names)
+    if not calls_program:
+        check_program_was_tested(call, names)
     return result
 
 
@@ -249,7 +252,8 @@ def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
     used = {node.id for node in variables} - assigned
     used |= {node.name for node in nodes if isinstance(node, ast.alias)}
     defined = {name for name, value in program.items() if not isinstance(value, types.ModuleType)}
-    if used & {*defined, "solution"} - {"__name__", "__file__"}:
+    defined -= {"__name__", "__file__"}  # every module has them
+    if used & defined or "solution" in used:
         return
     for name in sorted(used - PYTHON_BUILTINS):
         if callable(vars(builtins).get(name)):
