@@ -237,8 +237,8 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
     code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
     result = canonical(eval(code, names), job.from_json)
     # Parsing large arguments again would count towards the limits of a correct program.
-    calls_program = any(callable(names.get(name)) for name in code.co_names)
-    if not calls_program:
+    function_name = call.partition("(")[0]
+    if not callable(names.get(function_name)):
         check_program_was_tested(call, names)
     return result
 
