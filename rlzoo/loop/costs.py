@@ -4,6 +4,7 @@ from rlzoo.callbacks.validation import Validation
 from rlzoo.logs.limits import Limits, StepCosts, run_length
 from rlzoo.logs.progress import format_duration, format_rows
 from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.samplers.base import Sampler
 
 
 def describe_costs(
@@ -30,7 +31,7 @@ def describe_costs(
         rows["pilots"] = f"{pilots:,} responses {every(data.steps_per_allocation)}; they {use}"
     extra_pilots = costs.pilots - costs.reused
     length = run_length(limits, costs, max_epochs)
-    notes = []
+    notes = sampler_notes(data.sampler, step, limits)
     if is_extended and (limits.max_responses or limits.max_tokens):
         notes.append("The algorithm may generate more, which counts towards the limits too.")
     elif is_extended:
@@ -51,6 +52,19 @@ def describe_costs(
             " less. Smaller steps: datamodule.responses_per_step."
         )
     return "\n".join([format_rows(rows), *notes, ""])
+
+
+def sampler_notes(sampler: Sampler, responses_per_step: int, limits: Limits) -> list[str]:
+    """What spare prompts and replacements add to the table, which cannot know their number."""
+    factor = max(sampler.max_oversampling, sampler.max_rounds if sampler.replaces else 1)
+    if factor == 1:
+        return []
+    notes = [
+        f"The sampler adds prompts, for up to {factor * responses_per_step:,} responses a step."
+    ]
+    if limits.max_responses or limits.max_own_responses or limits.max_tokens:
+        notes.append("All of them count towards the limits, so the run may have fewer steps.")
+    return notes
 
 
 def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:

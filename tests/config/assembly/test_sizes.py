@@ -20,10 +20,12 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
+from rlzoo.logs.limits import StepCosts
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import RolloutLoop
 from rlzoo.loop.costs import describe_costs
 from rlzoo.loop.launch.preflight import warn_unused
+from rlzoo.samplers import GVM, Dynamic
 from tests.config.composed import compose
 from tests.helpers import warm
 
@@ -137,7 +139,7 @@ def costs_line(loop):
 def test_costs_of_step_plan_and_validation_are_logged():
     loop = RolloutLoop.__new__(RolloutLoop)
     loop.data, loop.validation = data_of(512), Validation("auto")
-    loop.data.sampler = SimpleNamespace(pilots=4)
+    loop.data.sampler = GVM(pilots=4, reuse=False)
     loop.data.responses_per_prompt = 8
     loop.data.prompts_per_allocation = 1024
     loop.run = SimpleNamespace(limits=Limits())
@@ -162,6 +164,16 @@ def test_costs_of_step_plan_and_validation_are_logged():
         short = costs.replace("every 24 steps", "at the start and at the end")
         assert costs_line(loop).startswith(f"{short}run         about 3 steps (limits.max_")
         assert costs_line(loop).endswith(")\nValidation is 64% of all responses.\n")
+
+
+@pytest.mark.parametrize("oversample", [True, False])
+def test_costs_name_the_prompts_that_a_sampler_adds(oversample):
+    data = data_of(512)
+    data.sampler = Dynamic(max_rounds=3, oversample=oversample)
+    for limits in (Limits(max_responses=9000), Limits(max_tokens=9000), Limits(max_updates=8)):
+        text = describe_costs(data, StepCosts(1024, 4), limits, None)
+        assert "up to 3,072 responses" in text
+        assert ("fewer steps" in text) == (limits.max_updates is None)
 
 
 def val_prompts(*overrides: str) -> int | None:
