@@ -30,14 +30,15 @@ class Dynamic(Uniform):
     """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with uniform budgets.
 
     A prompt whose responses are all correct or all wrong is replaced by another prompt in the next
-    round of the rollout step. Its responses still count as generated.
+    round of the rollout step. Its responses still count as generated. Without verdicts, a prompt is
+    replaced if its rewards are all equal.
 
     Args:
         max_rounds: generation rounds of a rollout step. Prompts of the last round are not replaced.
         oversample: generates the replacements in advance, so that a step has a single round. The
             recent share of mixed groups decides their number, up to `max_rounds` times the step's
             prompts in all. The first mixed groups in the order of the prompts train, however long
-            their responses are. Without verdicts, a group is mixed if its rewards differ.
+            their responses are.
     """
 
     replaces = True
@@ -84,7 +85,7 @@ class Dynamic(Uniform):
         self._num_observed = COUNT_DECAY * self._num_observed + len(is_mixed)
 
     def _mixed_mask(self, observation: Observation) -> list[bool]:
-        if self.oversample and not observation.has_verdicts:  # else `keep` could drop every group
+        if not observation.has_verdicts:
             return [len(x) > 1 and max(x) - min(x) > ROUNDING for x in observation.rewards]
         return [any(correct) and not all(correct) for correct in observation.correct]
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from experiments.oversampling import olmo3
+from rlzoo import GRPO
 from rlzoo.config.assembly.checks import check_partial_rollouts
 from rlzoo.errors import UserError
 from rlzoo.loop.updates import filter_rollouts
@@ -106,6 +107,27 @@ def test_the_first_mixed_groups_are_kept(has_verdicts):
         batch = rollouts.included()
         assert sampler.keep(batch).tolist() == [i in mixed[:num_needed] for i in batch.group_ids]
         assert sampler.metrics(observation) == {"plan/filled": len(mixed) / num_needed}
+
+
+@pytest.mark.parametrize("oversample", [True, False])
+@pytest.mark.parametrize("unjudged", ["", "a", "ab"])
+def test_sampler_and_algorithm_agree_on_mixed_groups(unjudged, oversample):
+    rng = random.Random(0)
+    prompts = [Prompt(str(i), "", "", source=x) for i, x in enumerate("ab" * 40)]
+    pairs = [rng.choices([0.0, 0.4, 0.40000004, 1.0, 2.5], k=2) for _ in prompts]
+    rollouts = Draws().generate(prompts, [2] * len(prompts), "train", 0)
+    rollouts = judged(rollouts, torch.tensor(pairs).flatten())
+    rollouts.has_verdicts = unjudged != "ab"
+    rollouts.sources_without_verdicts = frozenset(unjudged)
+    expected = [
+        abs(first - second) > 0.1 if prompt.source in unjudged else (first < 1) != (second < 1)
+        for prompt, (first, second) in zip(prompts, pairs, strict=True)
+    ]
+    sampler = Dynamic(oversample=oversample)
+    sampler.observe(Observation.from_rollouts(rollouts))
+    assert [sampler.done(prompt.id) for prompt in prompts] == expected
+    selected = GRPO("tiny", mixed_groups_only=True).select(rollouts)
+    assert selected.tolist() == [expected[i] for i in rollouts.group_ids]
 
 
 def trained_prompts(mode, resume_at=None):
