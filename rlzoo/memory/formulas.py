@@ -201,14 +201,13 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
     """Bytes beyond `head` for a divergence of distributions.
 
-    These are further tiles, the hidden states of both models, a block's gradient of the head, and
-    the heads that are gathered or cast as a whole.
+    These are further tiles, the hidden states of both models, the float32 sum of the head's
+    gradients, and the heads that are gathered or cast as a whole.
     """
     teachers = setting.teachers or (shape,)
     tiles = (DIVERGENCE_TILES - TILES) * TILE[setting.device]
     hidden = 4 * tokens * (shape.width + max(teacher.width for teacher in teachers))
-    weight = 2 if setting.compute_dtype == "half" else 4
-    gradient = 0 if setting.adapters is not None else weight * shape.head
+    gradient = 0 if setting.adapters is not None else 4 * shape.head
     copied = 0
     if setting.compute_dtype == "autocast":
         copied = shape.head + sum(teacher.head for teacher in teachers if teacher.tied)

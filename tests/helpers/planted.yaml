@@ -42,6 +42,7 @@
 - [distributions are ranked by the teacher, divergence.token_divergence, "top_k_of == 'teacher'", "True", tests/oracles/test_oracles.py -k divergences_from]
 - [distributions of a teacher are in the order of its passes, teacher_hidden, "[by_row[i] for i in range(len(rows))]", "[*by_row.values()]", tests/algos/distillation/test_distributions.py]
 - [the averaged teacher copies the policy, updates.begin_step, rate if has_begun else 1.0, "1.0", tests/algos/distillation/test_distributions.py]
+- [the blocks of a divergence are summed in bfloat16, divergence.move_gradient, gradient.float(), gradient, tests/algos/distillation/test_distributions.py]
 - [GiGPO compares the states of all groups, turn_advantages, "(group, turn.state)", "(0, turn.state)", tests/algos/test_gigpo.py]
 - [DPO by mean log-probs, IterativeDPO.policy_loss, "torch.where(batch.response_mask, logprobs - anchor, 0.0).sum", "torch.where(batch.response_mask, logprobs - anchor, 0.0).mean", tests/algos/test_iterative_dpo.py]
 - [DPO anchored to the iteration, IterativeDPO.policy_loss, "batch.ref_logprobs if self.reference == 'initial' else batch.old_logprobs", batch.old_logprobs, tests/algos/test_iterative_dpo.py]

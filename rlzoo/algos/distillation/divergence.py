@@ -163,6 +163,8 @@ class BlockDivergence(torch.autograd.Function):
         bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])
         head = Head(weight, bias, *settings)
         grad_hidden = torch.zeros_like(hidden)
+        grad_weight: Tensor | None = None
+        grad_bias: Tensor | None = None
         for positions, models in reversed(blocks):
             states = hidden[positions].requires_grad_()
             with torch.enable_grad():
@@ -170,8 +172,21 @@ class BlockDivergence(torch.autograd.Function):
             torch.autograd.backward(values, grad_values[positions])
             assert states.grad is not None
             grad_hidden[positions] = states.grad
-        grad_bias = None if bias is None else bias.grad
-        return grad_hidden, weight.grad, grad_bias, None, None, None
+            grad_weight = move_gradient(weight, grad_weight)
+            grad_bias = move_gradient(bias, grad_bias)
+        return grad_hidden, grad_weight, grad_bias, None, None, None
+
+
+def move_gradient(parameter: Tensor | None, total: Tensor | None) -> Tensor | None:
+    """Moves a parameter's gradient into a float32 total, and returns that.
+
+    A total in bfloat16 would round away more of each block the larger it grows.
+    """
+    if parameter is None or parameter.grad is None:
+        return total
+    gradient = parameter.grad
+    parameter.grad = None
+    return gradient.float() if total is None else total.add_(gradient)
 
 
 def compare_block(

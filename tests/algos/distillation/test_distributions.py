@@ -11,7 +11,12 @@ from torch.distributions import Categorical, kl_divergence
 
 from examples.top_k_distillation import DirectOPD, top_k_loss
 from rlzoo.algos.distillation import OPD, SDPO
-from rlzoo.algos.distillation.divergence import token_divergence
+from rlzoo.algos.distillation.divergence import (
+    Comparison,
+    TeacherStates,
+    token_divergence,
+    vocabulary_divergence,
+)
 from rlzoo.config.composition import compose_config
 from rlzoo.config.names import full_name
 from rlzoo.errors import UserError
@@ -126,6 +131,24 @@ def test_bias_of_the_head_has_its_gradient():
     (row,) = rollouts.rows()
     pair = (probabilities(x, row.prompt_ids, row) for x in (algo.policy, algo.frozen["teacher"]))
     assert_gradient_of(plain_divergence(*pair, algo).sum(), algo, rollouts)
+
+
+def test_bfloat16_gradient_is_independent_of_blocks(monkeypatch):
+    """Equal positions have equal gradients, so the rounding errors of their sum do not cancel."""
+    policy = make_tiny_model(spread=0.1)
+    head = policy.lm_head
+    head.bias = torch.nn.Parameter(torch.zeros(VOCABULARY))
+    policy.bfloat16()
+    torch.manual_seed(0)
+    student, teacher = torch.randn(2, 1, head.in_features).bfloat16().expand(-1, 128, -1)
+    comparisons = [Comparison(torch.arange(128), [TeacherStates(teacher)])]
+    gradients = []
+    for block_size in (128, 1):
+        monkeypatch.setitem(TILE_ELEMENTS, "cpu", block_size * VOCABULARY)
+        loss = vocabulary_divergence(policy, student, comparisons, 1.0).sum()
+        gradients.append(torch.autograd.grad(loss, [head.weight, head.bias]))
+    for expected, actual in zip(*gradients, strict=True):
+        assert (actual - expected).norm() < 0.01 * expected.norm()
 
 
 def test_long_hints_take_several_passes_of_the_teacher():
