@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 QUIET = ("report=false", "logger=csv", "num_threads=1")
 ONE_STEP = (*QUIET, "responses_per_step=32", "val_responses=1")
+SHORT_RESPONSES = "max_response_tokens=32"
 
 
 def in_python(settings: Sequence[str]) -> dict[str, str]:

@@ -3,7 +3,15 @@
 from tests.helpers.doc_pages import ROOT
 
 STEP = 32
-SETTINGS = ("report=false", "data.num_val=2", "prompts_per_epoch=8", f"responses_per_step={STEP}")
+SETTINGS = (
+    "report=false",
+    "data.num_train=64",
+    "data.num_val=2",
+    "val_responses=1",
+    "max_response_tokens=32",
+    "prompts_per_epoch=8",
+    f"responses_per_step={STEP}",
+)
 LIMITS = {f"max_responses={256 * n}": f"max_responses={STEP * n}" for n in (1, 2, 3, 4)}
 
 

@@ -18,7 +18,7 @@ def outputs(tmp_path_factory):
         "max_responses=256": "max_responses=96",
         "max_responses=768": "responses_per_step=32 max_responses=64",
     }
-    settings = (*QUIET, "callbacks.validation=null", "callbacks.export=null")
+    settings = (*QUIET, "data.num_train=64", "callbacks.validation=null", "callbacks.export=null")
     folder = tmp_path_factory.mktemp("asynchronous")
     with forked.forks_for_spawn():
         follow_page(PAGE, folder, replace=shorter, run_settings=settings)

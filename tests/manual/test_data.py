@@ -9,7 +9,7 @@ import rlzoo
 from rlzoo.data.prompts import FilePrompts
 from tests.helpers.doc_pages import ROOT, rows_of
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import ONE_STEP, in_python
+from tests.manual.short_runs import ONE_STEP, SHORT_RESPONSES, in_python
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/data.md"
@@ -17,14 +17,15 @@ PAGE = "docs/data.md"
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
+    settings = (*ONE_STEP, SHORT_RESPONSES)
     stand_ins = {
         "max_responses=256": "max_responses=32",
         "max_responses: 256": "max_responses: 32",
         "avg_at_8": "avg_at_1",
-        **in_python(ONE_STEP),
+        **in_python(settings),
     }
     folder = tmp_path_factory.mktemp("data")
-    return follow_page(PAGE, folder, replace=stand_ins, run_settings=ONE_STEP)
+    return follow_page(PAGE, folder, replace=stand_ins, run_settings=settings)
 
 
 def load(reader, name):

@@ -4,7 +4,7 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import QUIET
+from tests.manual.short_runs import QUIET, SHORT_RESPONSES
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +18,7 @@ def reader(tmp_path_factory):
     }
     settings = (
         *QUIET,
+        SHORT_RESPONSES,
         "responses_per_step=16",
         "val_responses=1",
         "data.num_train=64",

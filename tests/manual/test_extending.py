@@ -24,14 +24,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
-    repeated = {"data.num_train=32": "data.num_train=8 responses_per_prompt=4"}
-    some_unsolved = {"algo=mine.Hinted": "algo=mine.Hinted max_response_tokens=16"}
-    return follow_page(
-        PAGE,
-        tmp_path_factory.mktemp("mine"),
-        replace=shorter_limits(PAGE) | repeated | some_unsolved,
-        run_settings=SETTINGS,
-    )
+    stand_ins = {
+        "data.num_train=32": "data.num_train=8 responses_per_prompt=4",  # prompts repeat
+        "algo=mine.Hinted": "algo=mine.Hinted max_response_tokens=16",  # some are not solved
+        "rlzoo run ": f"rlzoo run {' '.join(SETTINGS)} ",  # so that the settings above win
+    }
+    folder = tmp_path_factory.mktemp("mine")
+    return follow_page(PAGE, folder, replace=shorter_limits(PAGE) | stand_ins)
 
 
 def load(reader, name):

@@ -26,8 +26,10 @@ SHORT_RUN = (
 )
 STAND_INS = {
     "make run": f"rlzoo {FIRST_RUN} run_dir=outputs/DATE/TIME {SHORT_RUN}",
-    "max_responses: 1024": "max_responses: 64\nresponses_per_step: 64",
-    "max_responses=1024": "max_responses=64, responses_per_step=64",
+    "max_responses: 1024": "max_responses: 32\nresponses_per_step: 32\nreport: false",
+    "run_dir=outputs/nll": "run_dir=outputs/nll report=true",  # figures take longer than the run
+    "max_responses=1024": "max_responses=32, responses_per_step=32, report=False",
+    'reward="math")': 'reward="math", responses_per_step=32)',
     "[:100]": "[:10]",
     "[100:]": "[100:200]",  # of which 8 are validated
     "--seeds 3": "--seeds 1 --jobs 1",

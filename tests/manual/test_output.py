@@ -11,6 +11,7 @@ from tests.helpers.manual import follow_page
 SMALL = (
     *("num_threads=1", "reward.parts.accuracy.num_workers=1"),
     *("data.num_val=4", "responses_per_step=32", "prompts_per_epoch=4"),
+    *("data.num_train=64", "max_response_tokens=32"),
 )
 
 

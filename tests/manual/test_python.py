@@ -7,11 +7,14 @@ import pytest
 from tests.helpers.manual import follow_page
 
 pytestmark = pytest.mark.slow
+SHORT = "val_responses=1, max_response_tokens=32"
+FEW = f"num_train=64, num_val=4, {SHORT}"
 SHORTER = {
-    "max_responses=256": "max_responses=64, report=False",
+    "max_responses=256": f"max_responses=32, responses_per_step=32, report=False, {SHORT}",
     "max_updates=4": "max_updates=4, batch_size=4, report=False",
-    '"arithmetic",': '"arithmetic", num_val=4,',
-    "train(callbacks=": "train(num_val=4, responses_per_step=64, report=False, callbacks=",
+    '"arithmetic",': f'"arithmetic", {FEW},',
+    'engine="transformers",': 'engine="transformers", responses_per_step=32,',
+    "train(callbacks=": f"train({FEW}, responses_per_step=64, report=False, callbacks=",
 }
 
 

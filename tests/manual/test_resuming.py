@@ -14,11 +14,11 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
-    few = {'"arithmetic",': '"arithmetic", num_val=2,'}
+    few = {'"arithmetic",': '"arithmetic", num_train=64, num_val=2, max_response_tokens=32,'}
     return follow_page(
         PAGE,
         tmp_path_factory.mktemp("resuming"),
-        replace=shorter_limits(PAGE) | few,
+        replace=shorter_limits(PAGE) | few | {"avg_at_8": "avg_at_1"},
         run_settings=SETTINGS,
     )
 

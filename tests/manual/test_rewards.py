@@ -39,8 +39,9 @@ def reader(tmp_path_factory):
         threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
         patch.delenv("OPENAI_API_KEY", raising=False)
         stand_ins = {
-            "max_responses=512": "max_responses=32",
-            "max_responses: 512": "max_responses: 32",
+            "rubrics.jsonl max_responses=512": "rubrics.jsonl max_responses=32",
+            "max_responses=512": "max_responses=32 data.num_train=64 data.num_val=4",
+            "max_responses: 512": "max_responses: 32\ndata.num_train: 64\ndata.num_val: 4",
             "localhost:8000": f"127.0.0.1:{server.server_port}",
             "distilbert/distilbert-base-uncased-finetuned-sst-2-english": classifier,
         }

@@ -14,6 +14,7 @@ from tests.helpers.manual import expand_words, follow_page
 SMALL = (
     *("report=false", "logger=csv", "num_threads=1", "reward.parts.accuracy.num_workers=1"),
     *("data.num_val=4", "responses_per_step=32", "prompts_per_epoch=4"),
+    *("data.num_train=64", "val_responses=1", "max_response_tokens=32"),
 )
 
 
