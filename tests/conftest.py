@@ -36,6 +36,9 @@ LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too
 settings.load_profile("same")
 DEAREST = (  # files of half a minute and more, so that the processes end together
+    "test_gpu_items.py",
+    "test_vllm_training.py",
+    "test_vllm_engines.py",
     "test_combinations.py",
     "test_stored_runs.py",
     "test_paper_recipes.py",

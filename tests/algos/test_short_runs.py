@@ -8,6 +8,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.models.loading import TINY
 from tests.helpers import warm
 
+ONE_STEP = ("limits.max_responses=16", "data.num_val=2", "datamodule.val_responses=1")
 OPTIONS = {
     "raft": (),
     "raft_pp": (),
@@ -20,7 +21,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("name", OPTIONS)
 def test_algorithm_changes_the_policy(name, tmp_path):
-    warm.passed(tmp_path, f"algo={name}", "limits.max_responses=16", *OPTIONS[name])
+    warm.passed(tmp_path, f"algo={name}", *ONE_STEP, *OPTIONS[name])
     assert float(read_rows(tmp_path / "metrics.csv")[-1]["grad_norm"]) > 0
     initial = load_file(TINY / "model.safetensors")["model.norm.weight"]
     trained = load_file(tmp_path / "policy" / "model.safetensors")["model.norm.weight"]

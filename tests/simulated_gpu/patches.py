@@ -2,6 +2,7 @@
 no PyTorch, such as a verifier, imports none."""
 
 import functools
+import gc
 import os
 import pkgutil
 import sys
@@ -65,6 +66,7 @@ def enable() -> None:
     folders = [str(STARTUP), *os.environ.get("PYTHONPATH", "").split(os.pathsep), str(ROOT)]
     os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, folders)))
     sys.path.append(str(TRITON))
+    gc.set_threshold(20_000)  # as in forked processes: imports make millions of objects
     if folder := os.environ.get("SIMULATED_GPU_LINES"):
         from tests.simulated_gpu.line_records import record_lines
 

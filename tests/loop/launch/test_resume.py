@@ -129,7 +129,7 @@ def test_distillation_that_is_killed_ends_as_one_left_alone(algorithm, teacher, 
 @pytest.mark.deepspeed
 def test_a_sharded_checkpoint_exports_and_starts_another_run(tmp_path):
     run_dir = tmp_path / "run"
-    run(run_dir, *warm.SMALL, "report=false", "trainer.devices=2", "strategy=deepspeed_zero2")
+    run(run_dir, *warm.TOY, "report=false", "trainer.devices=2", "strategy=deepspeed_zero2")
     last = run_dir / "checkpoints" / "last.ckpt"
     export(last.resolve(), tmp_path / "policy")
     expected = load_file(run_dir / "policy" / "model.safetensors")
