@@ -7,8 +7,8 @@ import pytest
 from tests.helpers.manual import follow_page
 
 pytestmark = pytest.mark.slow
-SHORT = "val_responses=1, max_response_tokens=32"
-FEW = f"num_train=64, num_val=4, {SHORT}"
+SHORT = "max_response_tokens=32"
+FEW = f"num_train=64, num_val=2, {SHORT}"
 SHORTER = {
     "max_responses=256": f"max_responses=32, responses_per_step=32, report=False, {SHORT}",
     "max_updates=4": "max_updates=4, batch_size=4, report=False",

@@ -18,7 +18,7 @@ def reader(tmp_path_factory):
     return follow_page(
         PAGE,
         tmp_path_factory.mktemp("resuming"),
-        replace=shorter_limits(PAGE) | few | {"avg_at_8": "avg_at_1"},
+        replace=shorter_limits(PAGE) | few,
         run_settings=SETTINGS,
     )
 
