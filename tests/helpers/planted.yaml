@@ -67,6 +67,7 @@
 # rlzoo/callbacks
 - [a checkpoint claims a file that is still being written, Checkpoint.flush, "if hasattr(part, 'written'):\n    part.written()", "if hasattr(part, 'written'):\n    pass", tests/data/test_rollout_files.py]
 - [what is no longer kept stays, Checkpoint.publish, path.name not in kept, "False", tests/models/test_checkpoints.py]
+- [only rank 0 calls the hooks for the best weights, Checkpoint.dump_weights, weights = module.state_dict(), "return {}", tests/callbacks/test_best_weights.py]
 - [the best is forgotten, Checkpoint.link_best, "point(self.folder / 'best.ckpt', self.best[0][1])", pass, tests/models/test_checkpoints.py]
 - [no seconds make a checkpoint due, Checkpoint.is_due, "seconds >= self.every_seconds", "False", tests/models/test_checkpoints.py]
 - [a checkpoint is written through TMPDIR, PublishingIO.save_checkpoint, "type(self.plugin) is TorchCheckpointIO", "False", tests/models/test_checkpoints.py]
