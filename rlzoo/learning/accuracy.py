@@ -9,6 +9,8 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from rlzoo.errors import UserError
+from rlzoo.utils.introspection import converting
+from rlzoo.utils.values import AtLeast1
 
 
 class PromptMean(Metric):
@@ -52,16 +54,15 @@ class AvgAtK(PromptMean):
         return num_correct / num_responses
 
 
+@converting
 class PassAtK(PromptMean):
     """pass@k: the probability that k responses include a correct one, averaged over prompts.
 
     The estimate has no bias if each prompt has at least k responses.
     """
 
-    def __init__(self, k: int, **kwargs: Any) -> None:
+    def __init__(self, k: AtLeast1, **kwargs: Any) -> None:
         super().__init__(**kwargs)
-        if k < 1:
-            raise UserError(f"PassAtK: k={k} is a number of responses. Set it to 1 or more.")
         self.k = k
 
     def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
