@@ -1,6 +1,8 @@
 """The helpers of the tests that check something, or that stand between a test and a library."""
 
 import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from rlzoo.config.composition import compose_config, hydra_config
-from tests.helpers import documented, offline
+from tests.helpers import documented, offline, warm
 
 
 def test_a_quick_test_is_refused_the_hub_and_fails_for_asking():
@@ -73,3 +75,20 @@ def test_a_list_of_defaults_may_refer_to_another_choice(tmp_path):
             (tmp_path / group / f"{name}.yaml").write_text(f"name: {name}")
     with hydra_config(["first=b"], "main", tmp_path) as cfg:
         assert cfg.second.name == "b"
+
+
+def test_shared_server_forks_for_one_thread_at_a_time(monkeypatch):
+    events = []
+
+    def slow_fork(server):
+        events.append("request")
+        time.sleep(0.02)
+        events.append("reply")
+
+    monkeypatch.setattr(warm.WorkerServer, "__init__", lambda *arguments: None)
+    monkeypatch.setattr(warm.WorkerServer, "fork", slow_fork)
+    server = warm.KeptServer("grader", 1024, None)
+    with ThreadPoolExecutor(4) as threads:
+        for _ in range(4):
+            threads.submit(server.fork)
+    assert events == 4 * ["request", "reply"]

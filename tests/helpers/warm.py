@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 import sys
+import threading
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +21,7 @@ import torch
 from hydra.core.global_hydra import GlobalHydra
 
 import rlzoo.run
-from rlzoo.rewards.pool import WorkerServer
+from rlzoo.rewards.pool import Worker, WorkerServer
 from tests.helpers.documented import note_outputs
 
 SMALL = (  # two rollout steps of 16 responses, from 8 prompts of 2
@@ -51,6 +52,15 @@ SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 
 class KeptServer(WorkerServer):
     """A verifier's server that the next run takes over, its imports and tables there already."""
+
+    def __init__(self, grader: str, memory_mb: int, variables: tuple[str, ...] | None) -> None:
+        super().__init__(grader, memory_mb, variables)
+        self.lock = threading.Lock()
+
+    def fork(self) -> Worker:
+        """Several pools share this server, so the lock of a pool does not guard its pipe."""
+        with self.lock:
+            return super().fork()
 
     def close(self) -> None:
         """Leaves it; the pool has ended its workers."""
