@@ -138,8 +138,11 @@ test-all: venv
 
 # A number or `commit` adds a share of each sweep; tests/README.md.
 ROTATION ?= none
+# A test that hangs ends the run, with its name and the stack of each thread.
+TEST_TIMEOUT ?= 900
 test-ci: venv
-	.venv/bin/python -m pytest -m "not browser and not heavy" --rotation=$(ROTATION) --require-packages
+	.venv/bin/python -m pytest -m "not browser and not heavy" --rotation=$(ROTATION) --require-packages \
+		-o faulthandler_timeout=$(TEST_TIMEOUT) -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
 # A second environment: rlzoo's wheel beside the newest versions that setup.cfg admits, 7 GB with
 # PyPI's build of torch. vLLM needs a GPU and an older torch, so its wheel is only downloaded.
