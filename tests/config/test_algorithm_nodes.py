@@ -160,17 +160,12 @@ records = [command_record(make_config(cfg, algo), algo) for cfg, algo in zip(con
 differences = [(x.key, x.old, x.new, x.effect.name) for x in compare(*records)]
 print(json.dumps([explanation, has_torch, "".join(algorithm_sections()), differences]))
 """
-EDITS = {  # of rlzoo/algos/grpo.py
-    "from typing import Annotated, Any\n": (
-        "from typing import Annotated, Any\n"
-        "from rlzoo.algos.base.needs import Needs\n"
-        "from rlzoo.declarations import Effect\n"
-    ),
-    "        **shared: Any,\n": (
+ADDED_LINES = {  # to rlzoo/algos/grpo.py, each after the line that is its key
+    "import torch\n": "from rlzoo.declarations import Effect\n",
+    "    Args:\n": "        sharpness: how sharp it is.\n",
+    "        *,\n": (
         "        sharpness: Annotated[float, Effect.ROUNDING, Needs('kl_coef')] = 0.75,\n"
-        "        **shared: Any,\n"
     ),
-    "    Args:\n": "    Args:\n        sharpness: how sharp it is.\n",
 }
 
 
@@ -181,8 +176,10 @@ def test_new_argument_needs_no_other_edit(tmp_path):
         shutil.copytree(ROOT / folder, tmp_path / folder)
     shutil.copytree(ROOT / "docs/generators", tmp_path / "generators")
     file = tmp_path / "rlzoo/algos/grpo.py"
-    for old, new in EDITS.items():
-        file.write_text(file.read_text().replace(old, new, 1))
+    for line, added in ADDED_LINES.items():
+        source = file.read_text()
+        assert line in source
+        file.write_text(source.replace(line, line + added, 1))
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
