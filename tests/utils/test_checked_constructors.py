@@ -111,7 +111,6 @@ def received(cls, name, value):
 
 
 @pytest.mark.quick("GRPO", "GVM", "Limits")
-@pytest.mark.sweep
 @pytest.mark.parametrize("cls", public_classes(), ids=lambda cls: cls.__name__)
 def test_every_number_is_converted_or_refused(cls):
     for name, annotation, whole in numeric_arguments(cls):

@@ -135,7 +135,6 @@ NO_VALUES = {
     "strategy",
     "sampler=gvm sampler.n",
 )
-@pytest.mark.sweep
 @pytest.mark.parametrize(("overrides", "words"), NO_VALUES.items(), ids=NO_VALUES)
 def test_a_value_that_is_none_is_refused_with_key_value_and_fix(overrides, words):
     assert words in refusal(*split(overrides))
@@ -182,7 +181,6 @@ MISFITS = {
 
 
 @pytest.mark.quick("+foo", "+sed", "~val", "model=hf", "algo.optimizer=")
-@pytest.mark.sweep
 @pytest.mark.parametrize(("override", "words"), MISFITS.items(), ids=MISFITS)
 def test_a_setting_that_nothing_takes_is_refused_with_its_key(override, words):
     assert words in refusal(override)
