@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from rlzoo.errors import UserError
+from rlzoo_bench._arguments import check_arguments
 
 FOR_USERS = ("gpu_check", "architectures", "vllm_families", "selection", "objective")
 
@@ -54,8 +55,9 @@ def main(argv: list[str]) -> None:
     if not argv or argv[0] not in names():
         problem = f"no bench is called {argv[0]!r}" if argv else "no bench was named"
         raise UserError(f"rlzoo bench NAME: {problem}. Choose from: {', '.join(names())}.")
-    subject = files()[argv[0]].parent.name
-    importlib.import_module(f"rlzoo_bench.{subject}.{argv[0]}").main(argv[1:])
+    file = files()[argv[0]]
+    check_arguments(file, argv[1:])
+    importlib.import_module(f"rlzoo_bench.{file.parent.name}.{file.stem}").main(argv[1:])
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ JSON with
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 import subprocess
@@ -27,7 +28,10 @@ def run(*arguments: str) -> str:
 
 
 def main(argv: list[str]) -> None:
-    overrides = argv or [*DEFAULT]
+    parser = argparse.ArgumentParser(prog="rlzoo bench trial", description=__doc__)
+    parser.formatter_class = argparse.RawDescriptionHelpFormatter
+    parser.add_argument("overrides", nargs="*", default=DEFAULT, help="of rlzoo run")
+    overrides = parser.parse_args(argv).overrides
     with tempfile.TemporaryDirectory() as folder:
         run_dir = f"run_dir={folder}"
         match = re.search(

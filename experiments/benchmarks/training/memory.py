@@ -36,6 +36,7 @@ from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import BatchRow, Update, collate
 
+STRATEGIES = ("ddp", "fsdp", "zero1", "zero2", "zero3")
 BUCKET = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}  # elements: next to none
 
 
@@ -224,7 +225,7 @@ def main(argv: list[str]) -> None:
     parser.add_argument("--width", type=int, default=256, help="of hidden states")
     parser.add_argument("--layers", type=int, default=8)
     parser.add_argument("--precision", default="32-true", help="32-true or bf16-mixed")
-    parser.add_argument("--strategies", nargs="+", choices=[*strategies()], help="default: all")
+    parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, help="default: all")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--strategy", help=argparse.SUPPRESS)
     parser.add_argument("--folder", help=argparse.SUPPRESS)
@@ -233,7 +234,7 @@ def main(argv: list[str]) -> None:
         on_rank(arguments)
         return
     half = arguments.precision == "bf16-mixed"
-    possible = [name for name in strategies() if name.startswith("zero") or not half]
+    possible = [name for name in STRATEGIES if name.startswith("zero") or not half]
     names = arguments.strategies or possible
     if not {*names} <= {*possible}:
         raise UserError(f"--precision bf16-mixed: choose --strategies from {', '.join(possible)}.")
