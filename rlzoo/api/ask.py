@@ -3,9 +3,6 @@
 import argparse
 import sys
 
-from transformers.utils.logging import disable_progress_bar
-
-from rlzoo.api.trained_run import TrainedRun
 from rlzoo.config.stored import parse_with_untrusted
 from rlzoo.errors import UserError
 
@@ -18,6 +15,11 @@ def main() -> None:
         "--image", action="append", metavar="FILE", help="a picture for each question; repeatable"
     )
     arguments = parse_with_untrusted(parser, sys.argv[1:])
+    # Imported after the arguments are checked, since they take seconds.
+    from transformers.utils.logging import disable_progress_bar
+
+    from rlzoo.api.trained_run import TrainedRun
+
     disable_progress_bar()
     try:
         run = TrainedRun(arguments.run, untrusted=arguments.untrusted)

@@ -8,6 +8,7 @@ rlzoo evaluate 'compare=[DIR_A,DIR_B]'                   a table of both, and a 
 
 import os
 import re
+import signal
 import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +27,6 @@ from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import make
 from rlzoo.models.paths import model_directory
-from rlzoo.run import INTERRUPTED
 from rlzoo.utils.values import (
     AtLeast0,
     AtLeast1,
@@ -97,7 +97,7 @@ def main() -> None:
             evaluate(cfg)
     except KeyboardInterrupt:
         print("\nInterrupted. Run the same command again to continue.", file=sys.stderr)
-        sys.exit(INTERRUPTED)
+        sys.exit(128 + signal.SIGINT)
     except Exception as error:
         message = user_message(error, run_dir)
         if message is None or "debug=true" in arguments:

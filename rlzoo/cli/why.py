@@ -4,13 +4,15 @@ import argparse
 import pkgutil
 import sys
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from rlzoo.errors import UserError, describe_raised
-from rlzoo.rewards.incentives.behaviours import Pattern
-from rlzoo.rewards.incentives.runs import why
+
+if TYPE_CHECKING:
+    from rlzoo.rewards.incentives.behaviours import Pattern
 
 
-def load_function(name: str) -> Pattern:
+def load_function(name: str) -> "Pattern":
     try:
         function: Pattern = pkgutil.resolve_name(name)
     except Exception as error:  # the user's module may raise anything
@@ -42,6 +44,9 @@ def main(argv: Sequence[str]) -> None:
         help="the same for a function from the text of a response to a number",
     )
     options = parser.parse_args(argv)
+    # Imported after the arguments are checked, since it loads NumPy and Arrow.
+    from rlzoo.rewards.incentives.runs import why
+
     try:
         pattern = load_function(options.function) if options.function else options.pattern
         print(why(options.run, pattern))

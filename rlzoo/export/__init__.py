@@ -3,8 +3,16 @@
 Begin with `conversion.py`.
 """
 
-from rlzoo.export.card import model_card, write_card
-from rlzoo.export.conversion import check_export, export, write
-from rlzoo.export.settings import run_config
+from typing import TYPE_CHECKING
 
-__all__ = ["check_export", "export", "model_card", "run_config", "write", "write_card"]
+from rlzoo.compatibility import import_lazily
+
+if TYPE_CHECKING:
+    from rlzoo.export.card import model_card as model_card
+    from rlzoo.export.card import write_card as write_card
+    from rlzoo.export.conversion import check_export as check_export
+    from rlzoo.export.conversion import export as export
+    from rlzoo.export.conversion import write as write
+    from rlzoo.export.settings import run_config as run_config
+
+import_lazily(__name__)

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from rlzoo import __main__ as commands
-from rlzoo.cli import doctor, usage
+from rlzoo.cli import doctor, doctor_checks, usage
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
@@ -118,33 +118,38 @@ def test_one_command_runs_the_others_and_tells_a_wrong_one(tmp_path, monkeypatch
 
 @pytest.mark.slow
 def test_the_doctor_names_what_is_missing_or_too_old(monkeypatch):
-    assert doctor.packages(metadata.requires("rlzoo-llm")).mark == "ok"
-    finding = doctor.packages(["torch>=99", "not-a-package", "wandb>=0.21; extra == 'wandb'"])
+    assert doctor_checks.packages(metadata.requires("rlzoo-llm")).mark == "ok"
+    finding = doctor_checks.packages(
+        ["torch>=99", "not-a-package", "wandb>=0.21; extra == 'wandb'"]
+    )
     assert finding.mark == "FIX" and "torch>=99 (installed: 2" in finding.text
     assert "not-a-package (installed: none)" in finding.text and "wandb" not in finding.text
-    assert doctor.enough("disk", 1e9, 5e9, "free").mark == "FIX"
-    monkeypatch.setattr(doctor, "STEP", ("algo=grop",))
-    failed = doctor.training_step()
+    assert doctor_checks.enough("disk", 1e9, 5e9, "free").mark == "FIX"
+    monkeypatch.setattr(doctor_checks, "STEP", ("algo=grop",))
+    failed = doctor_checks.training_step()
     assert failed.mark == "FIX" and "grpo" in failed.text
 
 
 def test_the_doctor_ends_with_what_there_is_to_fix(monkeypatch, capsys):
-    monkeypatch.setattr(doctor, "findings", lambda quick: [doctor.Finding("ok", "a", "fine")])
+    monkeypatch.setattr(
+        doctor_checks, "findings", lambda quick: [doctor_checks.Finding("ok", "a", "fine")]
+    )
     with pytest.raises(SystemExit) as ended:
         doctor.main(["--quick"])
     assert not ended.value.code and "fine" in capsys.readouterr().out
-    monkeypatch.setattr(doctor, "findings", lambda quick: [doctor.Finding("FIX", "a", "torn")])
+    monkeypatch.setattr(
+        doctor_checks, "findings", lambda quick: [doctor_checks.Finding("FIX", "a", "torn")]
+    )
     with pytest.raises(SystemExit, match="1 to fix"):
         doctor.main(["--quick"])
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("--help-Choices of each group:", "learning_rate=1e-5-lr=1e-5")
+@pytest.mark.sweep("learning_rate=1e-5-lr=1e-5")
 @pytest.mark.parametrize(
     ("override", "message"),
     [
         ("model=RUN/../nothing eval=gsm8k", "nothing: there is no such folder"),
-        ("--help", "Choices of each group:"),
         ("learning_rate=1e-5", "lr=1e-5"),
         ("--lr=1e-5", "lr=1e-5"),
         ("algo.clip_lo=0.1", "Did you mean algo.clip_low=0.1"),

@@ -10,8 +10,9 @@ import pytest
 import torch
 import yaml
 
-from rlzoo.cli import doctor
+from rlzoo.cli import doctor_checks
 from rlzoo.cli.study import command as study
+from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.loop.engine_memory import helpful_settings
@@ -31,7 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.vllm]
 
 
 def doctor_and_plan_name_the_gpu(folder: Path) -> None:
-    assert str(doctor.gpus()).count(H100.name) == 2
+    assert str(doctor_checks.gpus()).count(H100.name) == 2
     set_total_memory(47 * 10**9)
     assert "of 47" in train(folder, "plan=true")
     assert "A100" in train(folder, "plan=a100")
@@ -112,7 +113,7 @@ def study_gives_each_run_its_own_gpu(folder: Path) -> None:
     settings = {"common": [*warm.SMALL, *STEP, "report=false"], "grid": {"algo": {"grpo": []}}}
     (folder / "variants.yaml").write_text(yaml.safe_dump(settings))
     with mock.patch.object(study, "subprocess", wraps=subprocess) as processes:
-        study.main([str(folder), "--seeds", "2", "--retries", "0", "--runs", f"{folder}/runs"])
+        study_main([str(folder), "--seeds", "2", "--retries", "0", "--runs", f"{folder}/runs"])
     gpus = [call.kwargs["env"]["CUDA_VISIBLE_DEVICES"] for call in processes.run.call_args_list]
     assert sorted(gpus) == ["0", "1"]
 

@@ -3,8 +3,8 @@
 
 They are for a machine without a usable GPU.:
   - "experiments/benchmarks/gpu/_gpu_items.py::environment: (report.left_out"
-  - "rlzoo/cli/doctor.py::gpus: has_gpu"
-  - 'rlzoo/cli/doctor.py::gpus: return Finding("FIX"'
+  - "rlzoo/cli/doctor_checks.py::gpus: has_gpu"
+  - 'rlzoo/cli/doctor_checks.py::gpus: return Finding("FIX"'
   - "rlzoo/engines/servers/command.py::ServerSettings.check: raise"
   - "rlzoo/loop/trainer_checks.py::check_accelerator: refuse"
   - "rlzoo/utils/cluster.py::why_no_cuda:"

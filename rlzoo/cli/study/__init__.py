@@ -1,4 +1,4 @@
 """`rlzoo study`: variants of a run over several seeds.
 
-Begin with `command.py`. `variants.py` reads the definition of a study.
+Begin with the help in `arguments.py`, then `command.py`. `variants.py` reads a study's definition.
 """

@@ -2,12 +2,21 @@
 
 import signal
 import sys
+from collections.abc import Sequence
 from types import FrameType
 
 import psutil
 
-from rlzoo.cli.study.command import main
+from rlzoo.cli.study.arguments import parse_arguments
 from rlzoo.errors import UserError
+
+
+def main(argv: Sequence[str]) -> None:
+    args = parse_arguments(argv)
+    # Imported after the arguments are checked, since it loads PyTorch.
+    from rlzoo.cli.study.command import run_study
+
+    run_study(args)
 
 
 def stop_runs(number: int, frame: FrameType | None) -> None:

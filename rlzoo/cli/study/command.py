@@ -1,31 +1,4 @@
-"""Runs a study: variants of a run over several seeds, then tables and a figure.
-
-    rlzoo study experiments/NAME [--seeds 5] [--jobs 2] [--only 'wide*gvm']
-
-`experiments/NAME/variants.yaml` has these keys:
-
-    variants   by name, a list of overrides
-    grid       instead of variants: choices on several axes, whose combinations are the variants
-                 grid:
-                   lr: {low: [lr=1e-5], high: [lr=1e-4]}
-                   algo: {GRPO: [algo=grpo], Ours: [algo=mine.Ours]}
-    common     overrides of all runs
-    reference  the choice of the last axis that the others are compared with; default: the first
-    eval       suites, files and settings of `rlzoo evaluate` for each run: [heldout.jsonl, k=8]
-    against    the cost in table and figure; default: responses
-    final_validations  number of last validations whose mean is the final score; default: 1
-    title      of the figure; default: none
-    label      column of the variants in the tables; default: variant
-    drift      whether to measure entropy and KL to the initial policy; default: true
-
-Finished runs are not repeated, interrupted ones are resumed, and failed ones are retried. Runs that
-were made with other settings, data or code are named and refused (`--changed`). The table
-(Markdown, LaTeX, CSV) and the figure of all finished runs are written after each run, and an HTML
-page (`rlzoo report`) at the end. On a cluster, each run can be a job:
-
-    rlzoo study experiments/NAME --jobs 16 \\
-        --through 'srun --ntasks=1 --exact --gpus=1 --cpus-per-task=8'
-"""
+"""Runs the jobs of a study in parallel, and resumes or retries them."""
 
 import argparse
 import os
@@ -44,31 +17,19 @@ from threading import Event
 
 import torch
 
+from rlzoo.cli.study.arguments import parse_seeds
 from rlzoo.cli.study.changes import changed_jobs, describe_jobs, handle_changes, record_start
 from rlzoo.cli.study.evaluation import Evaluation, plan_evaluation
 from rlzoo.cli.study.output import StudyOutput, has_ended
 from rlzoo.cli.study.settings import process_overrides, variant_devices
 from rlzoo.cli.study.variants import Job, Variant, read_study
 from rlzoo.config import texts
-from rlzoo.errors import UserError, check_at_least
-from rlzoo.evaluation.report.comparison.figure import FigureOptions, add_figure_arguments
-from rlzoo.evaluation.report.comparison.results import COST_NAMES
+from rlzoo.errors import UserError
+from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.logs.machine import available_cores, machine_bytes
 
 INTERRUPTED = (128 + signal.SIGINT, -signal.SIGINT)  # exit codes after Ctrl-C
 BYTES_PER_RUN = 3 * 10**9  # of the tiny policy, including its verifiers
-
-
-def parse_seeds(text: str) -> list[int]:
-    """`5` means seeds 0 to 4; `100-104` and `0,3,7` are also possible."""
-    try:
-        if "," in text:
-            return [int(part) for part in text.split(",") if part]
-        first, dash, last = text.rpartition("-")
-        return list(range(int(first or 0), int(last) + 1) if dash else range(int(last)))
-    except ValueError:
-        message = f"--seeds must be like 5 (seeds 0 to 4), 100-104 or 0,3,7; got {text!r}."
-        raise UserError(message) from None
 
 
 def run_all(
@@ -224,33 +185,6 @@ def default_parallel(variants: Sequence[Variant]) -> int:
     return max(1, min(available_cores(), machine_bytes() // BYTES_PER_RUN))
 
 
-def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="rlzoo study", description=__doc__)
-    parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    add = parser.add_argument
-    add("folder", type=Path, help="experiments/NAME, with variants.yaml")
-    add("--seeds", default="3", help="5 (seeds 0 to 4), 100-104 or 0,3,7")
-    add("--jobs", type=int, help="parallel runs; default: as many as the machine has room for")
-    add("--through", default="", help="words before the command of each run, such as srun")
-    add("--only", action="append", default=[], help="variants by name, with * and ?")
-    add("--runs", type=Path, help="folder for run directories; default: outputs/NAME")
-    add("--retries", type=int, default=1, help="how often a failed run is resumed")
-    add("--keep", action="store_true", help="do not repeat runs that are in results.csv")
-    add(
-        "--changed",
-        choices=("refuse", "rerun", "keep"),
-        default="refuse",
-        help="what to do with runs that were made with other settings, data or code",
-    )
-    add("--against", choices=COST_NAMES, help="the cost in table and figure")
-    add_figure_arguments(parser)
-    args = parser.parse_args(argv)
-    if args.jobs is not None:
-        check_at_least("--jobs", args.jobs, 1)
-    check_at_least("--retries", args.retries, 0)
-    return args
-
-
 def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
     """The jobs of any seed whose runs have ended."""
     by_folder = {variant.folder: variant for variant in variants}
@@ -262,8 +196,8 @@ def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
     return jobs
 
 
-def main(argv: Sequence[str]) -> None:
-    args = parse_arguments(argv)
+def run_study(args: argparse.Namespace) -> None:
+    """Runs the missing jobs of the study that the arguments of `rlzoo study` name."""
     study = read_study(args.folder)
     if args.against:
         study = study._replace(design=replace(study.design, against=args.against))

@@ -9,7 +9,8 @@ from rlzoo.cli.study.drift import read_drift
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.variants import Job, Study
 from rlzoo.evaluation.report import html
-from rlzoo.evaluation.report.comparison.figure import DPI, FigureOptions, plot_comparison
+from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
+from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.folders import DRIFT, read_result
 from rlzoo.evaluation.report.comparison.formats import format_comparison
 from rlzoo.evaluation.report.comparison.results import Labels, Result

@@ -9,7 +9,8 @@ import pytest
 from hydra.utils import instantiate
 
 import rlzoo.cli.curate.rules
-from rlzoo.cli.curate.__main__ import configuration, curate
+from rlzoo.cli.curate.__main__ import configuration
+from rlzoo.cli.curate.command import curate
 from rlzoo.cli.curate.stage import STAGE_ONLY
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts

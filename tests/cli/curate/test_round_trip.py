@@ -9,7 +9,8 @@ import pandas as pd
 import pytest
 from pyarrow.parquet import read_table
 
-from rlzoo.cli.curate.__main__ import configuration, curate
+from rlzoo.cli.curate.__main__ import configuration
+from rlzoo.cli.curate.command import curate
 from rlzoo.config.texts import text
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows

@@ -16,6 +16,7 @@ from omegaconf import OmegaConf
 import rlzoo
 from rlzoo.cli.study import command as study
 from rlzoo.cli.study import drift as study_drift
+from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.cli.study.command import Job, parse_seeds, read_study
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.config.composition import compose_in_program
@@ -86,7 +87,7 @@ def test_study_tables_have_all_runs_that_succeeded(tmp_path, calls, capsys):
     (folder / "variants.yaml").write_text(GRID.format(drift="true"))
     arguments = [str(folder), "--runs", str(runs), "--jobs", "1"]
     with pytest.raises(SystemExit, match="2 runs failed"):
-        study.main([*arguments, "--seeds", "1"])
+        study_main([*arguments, "--seeds", "1"])
     assert len(calls) == 2 + 2 * 2  # those that fail are tried again
     found = rows(folder / "results.csv")
     assert [(r["algo"], r["sampler"], r["seed"]) for r in found] == [
@@ -111,7 +112,7 @@ def test_study_tables_have_all_runs_that_succeeded(tmp_path, calls, capsys):
         "--runs",
         str(tmp_path / "new"),
     ]
-    study.main([*arguments, *options, "--against", "tokens"])
+    study_main([*arguments, *options, "--against", "tokens"])
     assert len(calls) == 1 and "seed=1" in calls[0]
     assert [row["seed"] for row in rows(folder / "results.csv")] == ["0", "1", "0"]
 
@@ -295,11 +296,11 @@ def test_study_evaluates_each_run_once_on_its_file(tmp_path, calls, monkeypatch)
     Path("variants.yaml").write_text(yaml.safe_dump(node))
     arguments = [".", "--runs", "runs", "--jobs", "1", "--seeds", "1"]
     with pytest.raises(UserError, match="heldout.jsonl: there is no such file"):
-        study.main(arguments)
+        study_main(arguments)
     for count, num_calls in ((9, 4), (9, 4), (5, 6)):  # train and evaluate; nothing; evaluate
         corrected = "".join(questions[:count]).replace('"7"', f'"{count}"')
         Path("heldout.jsonl").write_text(corrected)
-        study.main(arguments)
+        study_main(arguments)
         assert len(calls) == num_calls
         file = Path("runs/Ours_0", read_index(Path()).evaluation, "figures.json")
         figures = json.loads(file.read_text())["file"]

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from rlzoo.cli.study import command as study
+from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.cli.study.settings import variant_settings
 from rlzoo.compatibility.digests import block_digest
@@ -188,7 +189,7 @@ def start(monkeypatch):
             return SimpleNamespace(returncode=0)
 
         monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
-        study.main([".", "--runs", "runs", "--seeds", "1", *flags])
+        study_main([".", "--runs", "runs", "--seeds", "1", *flags])
         return len(commands)
 
     for name in ("read_runs", "add"):

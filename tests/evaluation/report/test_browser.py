@@ -16,7 +16,7 @@ import torch
 import rlzoo
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.evaluation.report import html
-from rlzoo.evaluation.report.__main__ import page_server, write_page
+from rlzoo.evaluation.report.command import page_server, write_page
 from rlzoo.evaluation.report.comparison.folders import Folder
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.evaluation.report.generated import Call, write_episodes

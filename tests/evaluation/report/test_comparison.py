@@ -12,10 +12,11 @@ import yaml
 from scipy.stats import ttest_rel
 
 import rlzoo
-from rlzoo.cli.study import command as study
+from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report import __main__ as report
+from rlzoo.evaluation.report.command import parse_folder
 from rlzoo.evaluation.report.comparison.folders import path_names
 from rlzoo.evaluation.report.comparison.formats import data_frame, format_comparison
 from rlzoo.evaluation.report.comparison.results import Design
@@ -169,8 +170,8 @@ def test_names_come_from_paths_or_the_command_line(tmp_path):
     paths = [Path(f"outputs/{name}/evaluation/default") for name in ("grpo", "ours")]
     assert path_names(paths) == ["grpo", "ours"]
     run = write_run(tmp_path / "lr=1", 0, [0.1])
-    assert report.parse_folder(str(run)) == (run, None)
-    assert report.parse_folder(f"β=0.1={run}") == (run, "β=0.1")
+    assert parse_folder(str(run)) == (run, None)
+    assert parse_folder(f"β=0.1={run}") == (run, "β=0.1")
 
 
 def test_edited_files_of_a_study_are_named(tmp_path, caplog):
@@ -202,7 +203,7 @@ def test_all_commands_and_formats_have_the_same_table(tmp_path, monkeypatch):
         run = write_run(Path(f"outputs/study/{lr}_{algo}_{seed}"), seed, sorted(rng.random(4)))
         evaluation.forget_other_request(run)
         write_evaluation(run / evaluation.folder, gsm8k=rng.integers(5, size=7))
-    study.main(["study", "--seeds", "2-2", "--only", "low, SPO", "--against", "tokens"])
+    study_main(["study", "--seeds", "2-2", "--only", "low, SPO", "--against", "tokens"])
     runs = sorted(map(str, Path("outputs/study").glob("*/")))
     for folders in (["study"], ["outputs/study"], runs):
         frame = rlzoo.compare(*folders)

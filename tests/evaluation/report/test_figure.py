@@ -7,12 +7,8 @@ import pytest
 from matplotlib.colors import to_rgb
 from matplotlib.text import Text
 
-from rlzoo.evaluation.report.comparison.figure import (
-    COLORS,
-    FigureOptions,
-    line_style,
-    plot_comparison,
-)
+from rlzoo.evaluation.report.comparison.figure import COLORS, line_style, plot_comparison
+from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.table import compare_results
 from rlzoo.evaluation.statistics import seed_interval

@@ -1,10 +1,9 @@
 """The learning curves of a comparison, in the size at which a paper prints them."""
 
-import argparse
 import math
 import textwrap
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from matplotlib import rc_context
 from matplotlib.axes import Axes
@@ -17,11 +16,11 @@ from matplotlib.ticker import EngFormatter, MaxNLocator
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, mean_curve
+from rlzoo.evaluation.report.comparison.figure_options import WIDTHS, FigureOptions
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels
 from rlzoo.evaluation.report.comparison.table import Comparison
 from rlzoo.evaluation.statistics import interval_name
 
-WIDTHS = {1: 3.25, 2: 6.75}  # inches of one column and of both, as in ICML's style
 DPI = 300
 POINTS = 8  # of all text
 MARGIN = 0.6  # inches beside the panels, for the y-axis
@@ -31,23 +30,6 @@ HANDLE = 0.55  # inches of a line in the legend, with its spaces
 COLORS = ("#000000", "#e69f00", "#0072b2", "#e0563f", "#3b1f7a", "#8fd6b4")
 MARKERS = "os^DvPX"
 DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
-
-
-class FigureOptions(NamedTuple):
-    """None chooses by the comparison."""
-
-    columns: int | None = None
-    xlabel: str | None = None
-    ylabel: str | None = None
-
-
-def add_figure_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags for `FigureOptions`."""
-    parser.add_argument(
-        "--columns", type=int, choices=WIDTHS, help="width of the figure, in columns of a paper"
-    )
-    parser.add_argument("--xlabel", help="of the figure")
-    parser.add_argument("--ylabel", help="of the figure")
 
 
 @rc_context({"font.size": POINTS, "axes.linewidth": 0.6, "text.parse_math": False})

@@ -1,0 +1,67 @@
+"""Builds the source and the stages of a configuration, runs them, and writes the results."""
+
+import logging
+from pathlib import Path
+
+from hydra.utils import instantiate
+from omegaconf import DictConfig
+
+from rlzoo.cli.curate.pipeline import report, run_stages, summary_table
+from rlzoo.cli.curate.rules import PassRate
+from rlzoo.cli.curate.source_rows import SourceRows
+from rlzoo.cli.curate.stage import load_rows, readable
+from rlzoo.config.effects import Caller
+from rlzoo.config.names import to_container
+from rlzoo.config.records import Record, make_record
+from rlzoo.data.columns import RECORDED
+from rlzoo.errors import UserError
+from rlzoo.loop.launch.run_dir import claim
+
+log = logging.getLogger(__name__)
+
+ROWS = "rows.parquet"
+REPORT = "report.markdown"
+
+
+def curate(cfg: DictConfig) -> None:
+    """Runs the rows of `data` through the stages of `curate` and writes the remaining ones.
+
+    Raises:
+        UserError: anything that the user can correct.
+    """
+    if not cfg.curate:
+        raise UserError("curate= names no stage. Set 'curate=[exact_duplicates,overlap]'.")
+    if cfg.data.get("max_prompts") is not None:
+        log.warning(
+            f"data.max_prompts={cfg.data.max_prompts} has no effect on rlzoo curate, which reads"
+            " all rows. Set it when you train on the result."
+        )
+    run_dir = Path(cfg.run_dir)
+    with claim(run_dir, resuming=True):
+        source = instantiate(cfg.data)
+        rows = load_rows(source, run_dir / "source.arrow")
+        source_rows = SourceRows(source)
+        excluded = source_rows.excluded_columns(cfg.columns)
+        stages = {"readable": readable, **{n: instantiate(node) for n, node in cfg.curate.items()}}
+        for stage in stages.values():
+            if isinstance(stage, PassRate):
+                stage.source_rows = source_rows
+        records = stage_records(cfg)
+        reserved = [*source_rows.schema.names, RECORDED]  # `rows` lacks long texts and lists
+        remaining, results = run_stages(rows, stages, run_dir / "stages", records, reserved)
+        source_rows.write(remaining, run_dir / ROWS, excluded)
+        data = cfg.data.get("path", cfg.data._target_)
+        head = {"data": data, "remaining rows": f"{len(remaining):,}"}
+        (run_dir / REPORT).write_text(report(rows, results, head))
+    print("\n".join(summary_table(results)))
+    print(
+        f"\n{len(remaining):,} of {len(rows):,} rows remain in {run_dir / ROWS}. To train on them,"
+        f" set data=file data.path={run_dir / ROWS}. Reasons for the others: {run_dir / REPORT}."
+    )
+
+
+def stage_records(cfg: DictConfig) -> dict[str, Record]:
+    return {
+        name: make_record({"curate": {name: node}}, Caller.STORED_RESULT, run_dir=cfg.run_dir)
+        for name, node in to_container(cfg.curate, resolve=True).items()
+    }

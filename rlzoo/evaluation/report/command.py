@@ -1,0 +1,124 @@
+"""Writes the page, table or figure of `rlzoo report`, or serves the page."""
+
+import argparse
+import functools
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from html import escape
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+from rlzoo.errors import UserError, atomic_write
+from rlzoo.evaluation.report import html
+from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
+from rlzoo.evaluation.report.comparison.folders import (
+    Folder,
+    NoResults,
+    compare_folders,
+    expand_folders,
+    is_evaluation,
+    results_in,
+)
+from rlzoo.evaluation.report.comparison.formats import format_comparison
+from rlzoo.evaluation.report.plots import plot_panels, save_figure
+from rlzoo.evaluation.report.runs import read_run
+from rlzoo.evaluation.tables import SUFFIXES
+from rlzoo.logs.panels import COST_COLUMNS
+from rlzoo.logs.status import read_status
+
+CHOICES = ("reference", "against", "final_validations")  # flags for `compare_folders`
+
+
+def parse_folder(text: str) -> Folder:
+    """`PATH` or `NAME=PATH`, of which both may contain `=`."""
+    for sign in () if os.path.exists(text) else re.finditer("=", text):
+        path = os.path.expanduser(text[sign.end() :])
+        if os.path.exists(path):
+            return Folder(Path(path), text[: sign.start()] or None)
+    return Folder(Path(text))
+
+
+def write_report(args: argparse.Namespace) -> None:
+    """Writes or serves what the arguments of `rlzoo report` ask for."""
+    folders = [parse_folder(text) for text in args.runs]
+    choices = {name: getattr(args, name) for name in CHOICES}
+    paths = [x for path, _ in folders for x in results_in(path) or [path]]
+    suffix = SUFFIXES.get(args.format, args.format)
+    out = args.out or (paths[0] if len(paths) == 1 else Path()) / f"report.{suffix}"
+    if args.watch:
+        server = page_server(folders, out, args.port, **choices)
+        print(f"Serving http://127.0.0.1:{server.server_port}/. Press Ctrl+C to stop.")
+        with suppress(KeyboardInterrupt):
+            server.serve_forever()
+        return
+    is_one_run = len(paths) == 1 and (paths[0] / "config.yaml").exists()
+    if args.format == "html":
+        write_page(folders, out, **choices)
+    elif args.format in SUFFIXES:
+        text = format_comparison(compare_folders(folders, **choices), args.format)
+        with atomic_write(out) as path:
+            path.write_text(text, encoding="utf-8")
+    elif args.panels or (is_one_run and not any(args.figure)):
+        cost = COST_COLUMNS.get(args.against or "responses", args.against)
+        runs = [(run.name, run.metrics) for run in map(read_run, paths)]
+        save_figure(plot_panels(runs, cost), out, 150)
+    else:
+        save_figure(plot_comparison(compare_folders(folders, **choices), args.figure), out, DPI)
+    print(out)
+
+
+def write_page(
+    folders: Sequence[Folder], out: Path, version: str | None = None, **choices: Any
+) -> Path:
+    """Writes the page of the runs in some folders, with their comparison if there are several."""
+    folders = expand_folders(folders)
+    comparison = None
+    if len(folders) > 1:
+        with suppress(NoResults):  # a study of which no run has ended
+            comparison = compare_folders(folders, **choices)
+    paths = [folder.path for folder in folders]
+    return html.write([x for x in paths if not is_evaluation(x)] or paths, out, version, comparison)
+
+
+def page_version(folders: Sequence[Folder]) -> str:
+    """Changes with every row of a run and with its state, also if the run dies."""
+    runs = [run for folder in folders for run in results_in(folder.path)]
+    times = [path.stat().st_mtime_ns for run in runs if (path := run / "metrics.csv").exists()]
+    statuses = [(status.state, status.step) for status in map(read_status, runs)]
+    return f"{times} {statuses}"
+
+
+def page_server(
+    folders: Sequence[Folder], out: Path, port: int, **choices: Any
+) -> ThreadingHTTPServer:
+    """Serves the page at /, and its `page_version` at /stamp."""
+
+    @functools.lru_cache(maxsize=1)
+    def page(version: str) -> bytes:
+        return write_page(folders, out, version, **choices).read_bytes()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            version = page_version(folders)
+            try:
+                content = version.encode() if self.path == "/stamp" else page(version)
+            except UserError as error:  # there are no rows yet, so the browser tries again
+                runs = (run for folder in folders for run in results_in(folder.path))
+                text = " ".join([*(read_status(run).describe() for run in runs), str(error)])
+                content = f"<meta http-equiv=refresh content=2>{escape(text)}".encode()
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html; charset=utf-8")
+            self.send_header("Content-Length", str(len(content)))
+            self.end_headers()
+            self.wfile.write(content)
+
+        def log_message(self, *arguments: object) -> None:
+            """Does not log requests: the page sends one every two seconds."""
+
+    try:
+        return ThreadingHTTPServer(("127.0.0.1", port), Handler)
+    except OSError as error:
+        raise UserError(f"--port={port} is not available ({error}). Choose another one.") from error
