@@ -46,6 +46,8 @@ EXAMPLES = """
   rlzoo run run_dir=outputs/mine ckpt_path=last limits.max_responses=4096
   rlzoo run trainer=gpu model=Qwen/Qwen2.5-Math-1.5B data=numina_math
 """
+# The full name of a setting, its value, and its comment or docstring in each file.
+Description = tuple[str, str, dict[Path, str]]
 
 
 def help_text(overrides: Sequence[str]) -> str | None:
@@ -60,7 +62,8 @@ def help_text(overrides: Sequence[str]) -> str | None:
     others = [text for text in overrides if not QUESTION.fullmatch(text)]
     groups = [name for name in names if choices(name.replace(".", "/"))]
     lines = [describe_group(group) for group in groups]
-    for key, value, comments in describe_settings([x for x in names if x not in groups], others):
+    settings = [name for name in names if name not in groups]
+    for key, value, comments in describe_settings(settings, others) if settings else ():
         sources = [f"  {comment}  ({file})" for file, comment in comments.items()]
         lines.append("\n".join([f"{key}={value}", *(sources or ["  (no file sets it)"])]))
     return "\n\n".join(lines) or None
@@ -72,7 +75,8 @@ def overview() -> str:
     first = re.findall("# Change first: (.*)", text)[0].split()
     rows = {name: (x, y) for name, x, y in re.findall(r"(?m)^  - (\w+): +(\S+) +# (.*)", text)}
     names = [name for name in first if name not in rows]
-    for name, (_, value, comments) in zip(names, describe_settings(names, ()), strict=True):
+    descriptions = describe_defaults(names, rows["model"][0], rows["datamodule"][0])
+    for name, (_, value, comments) in zip(names, descriptions, strict=True):
         rows[name] = value, next(iter(comments.values()))
     lines = ["Trains a policy: rlzoo run [KEY=VALUE ...]. The settings to change first:", ""]
     lines += [f"  {f'{name}={rows[name][0]}':24} {rows[name][1]}" for name in first]
@@ -103,10 +107,25 @@ def describe_group(group: str) -> str:
     return "\n".join([f"{group}=", *lines])
 
 
-def describe_settings(
-    names: Sequence[str], overrides: Sequence[str]
-) -> Iterator[tuple[str, str, dict[Path, str]]]:
-    """The full name of each setting, its value, and its comment or docstring in each file.
+def describe_defaults(names: Sequence[str], model: str, datamodule: str) -> Iterator[Description]:
+    """`describe_settings` for keys of train.yaml and of a choice of model and data module.
+
+    It reads only these three files, since Hydra needs most of a second to compose all of them.
+    """
+    files = [
+        (conf_dir() / "model" / f"{model}.yaml", ""),
+        (conf_dir() / "datamodule" / f"{datamodule}.yaml", "datamodule"),
+        (conf_dir() / "train.yaml", ""),
+    ]
+    cfg = OmegaConf.create()
+    for file, package in files:
+        node = OmegaConf.load(file)
+        cfg.merge_with({package: node} if package else node)
+    return describe_keys(cfg, [full_name(cfg, name) or name for name in names], files)
+
+
+def describe_settings(names: Sequence[str], overrides: Sequence[str]) -> Iterator[Description]:
+    """The description of each setting.
 
     Args:
         names: may be short, such as `kl_coef`.
@@ -121,6 +140,17 @@ def describe_settings(
         defaults = loader.compute_defaults_list("train", [*overrides], RunMode.RUN).defaults
     folders = [x.path for x in cfg.hydra.runtime.config_sources if x.schema == "file"]
     files = [(Path(y, f"{x.config_path}.yaml"), str(x.package)) for x in defaults for y in folders]
+    return describe_keys(cfg, keys, files)
+
+
+def describe_keys(
+    cfg: DictConfig, keys: Sequence[str], files: Sequence[tuple[Path, str]]
+) -> Iterator[Description]:
+    """The description of each key of a configuration.
+
+    Args:
+        files: those of the configuration, each with the package of its keys.
+    """
     tables = [(file, comments_in(file, package)) for file, package in files if file.is_file()]
     class_defaults = {}
     if any(key.startswith("algo.") for key in keys):  # a user's class takes long to import

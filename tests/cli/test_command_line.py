@@ -35,6 +35,14 @@ def test_settings_to_change_first_are_those_of_the_guide():
     assert "  lr=0.0001                peak learning rate, or auto" in lines
 
 
+def test_overview_has_the_values_that_hydra_composes():
+    lines = usage.overview().splitlines()[2:12]
+    values = dict(line.split()[0].split("=") for line in lines)
+    names = [name for name in values if name not in usage.GROUPS]
+    composed = [value for _, value, _ in usage.describe_settings(names, ())]
+    assert names and [values[name] for name in names] == composed
+
+
 @pytest.mark.slow
 def test_the_examples_of_the_overview_are_configurations():
     commands_ = [line.split()[3:] for line in usage.EXAMPLES.strip().splitlines()]
