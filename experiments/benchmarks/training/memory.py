@@ -36,6 +36,7 @@ from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import BatchRow, Update, collate
 
+# The parser lists these keys of `strategies` without importing PyTorch.
 STRATEGIES = ("ddp", "fsdp", "zero1", "zero2", "zero3")
 BUCKET = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}  # elements: next to none
 
@@ -234,7 +235,7 @@ def main(argv: list[str]) -> None:
         on_rank(arguments)
         return
     half = arguments.precision == "bf16-mixed"
-    possible = [name for name in STRATEGIES if name.startswith("zero") or not half]
+    possible = [name for name in strategies() if name.startswith("zero") or not half]
     names = arguments.strategies or possible
     if not {*names} <= {*possible}:
         raise UserError(f"--precision bf16-mixed: choose --strategies from {', '.join(possible)}.")
