@@ -8,6 +8,7 @@ import sys
 from typing import Any
 
 from rlzoo import __version__
+from rlzoo.utils.garbage import command_process
 
 COMMANDS = {
     "run": "trains a policy",
@@ -72,7 +73,8 @@ def start(module: str) -> None:
     """Runs a module as `python -m` does, with the working directory on the path."""
     if os.getcwd() not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, os.getcwd())
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    with command_process():
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

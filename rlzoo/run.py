@@ -1,13 +1,13 @@
 """`rlzoo run algo=grpo sampler=gvm`: compose the configuration, train."""
 
 import errno
-import gc
 import logging
 import os
 import re
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from signal import SIGINT, Signals
 from typing import NoReturn
@@ -45,6 +45,7 @@ from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line,
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.loop.launch.inputs import check_start
 from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
+from rlzoo.utils.garbage import command_process, large_imports
 
 FAILED = 2  # exit code of a run that was refused or failed
 INTERRUPTED = 130  # exit code of a run stopped by Ctrl-C
@@ -87,7 +88,9 @@ def main() -> None:
         if multirun:
             sys.argv.append(f"{EXCLUDE_KEYS}={constant_keys(arguments)}")
         if not flags:
-            with hydra_config(arguments) as cfg:
+            with ExitStack() as stack:
+                with large_imports():  # A user's algorithm imports PyTorch here.
+                    cfg = stack.enter_context(hydra_config(arguments))
                 if cfg.hydra.mode != RunMode.MULTIRUN:
                     return start(cfg)
     except UserError as error:
@@ -160,10 +163,9 @@ def run_one(cfg: DictConfig, sweep: bool) -> None:
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():
             print("PyTorch is loading.", flush=True)
-        gc.disable()  # without it, the import takes 15% less time
-        from rlzoo.loop.launch.training import train
+        with large_imports():
+            from rlzoo.loop.launch.training import train_checked
 
-        gc.enable()
         check_start(cfg)
         if not cfg.plan and cfg.ckpt_path is None and is_first():
             print(f"The settings are valid. run_dir={cfg.run_dir}", flush=True)
@@ -173,7 +175,7 @@ def run_one(cfg: DictConfig, sweep: bool) -> None:
         check_processes(cfg.trainer, sweep, str(cfg.run_dir))
     except UserError as error:
         fail(message_of(error))
-    train_or_exit(get_method(PARTS["trial"]) if cfg.trial else train, cfg, sweep)
+    train_or_exit(get_method(PARTS["trial"]) if cfg.trial else train_checked, cfg, sweep)
 
 
 def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep: bool) -> None:
@@ -268,4 +270,5 @@ def fail(message: str) -> NoReturn:
 
 
 if __name__ == "__main__":
-    main()
+    with command_process():
+        main()

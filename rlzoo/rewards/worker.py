@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
 
 from rlzoo.logs.machine import limit_process
+from rlzoo.utils.garbage import command_process, large_imports
 
 Grade = Callable[..., bytes]
 
@@ -100,11 +101,13 @@ def main(argv: list[str]) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
     descriptor = int(argv[0])
     memory_mb = int(argv[1])
-    grader = import_module(argv[2])
     control = Connection(descriptor)
-    control.send(grader.start())  # why it cannot work on this machine, or None
+    with large_imports():
+        grader = import_module(argv[2])
+        control.send(grader.start())  # why it cannot work on this machine, or None
     serve(control, memory_mb, grader.grade)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    with command_process():
+        main(sys.argv[1:])

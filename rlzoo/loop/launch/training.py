@@ -101,6 +101,15 @@ def train(
     cfg = copy.deepcopy(cfg)  # a program may change its own for the next run
     check_settings(cfg)
     adapt_to_rewards(cfg)
+    train_checked(cfg, callbacks, check_algorithm)
+
+
+def train_checked(
+    cfg: DictConfig,
+    callbacks: Sequence[Callback] = (),
+    check_algorithm: Callable[[Algorithm], object] | None = None,
+) -> None:
+    """`train` for settings that have passed `check_start`. It may change them in place."""
     refuse_remote_run_dir(cfg.run_dir)
     run_dir = Path(cfg.run_dir)
     check_launcher(cfg.trainer.devices, cfg.trainer.num_nodes, str(run_dir))
