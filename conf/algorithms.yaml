@@ -10,7 +10,7 @@ PolicyAlgorithm:
     weight_decay: 0.01   # AdamW's decay per update, times lr; official code of the papers
     fused: true          # true: one pass over the weights, without temporary copies
   scheduler:
-    _target_: transformers.get_constant_schedule_with_warmup
+    _target_: rlzoo.learning.optimization.get_constant_schedule_with_warmup
     _partial_: true
     num_warmup_steps: 8  # updates until lr is reached; the first has lr / 8
   temperature: ${datamodule.temperature}  # logits are divided by it in every forward pass

@@ -196,6 +196,15 @@ MODULES: dict[str, str] = {
     "rlzoo.tools.evaluation": "rlzoo.evaluation.runner",
 }
 
+# Functions of libraries that stored settings name, and those of rlzoo that compute the same.
+EQUIVALENTS: dict[str, str] = dict.fromkeys(
+    (
+        "transformers.get_constant_schedule_with_warmup",
+        "transformers.optimization.get_constant_schedule_with_warmup",
+    ),
+    "rlzoo.learning.optimization.get_constant_schedule_with_warmup",
+)
+
 # Classes, functions and constants that have another name, or another module than their old one has.
 NAMES: dict[str, str] = {
     "rlzoo.advantages.Credit": "rlzoo.types.Credit",

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
 from rlzoo.compatibility.digests import have_same_parts
+from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.descriptions import as_sum, numbers_or_digest
 from rlzoo.config.digests import MODEL_CONFIG, MODEL_WEIGHTS, WEIGHTS_KEY, weights_key
@@ -162,7 +163,7 @@ def are_equal(old: Any, new: Any) -> bool:
         old, new = (value["_target_"] if is_node(value) else value for value in (old, new))
     old, new = only_item(old), only_item(new)
     if isinstance(old, str) and isinstance(new, str):
-        return present_name(old) == present_name(new) or is_same_definition(old, new)
+        return is_same_definition(old, new)
     return old == new or json.dumps(old, default=str) == json.dumps(new, default=str)  # NaN too
 
 
@@ -172,8 +173,11 @@ def only_item(value: Any) -> Any:
 
 
 def is_same_definition(old: str, new: str) -> bool:
-    """Whether two import paths name one class of a library, which exports it in several places."""
-    old, new = present_name(old), present_name(new)
+    """Whether two texts are import paths of one class or function. It may have been renamed, have
+    an equivalent in rlzoo, or be exported by its library in several places."""
+    old, new = (present_name(EQUIVALENTS.get(path, path)) for path in (old, new))
+    if old == new:
+        return True
     is_same_library = is_known(old) and old.partition(".")[0] == new.partition(".")[0]
     return is_same_library and last_name(old) == last_name(new)
 

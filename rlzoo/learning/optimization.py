@@ -31,11 +31,32 @@ MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"  # of transformers
 EMPTY_WARNING = 10  # updates in a row without a gradient before the first warning
 
 
+def get_constant_schedule_with_warmup(
+    optimizer: Optimizer, num_warmup_steps: int, last_epoch: int = -1
+) -> LambdaLR:
+    """The default schedule: a linear warm-up, then a constant learning rate.
+
+    It equals the schedule of this name in transformers. Importing that one also imports peft,
+    bitsandbytes and Inductor where they are installed, which takes two seconds.
+
+    Args:
+        num_warmup_steps: updates until the learning rate is reached.
+        last_epoch: the index of the last update that was made, as in `LambdaLR`.
+    """
+    return LambdaLR(optimizer, partial(warmup_factor, num_warmup_steps), last_epoch)
+
+
+def warmup_factor(num_warmup_steps: int, update: int) -> float:
+    return update / num_warmup_steps if update < num_warmup_steps else 1.0
+
+
 def is_relative(scheduler: SchedulerFactory | None) -> bool:
     """Whether a schedule is known to multiply the optimizer's rate, and to name none itself."""
     if scheduler is None:
         return True
     factory = scheduler if isinstance(scheduler, partial) else partial(scheduler)
+    if factory.func is get_constant_schedule_with_warmup:
+        return True
     package = str(getattr(factory.func, "__module__", "")).partition(".")[0]
     names_rate = any(factory.keywords.get(name) for name in ABSOLUTE_RATES)
     return package in ("torch", "transformers") and not names_rate

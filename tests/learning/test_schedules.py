@@ -12,7 +12,13 @@ from rlzoo.algos import GRPO
 from rlzoo.config import composition as configuration
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
-from rlzoo.learning.optimization import advance_schedule, build_schedule, learning_rates
+from rlzoo.learning.optimization import (
+    advance_schedule,
+    build_schedule,
+    get_constant_schedule_with_warmup,
+    is_relative,
+    learning_rates,
+)
 from rlzoo.loop.launch.inputs import check_start
 from rlzoo.loop.launch.preflight import build_trial, check_schedule
 
@@ -130,3 +136,17 @@ def test_a_learning_rate_that_trains_nothing_is_reported_once(settings, warned, 
     check_start(compose_config([*settings, "run_dir=unused", "plan=true"], "train"))
     messages = [record.message for record in caplog.records]
     assert len(messages) == bool(warned) and all(warned in message for message in messages)
+
+
+@pytest.mark.parametrize("num_warmup_steps", [0, 1, 3, 8])
+def test_default_schedule_equals_that_of_transformers(num_warmup_steps):
+    own, expected = (
+        partial(schedule, num_warmup_steps=num_warmup_steps)
+        for schedule in (
+            get_constant_schedule_with_warmup,
+            transformers.get_constant_schedule_with_warmup,
+        )
+    )
+    assert shares(own, 10) == shares(expected, 10)
+    assert own(optimizer()).state_dict() == expected(optimizer()).state_dict()
+    assert is_relative(own)

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 
+from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
 from rlzoo.logs.loggers import (
@@ -283,7 +284,7 @@ def used_settings(run: Run) -> dict[str, Any]:
     for reader, key in READ_BY.items():
         if (value := config.pop(reader, None)) is not None:
             config[key] = value
-    return config
+    return {key: EQUIVALENTS.get(str(value), value) for key, value in config.items()}
 
 
 def choice_of_key(key: str) -> str:
