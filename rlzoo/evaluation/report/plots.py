@@ -22,6 +22,8 @@ ORANGE = "#e07b28"
 GREY = "#8a8f98"
 STYLES = ("solid", "dotted", "dashed", "dashdot")  # of the columns of a panel, for several runs
 MAX_IN_PANELS = 8  # runs in the legends of panels; more have one for the figure
+EDGE_INCHES = 0.05  # between the top of a figure and its title
+MARGIN_INCHES = 0.7  # above and below the panels
 
 # Values by column; None or NaN where a cell is empty.
 Metrics = Mapping[str, Sequence[float | None]] | Mapping[str, NDArray[np.float64]]
@@ -47,7 +49,8 @@ def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
     name = run_dir.resolve().name
     has_only_updates = "updates" in metrics and not metrics["responses"].any()
     figure = plot_panels([(name, metrics)], "updates" if has_only_updates else "responses")
-    figure.suptitle(", ".join(f"{key} {value}" for key, value in (labels or {"run": name}).items()))
+    title = ", ".join(f"{key} {value}" for key, value in (labels or {"run": name}).items())
+    figure.suptitle(title, y=1 - EDGE_INCHES / figure.get_figheight())
     save_figure(figure, run_dir / "learning.png")
     return run_dir / "learning.png"
 
@@ -73,7 +76,7 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
     colors = [f"C{i}" for i in range(10)]
     if has_many:
         colors = [to_hex(color) for color in colormaps["turbo"](np.linspace(0.05, 0.95, len(runs)))]
-    figure = Figure(figsize=(14, 3.1 * num_rows), layout="constrained")
+    figure = Figure(figsize=(14, 3.1 * num_rows), layout="constrained" if has_several else "none")
     for position, panel in enumerate(panels, start=1):
         axes = figure.add_subplot(num_rows, 3, position)
         for i, (run, metrics) in enumerate(runs):
@@ -95,8 +98,24 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
         name_lines(axes, panel, len(runs))
     if has_many:
         add_legend(figure, [name for name, _ in runs], colors)
+    if not has_several:
+        fix_layout(figure)
     figure.supxlabel(COSTS.get(cost, cost.replace("_", " ")))
     return figure
+
+
+def fix_layout(figure: Figure) -> None:
+    """Gives the panels of one run fixed margins, and tick labels that fit into them.
+
+    Every run ends with this figure, and a constrained layout would take most of its time.
+    """
+    margin = MARGIN_INCHES / figure.get_figheight()
+    figure.subplots_adjust(0.07, margin, 0.99, 1 - margin, wspace=0.26, hspace=0.36)
+    for axes in figure.axes:
+        # The padding leaves a line for the exponent of the y-axis.
+        axes.set_title(axes.get_title(), fontsize="medium", y=1.0, pad=14)
+        axes.locator_params(nbins=6)
+        axes.ticklabel_format(axis="y", scilimits=(-3, 6))
 
 
 def name_lines(axes: Axes, panel: Panel, num_runs: int) -> None:
