@@ -1,11 +1,29 @@
 #!/usr/bin/env bash
 # Makes an empty .venv with pip: create_venv.sh [PYTHON]
-# Without an argument it takes the first suitable Python on PATH, and otherwise asks uv for one.
+# Without an argument it takes the oldest suitable Python on PATH, and otherwise asks uv for one.
 set -eu
 chosen=${1:-}
-candidates=(python3.11 python3.12 python3.13 python3.14 python3 python)
+
+# Linux distributions build their Python with profile-guided optimization, and pyenv by default does
+# not, so a run starts a seventh sooner with theirs. Packages that compile also need its headers.
+is_complete_system_python() {
+    "$1" -c 'import os, sys, sysconfig
+has_headers = os.path.isfile(os.path.join(sysconfig.get_path("include"), "Python.h"))
+sys.exit(not (sys.base_prefix == "/usr" and has_headers))' 2>/dev/null
+}
+
+candidates=()
 if [ -n "$chosen" ]; then
     candidates=("$chosen")
+else
+    for name in python3.11 python3.12 python3.13 python3.14 python3 python; do
+        while read -r path; do
+            if is_complete_system_python "$path"; then
+                candidates+=("$path")
+            fi
+        done < <(type -ap "$name")
+        candidates+=("$name")
+    done
 fi
 
 supported=
