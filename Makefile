@@ -39,8 +39,8 @@ install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
 # $(call stage,TITLE,COMMAND) prints the title, and the command's output only if it fails.
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
-.PHONY: help venv run lint docs test test-slow test-all test-ci test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-newest-short test-newest-vllm test-editor test-like-macos test-arm
+.PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
+.PHONY: newest test-newest test-newest-vllm test-editor test-like-macos test-arm
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -49,9 +49,9 @@ help:
 	@echo "make test                        set up .venv and run the quick tests"
 	@echo "make test-slow                   set up .venv and run the tests that make test leaves out"
 	@echo "make test-all                    both; continues where it stopped, on the same code"
-	@echo "make test-ci [ROTATION=N]        both, without heavy tests and rare cases, as CI does"
+	@echo "make test-changed [SINCE=COMMIT] the quick tests, and the slow ones that a change calls for"
+	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
-	@echo "make test-newest-short           the part of that which CI runs"
 	@echo "make test-newest-vllm            run the newest vLLM on simulated GPUs, beside the locked torch"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
 	@echo "make test-editor                 check the examples of the manual with pyright"
@@ -136,13 +136,15 @@ test-slow: venv
 test-all: venv
 	.venv/bin/python -m pytest -m "not browser" $(if $(wildcard .git),--resume)
 
-# A number or `commit` adds a share of each sweep; tests/README.md.
-ROTATION ?= none
-# A test that hangs ends the run, with its name and the stack of each thread.
-TEST_TIMEOUT ?= 900
+# The change is what differs from this commit, with new files. The default is the last one that
+# has been pushed, or else the last one.
+SINCE ?= $(shell git merge-base HEAD '@{upstream}' 2>/dev/null || echo HEAD)
+test-changed: venv
+	.venv/bin/python -m pytest -m "not browser" --changed-since='$(SINCE)'
+
 test-ci: venv
-	.venv/bin/python -m pytest -m "not browser and not heavy" --rotation=$(ROTATION) --require-packages \
-		-o faulthandler_timeout=$(TEST_TIMEOUT) -o faulthandler_exit_on_timeout=true --max-worker-restart=0
+	$(if $(ROTATION),$(warning ROTATION is deprecated and has no effect. Use make test-changed))
+	.venv/bin/python -m pytest -m "slow and not heavy and not browser" --common-cases
 
 # A second environment: rlzoo's wheel beside the newest versions that setup.cfg admits, 7 GB with
 # PyPI's build of torch. vLLM needs a GPU and an older torch, so its wheel is only downloaded.
@@ -163,10 +165,6 @@ newest: .venv/.created
 test-newest: $(RUN_STAMP) newest
 	$(NEWEST)/bin/python -m pytest -m "not slow and not browser and not vllm and not locked"
 	$(NEWEST)/bin/python -m pytest -n 0 -m "" --capture=no tests/newest
-
-test-newest-short: newest
-	$(NEWEST)/bin/python -m pytest -n 2 tests/newest tests/utils/test_private_names.py \
-		tests/models/test_fused.py tests/models/test_packed.py
 
 # The newest vLLM on the simulated GPUs, where only its Python runs. Its own torch is a CUDA build.
 NEWEST_VLLM := build/newest_vllm

@@ -27,6 +27,7 @@ if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
 pytest_plugins = [
     "pytester",
     "tests.helpers.sweeps",
+    "tests.helpers.changed",
     "tests.helpers.needs",
     "tests.helpers.resumable",
 ]

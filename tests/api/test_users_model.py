@@ -66,7 +66,7 @@ class FinalLogprobs(Callback):
         self.logprobs = logprobs(algo.policy, self.ids)
 
 
-over_models = pytest.mark.sweep("llama", by="runs")
+over_models = pytest.mark.sweep("llama")
 
 
 @pytest.fixture(

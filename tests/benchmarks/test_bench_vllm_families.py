@@ -51,7 +51,7 @@ def with_server(request):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("gemma3+images", "qwen3_vl_moe+images", shares=48)
+@pytest.mark.sweep("gemma3+images", "qwen3_vl_moe+images")
 @pytest.mark.parametrize("name", TRIED)
 @pytest.mark.heavy
 def test_family_has_the_listed_result(name, in_process):

@@ -62,7 +62,7 @@ CASES = {
 }
 
 
-@pytest.mark.sweep("edited", shares=16)
+@pytest.mark.sweep("edited")
 @pytest.mark.parametrize("case", CASES)
 def test_resume_is_exact(case, tmp_path):
     settings = LORA | CASES[case]

@@ -135,7 +135,7 @@ def parameter(case):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("usual", shares=len(CASES))  # a case with vLLM on two ranks takes a minute
+@pytest.mark.sweep("usual")  # a case with vLLM on two ranks takes a minute
 @pytest.mark.parametrize("case", [parameter(case) for case in CASES])
 def test_invariants_hold(case, make_inputs, tmp_path):
     job = Job(case, make_inputs(case["rollouts"] == "images"), str(tmp_path / "whole"))

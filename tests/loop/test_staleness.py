@@ -128,7 +128,7 @@ def age_cases():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("transformers-0", shares=4)
+@pytest.mark.sweep("transformers-0")
 @pytest.mark.parametrize("settings", [*age_cases()])
 def test_stored_logprobs_are_those_of_the_weights_of_their_age(settings, tmp_path):
     algo = CheckingAges("tiny", lr=3e-4, updates=2)

@@ -86,7 +86,6 @@ def references(tmp_path_factory):
     "job-generation-stale-ddp-2",
     "service-generation-on_policy-auto-2",
     str(KILLED_AHEAD),
-    shares=128,
 )
 @pytest.mark.parametrize("case", [*cases()], ids=str)
 def test_stop_saves_and_the_resume_repeats_the_step(case, tmp_path, references):
@@ -103,7 +102,7 @@ def test_error_within_an_update_saves_nothing(tmp_path):
     assert not [*tmp_path.glob("checkpoints/*.ckpt")]
 
 
-@pytest.mark.sweep("fsdp", shares=16)
+@pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize(
     "strategy", ["ddp", "fsdp", pytest.param("deepspeed_zero3", marks=pytest.mark.deepspeed)]
 )

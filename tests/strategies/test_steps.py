@@ -60,9 +60,7 @@ def alone(folder: Path, tried) -> dict[str, dict[str, Tensor]]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(
-    "ddp-algo=grpo,parts=4", "fsdp-algo=grpo,parts=4", "zero3-algo=grpo,parts=4", by="case"
-)
+@pytest.mark.sweep("ddp-algo=grpo,parts=4", "fsdp-algo=grpo,parts=4", "zero3-algo=grpo,parts=4")
 @pytest.mark.deepspeed
 @pytest.mark.parametrize(
     "strategy, case",

@@ -43,7 +43,7 @@ CASES = {
 }
 
 
-@pytest.mark.sweep("grpo", shares=16)
+@pytest.mark.sweep("grpo")
 @pytest.mark.parametrize("case", CASES)
 def test_resume_without_a_reference_needs_no_init_from(case, start, tmp_path):
     settings = {"init_from": str(start)} | CASES[case]
@@ -67,7 +67,7 @@ def test_dropped_critic_is_warned_of(first_stage, tmp_path, caplog):
     assert caplog.text.count("has a trained critic, which this run drops") == 1
 
 
-@pytest.mark.sweep("full", shares=16)
+@pytest.mark.sweep("full")
 @pytest.mark.parametrize("lora", [None, {"r": 2}], ids=["full", "lora"])
 def test_critic_is_loaded(lora, first_stage, tmp_path):
     settings = {"algo.load_critic": True, "critic_lr": 1e-12, "lora": lora}
@@ -78,7 +78,7 @@ def test_critic_is_loaded(lora, first_stage, tmp_path):
     torch.testing.assert_close({name: weights[name] for name in critic}, critic, rtol=0, atol=1e-9)
 
 
-@pytest.mark.sweep("shared", shares=16)
+@pytest.mark.sweep("shared")
 @pytest.mark.parametrize(
     "change, message",
     [({"algo.critic": "shared"}, "Set algo.critic=separate"), ({"init_from": "tiny"}, "no critic")],
