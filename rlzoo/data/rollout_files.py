@@ -81,13 +81,14 @@ class RolloutWriter:
     """Writes files of rollouts in a thread, one at a time, while the run continues."""
 
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rlzoo-rollouts")
         self._writing: Future[None] | None = None
 
     def write(self, path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
         """Starts to write a file when the one before is complete."""
         self.wait()
-        self._writing = self._executor.submit(write_without_media, path, rollouts, tokenizer)
+        executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rlzoo-rollouts")
+        self._writing = executor.submit(write_without_media, path, rollouts, tokenizer)
+        executor.shutdown(wait=False)  # the thread ends with its file
 
     def wait(self) -> None:
         """Returns when the last file is complete; raises the error if it could not be written."""

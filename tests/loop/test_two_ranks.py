@@ -3,6 +3,7 @@ and what is logged of them, a rank without data included."""
 
 import math
 import re
+import threading
 import time
 from collections.abc import Iterable
 from datetime import timedelta
@@ -108,6 +109,11 @@ def stalled(rank: int) -> tuple[list[str], list[str]]:
     meet()
     watch.close("done")
     all_gather("done")
+    for thread in threading.enumerate():
+        if thread.name == "neighbours":  # it must end while the other rank lives
+            thread.join(5)
+            assert not thread.is_alive()
+    all_gather("checked")
     return said, ended
 
 
