@@ -20,6 +20,7 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 from rlzoo.errors import UserError
 from rlzoo.models.loading import explain_errors, limits_of, model_directory, model_file
 from rlzoo.utils.values import unescape
+from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +80,7 @@ class StopSearch:
         return bisect_left(token_ends, min(ends))
 
 
-@functools.lru_cache(maxsize=2)  # training and each suite need them
+@weak_cache  # training and each suite need them
 def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
     """The UTF-8 bytes that each token adds to a text, special tokens included."""
     vocabulary = tokenizer.get_vocab()

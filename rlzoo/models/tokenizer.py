@@ -1,6 +1,5 @@
 """Loads the tokenizer of a model, finds its end tokens, and turns responses into text."""
 
-import functools
 import json
 import logging
 import re
@@ -31,6 +30,7 @@ from rlzoo.models.loading import (
     model_file,
 )
 from rlzoo.models.paths import LOADED_MODEL, no_tokenizer
+from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
 
@@ -198,7 +198,9 @@ def response_text(
     return str(tokenizer.decode(ids))
 
 
-_end_ids = functools.lru_cache(maxsize=4)(eos_token_ids)  # called for each response
+@weak_cache  # called for each response
+def _end_ids(tokenizer: PreTrainedTokenizerBase, path: str) -> list[int]:
+    return eos_token_ids(path, tokenizer)
 
 
 def decode_all(tokenizer: PreTrainedTokenizerBase, sequences: Sequence[Tensor]) -> list[str]:
@@ -224,7 +226,7 @@ def decodes_in_backend(tokenizer: PreTrainedTokenizerBase) -> bool:
 def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     """`eos_token_ids` of the model that `load_tokenizer` has read."""
     limits = getattr(tokenizer, "token_limits", None)
-    return _end_ids(limits.path, tokenizer) if limits else [tokenizer.eos_token_id]
+    return _end_ids(tokenizer, limits.path) if limits else [tokenizer.eos_token_id]
 
 
 def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
@@ -232,7 +234,7 @@ def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str
     return _special_tokens(tokenizer).sub("", text)
 
 
-@functools.lru_cache(maxsize=4)
+@weak_cache
 def _special_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
     added = [token.content for token in tokenizer.added_tokens_decoder.values() if token.special]
     tokens = sorted({*map(str, tokenizer.all_special_tokens), *added}, key=len, reverse=True)

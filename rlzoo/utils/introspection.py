@@ -5,7 +5,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache, wraps
+from functools import wraps
 from inspect import Parameter, Signature
 from types import CodeType
 from typing import Any, TypeVar
@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from rlzoo.declarations import Declaration, declarations_in, without_declarations
 from rlzoo.errors import UserError
 from rlzoo.utils.values import WrongValueError, convert_argument, described
+from rlzoo.utils.weak_cache import weak_cache
 
 Class = TypeVar("Class", bound=type)
 Declared = TypeVar("Declared", bound=Declaration)
@@ -201,7 +202,7 @@ def is_own(constructor: Callable[..., None]) -> bool:
     return str(getattr(constructor, "__module__", "")).startswith("rlzoo.")
 
 
-@cache
+@weak_cache
 def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
     """The types of named arguments, with their bounds."""
     return {name: without_declarations(x) for name, x in whole_annotations(constructor).items()}
@@ -217,7 +218,7 @@ def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str,
     }
 
 
-@cache
+@weak_cache
 def whole_annotations(constructor: Callable[..., None]) -> dict[str, Any]:
     """The annotations of named arguments, without those that only a type checker can evaluate."""
     names = getattr(inspect.unwrap(constructor), "__globals__", {})
