@@ -36,6 +36,7 @@ from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
 from rlzoo.loop.launch.inputs import check_start
+from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.utils.cluster import (
     check_processes,
     is_first,
@@ -124,38 +125,42 @@ def train(
             " or in a process of its own."
         )
     try:
-        model = getattr(model, "policy_path", model)  # of a `TrainedRun`
-        reward = choose_reward(reward, environment, settings)
-        chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
-        with search_path_of(overrides):
-            chosen |= component_choices(algo, sampler, model, data, reward)
-        for i, callback in enumerate(callbacks):
-            chosen |= callback_choice(callback, i)
-        with configured_by(overrides, chosen | settings) as cfg:
-            if data is None and not any(text.startswith("data=") for text in overrides):
-                check_questions(cfg)
-            add_inputs(cfg, model, tokenizer, data)
-            check_start(cfg)
-            import torch  # only now, because it takes seconds
-            from torch import distributed
+        with local.owned_by({}) as objects:
+            model = getattr(model, "policy_path", model)  # of a `TrainedRun`
+            reward = choose_reward(reward, environment, settings)
+            chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
+            with search_path_of(overrides):
+                chosen |= component_choices(algo, sampler, model, data, reward)
+            for i, callback in enumerate(callbacks):
+                chosen |= callback_choice(callback, i)
+            with configured_by(overrides, chosen | settings) as cfg:
+                if data is None and not any(text.startswith("data=") for text in overrides):
+                    check_questions(cfg)
+                add_inputs(cfg, model, tokenizer, data)
+                check_start(cfg)
+                import torch  # only now, because it takes seconds
+                from torch import distributed
 
-            if torch.cuda.is_available():
-                chosen |= trainer_choice(has_gpu=True)
-                with configured_by(overrides, chosen | settings) as for_gpu:
-                    cfg.trainer = for_gpu.trainer
-            fit(cfg)
-            if distributed.is_initialized():
-                distributed.barrier()  # until rank 0 has written everything
-            return load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""))
+                if torch.cuda.is_available():
+                    chosen |= trainer_choice(has_gpu=True)
+                    with configured_by(overrides, chosen | settings) as for_gpu:
+                        cfg.trainer = for_gpu.trainer
+                fit(cfg)
+                if distributed.is_initialized():
+                    distributed.barrier()  # until rank 0 has written everything
+                return trained_run(cfg, objects)
     except UserError as error:
         if settings.get("debug"):
             raise
+        # Its frames hold the models, and a notebook keeps the last error.
+        error.__context__ = None
         if isinstance(error, UnknownKeys):
             error = UserError(explain(error))
         # Without the frames of rlzoo and Lightning, so that the message is easy to find.
         raise error.with_traceback(None) from None
     finally:
         _in_use.release()
+        free_large_algorithms()
 
 
 def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> TrainedRun:
@@ -168,6 +173,15 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
     from rlzoo.api.trained_run import TrainedRun
 
     return TrainedRun(run_dir, untrusted=untrusted)
+
+
+def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
+    """The result of `train`, which keeps the program's objects that its methods need."""
+    run = load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""))
+    nodes = [cfg.algo, cfg.get("sampler"), *cfg.callbacks.values()]
+    for_training = {node.get("_target_") for node in nodes if node}
+    run._local_objects = {path: x for path, x in objects.items() if path not in for_training}
+    return run
 
 
 def component_choices(

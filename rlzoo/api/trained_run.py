@@ -15,6 +15,7 @@ import pandas as pd
 from huggingface_hub import HfApi
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.config import local
 from rlzoo.config.stored import StoredRun
 from rlzoo.errors import UserError
 
@@ -38,8 +39,14 @@ class TrainedRun:
     def __init__(self, run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> None:
         self.path = Path(run_dir).expanduser()
         self.untrusted = untrusted
+        # The tools and rewards of the program, if `rlzoo.train` has returned this object
+        self._local_objects: local.Entries = {}
         if not (self.path / "config.yaml").is_file():
             raise UserError(f"{self.path} is no run directory: it has no config.yaml.")
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leaves out the objects of the program, such as lambdas, which pickle refuses."""
+        return vars(self) | {"_local_objects": {}}
 
     def __repr__(self) -> str:
         option = ", untrusted=True" if self.untrusted else ""
@@ -135,7 +142,10 @@ class TrainedRun:
         is_chat = bool(items) and isinstance(items[0], Mapping)
         items = [items] if is_chat else items
         path = str(self.policy_path)
-        responses = answer_questions(self._stored, path, self.model, self.tokenizer, items, options)
+        with local.owned_by(self._local_objects):
+            responses = answer_questions(
+                self._stored, path, self.model, self.tokenizer, items, options
+            )
         return responses[0] if is_chat or isinstance(questions, str) else responses
 
     def evaluate(self, *suites: Any, **settings: Any) -> pd.DataFrame:
@@ -159,7 +169,8 @@ class TrainedRun:
         if self.untrusted:
             overrides["untrusted"] = True
         cfg = configuration([f"{key}={text(value)}" for key, value in overrides.items()])
-        evaluate(cfg)
+        with local.owned_by(self._local_objects):
+            evaluate(cfg)
         results = json.loads(Path(cfg.run_dir, "figures.json").read_text())
         rows = {name: dict(flat_estimates(metrics)) for name, metrics in results.items()}
         return pd.DataFrame.from_dict(rows, orient="index")

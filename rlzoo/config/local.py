@@ -1,29 +1,111 @@
 """Functions, classes and other objects that a program passed to `rlzoo.train`.
 
 The configuration of a run names its parts by import path. An object that has none, such as a
-lambda or a function inside another one, gets a path in `rlzoo.config.local`.
+lambda or a function inside another one, gets a path in `rlzoo.config.local`. Whatever needs the
+objects owns them, by `owned_by`; this module only finds them for as long as they live.
 """
 
 import inspect
 import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
 from rlzoo.errors import UserError
 
-_objects: dict[str, Any] = {}
+
+@dataclass(frozen=True, eq=False)
+class Entry:
+    """An object with a path in this module.
+
+    Attributes:
+        is_instance: whether the path names a function that returns the object.
+    """
+
+    thing: Any
+    is_instance: bool = False
+
+    def target(self) -> Any:
+        """What importing the path gives."""
+        if not self.is_instance:
+            return self.thing
+
+        def build() -> Any:
+            return self.thing
+
+        build.instance = self.thing  # type: ignore[attr-defined]
+        return build
+
+    def weak_reference(self) -> Callable[[], "Entry | None"]:
+        """A function that returns an equal entry, or None once the object is freed."""
+        make_reference: Any = weakref.WeakMethod if inspect.ismethod(self.thing) else weakref.ref
+        try:
+            reference = make_reference(self.thing)
+        except TypeError:  # an object with `__slots__` is found for as long as its owner lives
+            return weakref.ref(self)
+        is_instance = self.is_instance
+
+        def restore() -> Entry | None:
+            thing = reference()
+            return None if thing is None else Entry(thing, is_instance)
+
+        return restore
+
+
+Entries = dict[str, Entry]  # by import path
+
+# A list with the entries of the open `owned_by`, which empties it at its end. An event loop that
+# starts in the block keeps a copy of the context, and would keep the objects too.
+_owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
+_latest: dict[str, Callable[[], Entry | None]] = {}  # the last object that was given each path
 
 
 def __getattr__(name: str) -> Any:
     if name.startswith("__"):
         raise AttributeError(name)
-    if name not in _objects:
+    return find_entry(f"{__name__}.{name}").target()
+
+
+@contextmanager
+def owned_by(entries: Entries) -> Iterator[Entries]:
+    """Adds the objects that get a path in the block to `entries`. In the block, these come before
+    the objects that other runs have passed under the same names."""
+    owner = [entries]
+    token = _owner.set(owner)
+    try:
+        yield entries
+    finally:
+        _owner.reset(token)
+        owner.clear()
+
+
+def add_entry(name: str, entry: Entry) -> str:
+    """Returns the path of the entry. One without an owner stays until another takes its name."""
+    path = f"{__name__}.{name}"
+    if owner := _owner.get():
+        owner[0][path] = entry
+        _latest[path] = entry.weak_reference()
+    else:
+        _latest[path] = lambda: entry
+    return path
+
+
+def find_entry(path: str) -> Entry:
+    owner = _owner.get()
+    entry = owner[0].get(path) if owner else None
+    if entry is None and path in _latest:
+        entry = _latest[path]()
+    if entry is None:
         raise UserError(
-            f"rlzoo.config.local.{name} was passed to rlzoo.train as an object of a program,"
-            " so the command line cannot load it. Call rlzoo.train again, or move it to a module"
-            " and name it as module.NAME."
+            f"{path} was passed to rlzoo.train as an object of a program, so the command line"
+            " cannot load it, and the program only while it has the object or the returned run."
+            " Call rlzoo.train again, or move it to a module and name it as module.NAME."
         )
-    return _objects[name]
+    return entry
 
 
 def is_local(path: Any) -> bool:
@@ -33,8 +115,7 @@ def is_local(path: Any) -> bool:
 
 def object_at(path: str) -> Any:
     """The object that has a path of `path_of` or of `node`."""
-    thing = __getattr__(path.rpartition(".")[2])
-    return getattr(thing, "instance", thing)
+    return find_entry(path).thing
 
 
 def path_of(thing: Any, name: str = "") -> str:
@@ -52,8 +133,7 @@ def path_of(thing: Any, name: str = "") -> str:
         if value is thing:
             return f"{module}.{qualified}"
     name = name or qualified.rpartition(".")[2].strip("<>") or type(thing).__name__
-    _objects[name] = thing
-    return f"rlzoo.config.local.{name}"
+    return add_entry(name, Entry(thing))
 
 
 def name_in_program(path: str) -> str | None:
@@ -69,9 +149,4 @@ def node(thing: Any, name: str) -> dict[str, Any]:
     """A configuration node that builds a class, calls a function, or returns an instance."""
     if inspect.isclass(thing) or inspect.isroutine(thing):
         return {"_target_": path_of(thing, name)}
-
-    def build() -> Any:
-        return thing
-
-    build.instance = thing  # type: ignore[attr-defined]
-    return {"_target_": path_of(build, name)}
+    return {"_target_": add_entry(name, Entry(thing, is_instance=True))}

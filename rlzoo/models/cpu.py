@@ -1,6 +1,5 @@
-"""What is fast on a CPU: which models its own kernels pay for, bfloat16, oneDNN, and malloc."""
+"""What is fast on a CPU: which models its own kernels pay for, bfloat16 and oneDNN."""
 
-import ctypes
 import os
 from functools import cache, partial
 from typing import Any
@@ -9,6 +8,8 @@ import torch
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 from transformers.pytorch_utils import Conv1D
+
+from rlzoo.models.malloc import keep_freed_memory as keep_freed_memory
 
 # Hidden size from which on matrix products take most of a pass. Narrower models spend their time on
 # calling kernels, and gain nothing from bfloat16 or from the kernels for CPUs.
@@ -121,19 +122,3 @@ def limit_kernel_caches() -> None:
     """
     for name in ("LRU_CACHE_CAPACITY", "ONEDNN_PRIMITIVE_CACHE_CAPACITY"):
         os.environ.setdefault(name, str(MAX_CACHED_KERNELS))
-
-
-def keep_freed_memory() -> None:
-    """Tells glibc's malloc to keep large freed blocks: a step frees and asks for the same sizes,
-    and mapping them anew each time cost a fifth of a CPU training step. A process keeps its peak by
-    that, so it is not for hosts of GPUs, where a step's memory is elsewhere."""
-    try:
-        libc = ctypes.CDLL("libc.so.6")
-    except OSError:
-        return  # another C library: nothing to tune
-    m_trim_threshold = -1
-    m_top_pad = -2
-    m_mmap_max = -4
-    never = -1
-    for option, value in ((m_mmap_max, 0), (m_trim_threshold, never), (m_top_pad, 2**26)):
-        libc.mallopt(option, value)

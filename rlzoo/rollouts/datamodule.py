@@ -16,6 +16,7 @@ from rlzoo.compatibility import (
     renamed_attribute,
     upgrade_data_state,
 )
+from rlzoo.config import local
 from rlzoo.config.assembly.arguments import (
     check_arguments,
     take_dotted_arguments,
@@ -235,7 +236,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.check_truncation()
 
         choices = Choices(data, reward, engine, tools, environment, sampler, template, agent)
-        self.builder = DataBuilder(RolloutDataModule, choices, tokenizer, settings)
+        self._local_objects: local.Entries = {}
+        with local.owned_by(self._local_objects):
+            self.builder = DataBuilder(RolloutDataModule, choices, tokenizer, settings)
         self.resolved: Resolved | None = None
         self._saved_state: dict[str, Any] | None = None  # that is loaded before `setup`
         built = choices.built()
@@ -328,7 +331,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         """
         self.share_seeds()
         if self.builder.needs_algorithm(self):
-            self.builder.build(self)
+            with local.owned_by(self._local_objects):
+                self.builder.build(self)
         else:
             self.use_sampler(self.builder.trainer_sampler(self))
             self.load_prompts()

@@ -21,6 +21,7 @@ from hydra.core.global_hydra import GlobalHydra
 import rlzoo
 from rlzoo.errors import UserError
 from tests.helpers import warm
+from tests.helpers.heap import maps_large_blocks
 
 ROWS = [{"question": f"What is {i} + 1?", "answer": str(i + 1)} for i in range(3)]
 SHORT = {"k": 1, "max_response_tokens": 2, "seed": 1, "num_threads": 2}
@@ -38,6 +39,7 @@ def process_state() -> dict[str, object]:
         "warnings": (warnings.showwarning, [*warnings.filters]),
         "environment": dict(os.environ),
         "threads": torch.get_num_threads(),
+        "malloc": maps_large_blocks(),
         "signals": [signal.getsignal(number) for number in sorted(signal.valid_signals())],
         "functions": (random.seed, random.random, signal.signal, signal.alarm),
         "gradients": torch.is_grad_enabled(),

@@ -26,6 +26,7 @@ from rlzoo.algos.base.checkpointing import wrap_checkpointing
 from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
+from rlzoo.algos.base.release import release_at_end
 from rlzoo.compatibility import update_algorithm, upgrade_checkpoint
 from rlzoo.errors import UserError
 from rlzoo.learning.auto_lr import AutoLR
@@ -41,7 +42,8 @@ from rlzoo.learning.optimization import (
 from rlzoo.learning.traits import Traits
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
-from rlzoo.models.cpu import is_wide, keep_freed_memory, limit_kernel_caches
+from rlzoo.models.cpu import is_wide, limit_kernel_caches
+from rlzoo.models.freeing import return_memory_when_freed
 from rlzoo.models.frozen import FrozenModels
 from rlzoo.models.gather import float_buffers, load_full_state, restore_buffers
 from rlzoo.models.images import expect_images
@@ -49,6 +51,7 @@ from rlzoo.models.initial_critic import warn_of_dropped_critic
 from rlzoo.models.loading import has_trainable_tower
 from rlzoo.models.lora.adapters import count_base_parameters
 from rlzoo.models.lora.frozen_weights import FROZEN_WEIGHTS, with_frozen_weights
+from rlzoo.models.malloc import keep_freed_memory
 from rlzoo.models.origin import ORIGIN, Origin
 from rlzoo.models.quantization import (
     Quantization,
@@ -277,6 +280,7 @@ class PolicyModule(lightning.LightningModule):
             )
         self._may_build_early = not self.is_built
         wrap_checkpointing(self.trainer, self.checkpoint_preparer)
+        release_at_end(self.trainer)
         data = vars(self.trainer).get("datamodule")
         if not isinstance(data, LoopData):  # a program with a loop of its own
             return []
@@ -333,6 +337,8 @@ class PolicyModule(lightning.LightningModule):
         self.build_models()
         self.is_built = True
         refuse_compiled(self.policy)
+        if self.device.type != "cpu" or is_wide(self.policy):
+            return_memory_when_freed(self)
         self.frozen.freeze(self._trainer)
         self.float_buffers = float_buffers(self)
         if self.restored_weights is not None:
@@ -389,6 +395,7 @@ class PolicyModule(lightning.LightningModule):
         for model in self.frozen.values():
             model.to(self.device)  # type: ignore[arg-type]
         if self.device.type == "cpu" and is_wide(self.policy):
+            release_at_end(self.trainer)  # an override may have replaced `configure_callbacks`
             limit_kernel_caches()
             keep_freed_memory()
         if self.trainer.is_global_zero:

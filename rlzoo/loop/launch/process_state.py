@@ -17,7 +17,8 @@ from omegaconf import DictConfig
 
 from rlzoo.errors import is_user_code
 from rlzoo.logs.details import details
-from rlzoo.models.cpu import keep_freed_memory, limit_kernel_caches
+from rlzoo.models.cpu import limit_kernel_caches
+from rlzoo.models.malloc import keep_freed_memory, restored_malloc
 from rlzoo.utils.cluster import is_first, log_name
 
 LIBRARIES = (
@@ -35,7 +36,7 @@ FILE_ONLY = (*LIBRARIES, details.name)
 @contextmanager
 def restored_process() -> Iterator[None]:
     """Restores, at the end, what a run changes in the program that called `train`: environment
-    variables, signal handlers, logging, warnings, random states, and torch's settings."""
+    variables, signal handlers, logging, warnings, random states, malloc, and torch's settings."""
     environment = dict(os.environ)
     loggers = [logging.getLogger(name) for name in (None, *FILE_ONLY)]
     logged = [(logger, list(logger.handlers), logger.propagate) for logger in loggers]
@@ -51,7 +52,7 @@ def restored_process() -> Iterator[None]:
     progress_bars = transformers.utils.logging.is_progress_bar_enabled()
     try:
         # With CUDA's states it would open every GPU here, before other processes are started.
-        with warnings.catch_warnings(), isolate_rng(include_cuda=False):
+        with warnings.catch_warnings(), isolate_rng(include_cuda=False), restored_malloc():
             yield
     finally:
         logging.captureWarnings(captured)
