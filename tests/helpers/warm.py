@@ -3,6 +3,7 @@ each. What a command changes in its process (signals, logging, determinism) is p
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import io
@@ -21,6 +22,7 @@ import torch
 from hydra.core.global_hydra import GlobalHydra
 
 import rlzoo.run
+from rlzoo.models.malloc import restored_malloc
 from rlzoo.rewards.pool import Worker, WorkerServer
 from tests.helpers.documented import note_outputs
 
@@ -65,12 +67,19 @@ class KeptServer(WorkerServer):
     def close(self) -> None:
         """Leaves it; the pool has ended its workers."""
 
+    def end(self, owner: int) -> None:
+        """Ends the server in the process that started it; a fork of that leaves it running."""
+        if os.getpid() == owner:
+            super().close()
+
 
 @functools.cache
 def kept_server(
     grader: str, memory_mb: int, variables: tuple[str, ...] | None = None
 ) -> KeptServer:
-    return KeptServer(grader, memory_mb, variables)
+    server = KeptServer(grader, memory_mb, variables)
+    atexit.register(server.end, os.getpid())
+    return server
 
 
 class Outcome(NamedTuple):
@@ -126,7 +135,7 @@ def process_kept() -> Iterator[None]:
     deterministic = torch.are_deterministic_algorithms_enabled()
     GlobalHydra.instance().clear()
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), restored_malloc():
             yield
     finally:
         GlobalHydra.instance().clear()
