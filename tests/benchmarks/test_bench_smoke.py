@@ -58,6 +58,12 @@ def test_checkpoints(capsys):
     assert (result["first"]["files_hashed"], result["second"]["files_hashed"]) == (1, 0)
 
 
+def test_release(capsys, monkeypatch):
+    monkeypatch.setattr("rlzoo.algos.base.module.is_wide", lambda model: True)
+    result = figures("release", capsys, "--model", "tiny", "--runs", "1")
+    assert result["freed"] == [True] and result["passed"]
+
+
 def test_comparison(capsys):
     shares = figures("comparison", capsys, "--seeds", "3", "--repetitions", "10")["3"]
     assert shares["difference_covered"] > 0.5 > shares["equal_p_below_0.05"]
