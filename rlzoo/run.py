@@ -43,7 +43,6 @@ from rlzoo.config.sweeps import (
 )
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
 from rlzoo.logs.details import is_for_terminal
-from rlzoo.loop.launch.inputs import check_start
 from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
 from rlzoo.utils.garbage import command_process, large_imports
 
@@ -74,9 +73,12 @@ def main() -> None:
     """Entry point; exits with 2 on an error, 130 on Ctrl-C, 143 on SIGTERM."""
     show_warnings()
     try:
+        if {"-h", "--help"} & {*sys.argv[1:]}:
+            # The overview ignores the settings, which may name classes that import PyTorch.
+            return print(get_method(PARTS["help"])(["--help"]))
         arguments = expand_arguments(sys.argv[1:])
         sys.argv[1:] = arguments
-        if any(text in ("-h", "--help") or text.endswith("=?") for text in arguments):
+        if any(text.endswith("=?") for text in arguments):
             if help_text := get_method(PARTS["help"])(arguments):
                 return print(help_text)
         flags = any(argument.startswith("-") for argument in arguments)
@@ -164,6 +166,7 @@ def run_one(cfg: DictConfig, sweep: bool) -> None:
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():
             print("PyTorch is loading.", flush=True)
         with large_imports():
+            from rlzoo.loop.launch.inputs import check_start
             from rlzoo.loop.launch.training import train_checked
 
         check_start(cfg)

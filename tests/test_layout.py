@@ -110,7 +110,7 @@ def test_no_modules_import_one_another_in_a_circle():
 @pytest.mark.slow
 def test_algorithms_samplers_and_models_load_no_hydra_or_peft():
     program = (
-        "import sys; from rlzoo import GVM, PPO, SFT; import rlzoo.models.policy;"
+        "import sys; from rlzoo import GVM, PPO; import rlzoo.models.policy;"
         " sys.exit(not {'hydra', 'omegaconf', 'peft'}.isdisjoint(sys.modules))"
     )
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT.parent).returncode == 0

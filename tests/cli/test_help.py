@@ -9,7 +9,7 @@ import pytest
 from rlzoo.__main__ import COMMANDS
 from rlzoo_bench.__main__ import names
 
-SLOW_LIBRARIES = "torch lightning transformers datasets pandas matplotlib scipy sympy".split()
+SLOW_LIBRARIES = "torch lightning transformers datasets pyarrow numpy matplotlib sympy".split()
 # Runs each command line as `python -m` does, and prints its exit code, its output and its slow
 # imports as JSON. Such an import fails, so that the next command would have to repeat it.
 PROGRAM = f"""
@@ -38,11 +38,11 @@ sys.addaudithook(refuse_slow_import)
 print(json.dumps({{line: run(line) for line in sys.argv[1:]}}))
 """
 
-PROGRAMS = ["rlzoo", *(f"rlzoo {name}" for name in COMMANDS)]
+PROGRAMS = ["rlzoo", "rlzoo.models.from_gguf", *(f"rlzoo {name}" for name in COMMANDS)]
 BENCHMARKS = [f"rlzoo bench {name}" for name in names()]
 HELPS = [
     *(f"{program} --help" for program in (*PROGRAMS, *BENCHMARKS)),
-    "rlzoo.run algo=grpo -h",
+    "rlzoo.run algo=rlzoo.algos.GRPO reward=[math,format] -h",
     "rlzoo run model=hf algo=? lr=? kl_coef=?",
     "rlzoo.config.other_libraries --help",
 ]

@@ -4,9 +4,9 @@ from functools import partial
 from typing import Any, Literal
 
 import torch
-import transformers
 from torch import Tensor
 from torch.optim import Optimizer
+from transformers import get_cosine_with_min_lr_schedule_with_warmup
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.errors import UserError
@@ -80,7 +80,7 @@ class SFT(PolicyAlgorithm):
                 "SFT's default schedule needs the number of updates. Set Trainer(max_steps=...),"
                 " or keep the learning rate constant with SFT(scheduler=None)."
             )
-        return transformers.get_cosine_with_min_lr_schedule_with_warmup(
+        return get_cosine_with_min_lr_schedule_with_warmup(
             optimizer, num_warmup_steps=100, num_training_steps=int(updates), min_lr_rate=0.02
         )
 

@@ -1,12 +1,6 @@
-"""`python -m rlzoo.models.from_gguf FILE DIRECTORY` converts a GGUF file to a model directory.
+"""Reads the weights and the tokenizer of a GGUF file, and writes them as a model directory."""
 
-transformers reads the file and dequantizes its weights. The result is an ordinary model for
-`model=hf model.path=DIRECTORY`.
-"""
-
-import argparse
 import logging
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,22 +26,6 @@ log = logging.getLogger(__name__)
 # text like GPT-2, and for those that also split numbers into digits
 LIKE_GPT2 = ("default", "gpt-2", "mpt", "olmo", "jais")
 DIGIT_BY_DIGIT = ("smollm", "starcoder", "refact", "command-r", "codeshell", "exaone")
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="python -m rlzoo.models.from_gguf", description=__doc__.splitlines()[0]
-    )
-    parser.add_argument("file", type=Path, help="a .gguf file, quantized or not")
-    parser.add_argument("directory", type=Path, help="the directory to create")
-    arguments = parser.parse_args()
-    logging.basicConfig(format="%(message)s")
-    try:
-        convert(arguments.file.expanduser(), arguments.directory.expanduser())
-        print(f"Train the model with: model=hf model.path={arguments.directory}")
-    except UserError as error:
-        print(f"rlzoo: {error}", file=sys.stderr)
-        sys.exit(2)
 
 
 def convert(file: Path, directory: Path) -> None:
@@ -122,7 +100,3 @@ def read_tokenizer(reader: "GGUFReader", file: Path) -> PreTrainedTokenizerBase:
             " original model's tokenizer.json to the directory."
         )
     return tokenizer
-
-
-if __name__ == "__main__":
-    main()
