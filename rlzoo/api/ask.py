@@ -5,6 +5,7 @@ import sys
 
 from rlzoo.config.stored import parse_with_untrusted
 from rlzoo.errors import UserError
+from rlzoo.utils.garbage import large_imports
 
 
 def main() -> None:
@@ -16,9 +17,10 @@ def main() -> None:
     )
     arguments = parse_with_untrusted(parser, sys.argv[1:])
     # Imported after the arguments are checked, since they take seconds.
-    from transformers.utils.logging import disable_progress_bar
+    with large_imports():
+        from transformers.utils.logging import disable_progress_bar
 
-    from rlzoo.api.trained_run import TrainedRun
+        from rlzoo.api.trained_run import TrainedRun
 
     disable_progress_bar()
     try:

@@ -10,6 +10,8 @@ import argparse
 import sys
 from collections.abc import Sequence
 
+from rlzoo.utils.garbage import large_imports
+
 
 def main(argv: Sequence[str]) -> None:
     parser = argparse.ArgumentParser(prog="rlzoo doctor", description=__doc__)
@@ -17,7 +19,8 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--quick", action="store_true", help="without the training step")
     args = parser.parse_args(argv)
     # Imported after the arguments are checked, since it loads PyTorch.
-    from rlzoo.cli.doctor_checks import findings
+    with large_imports():
+        from rlzoo.cli.doctor_checks import findings
 
     problems = 0
     for mark, name, text in findings(args.quick):

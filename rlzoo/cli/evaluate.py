@@ -27,6 +27,7 @@ from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import make
 from rlzoo.models.paths import model_directory
+from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.values import (
     AtLeast0,
     AtLeast1,
@@ -238,7 +239,8 @@ def evaluate(cfg: DictConfig) -> None:
         raise UserError(f"eval= is missing: 'eval=[math500,aime24]'. Suites: {names}.")
     if cfg.model.path is None:
         raise UserError("model= is missing: a model directory, a checkpoint, a run or a hub name.")
-    from rlzoo.evaluation.runner import evaluate_model
+    with large_imports():
+        from rlzoo.evaluation.runner import evaluate_model
 
     evaluate_model(cfg)
 

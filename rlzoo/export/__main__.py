@@ -7,6 +7,7 @@ from pathlib import Path
 
 from rlzoo.config.stored import parse_with_untrusted
 from rlzoo.errors import UserError
+from rlzoo.utils.garbage import large_imports
 
 
 def main() -> None:
@@ -19,7 +20,8 @@ def main() -> None:
     arguments = parse_with_untrusted(parser, sys.argv[1:])
     os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns where there is no GPU
     # Imported after the arguments are checked, since it loads PyTorch.
-    from rlzoo.export.conversion import export
+    with large_imports():
+        from rlzoo.export.conversion import export
 
     try:
         checkpoint = Path(arguments.checkpoint).resolve()

@@ -18,6 +18,7 @@ from rlzoo.config.source_nodes import is_mixture
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.run import INTERRUPTED, explain
+from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.values import PathText, Text
 
 SETTINGS: dict[str, Any] = {  # of curate.yaml itself
@@ -39,7 +40,8 @@ def main() -> None:
     try:
         cfg = configuration(overrides)
         # Imported after the settings are checked, since it loads PyTorch.
-        from rlzoo.cli.curate.command import curate
+        with large_imports():
+            from rlzoo.cli.curate.command import curate
 
         curate(cfg)
     except KeyboardInterrupt:

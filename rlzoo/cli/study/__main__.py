@@ -9,12 +9,14 @@ import psutil
 
 from rlzoo.cli.study.arguments import parse_arguments
 from rlzoo.errors import UserError
+from rlzoo.utils.garbage import large_imports
 
 
 def main(argv: Sequence[str]) -> None:
     args = parse_arguments(argv)
     # Imported after the arguments are checked, since it loads PyTorch.
-    from rlzoo.cli.study.command import run_study
+    with large_imports():
+        from rlzoo.cli.study.command import run_study
 
     run_study(args)
 

@@ -17,6 +17,7 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions, add_figure_arguments
 from rlzoo.evaluation.report.comparison.results import COST_NAMES
 from rlzoo.evaluation.tables import SUFFIXES
+from rlzoo.utils.garbage import large_imports
 
 IMAGES = ("png", "svg", "pdf")
 FORMATS = ("html", *IMAGES, *SUFFIXES)
@@ -48,7 +49,8 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 def main(argv: Sequence[str]) -> None:
     args = parse_arguments(argv)
     # Imported after the arguments are checked, since it loads PyTorch.
-    from rlzoo.evaluation.report.command import write_report
+    with large_imports():
+        from rlzoo.evaluation.report.command import write_report
 
     write_report(args)
 
