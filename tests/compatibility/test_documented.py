@@ -27,7 +27,7 @@ from tests.compatibility.releases import LOADER, RELEASED, TESTS
 
 CONF = TESTS.parent / "conf"
 # Versions whose settings and commands are recorded too.
-COMPLETE = ("aa0b002", "d7a761c8", "6e5b424b", "f6038186", "93b21e86", "77276bc7", "2b4baf28")
+COMPLETE = [commit for commit, version in RELEASED.items() if "conf" in version]
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 # --- names --------------------------------------------------------------------------------------
@@ -37,10 +37,12 @@ MEMBERS = {  # documented attributes and methods
     " auxiliary_loss policy_scores score_batch build_models parameter_groups check_options"
     " scores credit_scores uses_advantages smallest_group extend_rollouts logprobs"
     " reset_reference",
+    "rlzoo.algos.distillation.OPSD": "hints token_divergence",
     "rlzoo.algos": "GRPO GSPO CISPO RLOO RAFT RAFTPlusPlus Reinforce ReinforceRej PPO SFT"
     " ReinforcePPBaseline IterativeDPO",
     "rlzoo.allocators.Allocator": "choose allocate observe done keep weigh bounds estimates"
-    " state_dict load_state_dict per_step max_rounds replaces pool baseline pilots reuse needs",
+    " state_dict load_state_dict per_step max_rounds replaces pool baseline pilots reuse needs"
+    " max_oversampling num_spare_prompts",
     "rlzoo.allocators": "Uniform Auto Dynamic GRESO GVMBudgets Knapsack Neyman PODS ReinforceAda"
     " Speed TwoRounds VIP round_to_total",
     "rlzoo.callbacks": "Replan Pilots GVM WeightSync Doctor Validation RolloutLog SFTLog"
@@ -115,6 +117,8 @@ CALLS = (  # documented functions with their arguments, positional ones first
     "rlzoo.agents.set_reward(client, reward, state=0)",
     "rlzoo.vision.with_images(prompt, images)",
     "rlzoo.callbacks.rollout_log.RolloutLog(folder)",
+    "rlzoo.algos.PolicyAlgorithm.reset_reference(self, rate=0, model=0)",
+    "rlzoo.testing.check_algorithm(algorithm, quantile=0)",
 )
 
 
@@ -248,6 +252,8 @@ def test_documented_settings_exist(commit):
 
 
 WRONG_ON_PURPOSE = "kl_cof=|num_iterations=|actor_rollout_ref"  # their pages show the error
+# Pairs of keys or of settings that no command can have together.
+EXCLUSIVE = ({"engine.servers", "engine.addresses"}, {"algo=sft", "val_temperature"})
 
 
 def called(commit: str) -> Iterator[tuple[str, str]]:
@@ -281,8 +287,9 @@ def bundles(commit: str) -> Iterator[tuple[str, str]]:
             shared = {key.partition(".")[0] for key in given} & {
                 k.partition(".")[0] for k in others
             }
-            if {"engine.servers", "engine.addresses"} <= {*given, *others}:
-                continue  # they exclude each other
+            together = {*given, *others, *given.values(), *others.values()}
+            if any(pair <= together for pair in EXCLUSIVE):
+                continue
             if name == other and all(given.get(key) == others.get(key) for key in shared):
                 others |= given
                 break
@@ -291,16 +298,9 @@ def bundles(commit: str) -> Iterator[tuple[str, str]]:
     yield from ((name, shlex.join(given.values())) for name, given in found)
 
 
-BUNDLES = [
-    *bundles("aa0b002"),
-    *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("d7a761c8")),
-    *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("93b21e86")),
-    *(pytest.param(command, marks=pytest.mark.slow) for command in bundles("77276bc7")),
-    *(
-        pytest.param(command, marks=pytest.mark.slow)
-        for command in sorted({*bundles("2b4baf28")} - {*bundles("77276bc7")})
-    ),
-]
+BUNDLED = ("aa0b002", "d7a761c8", "93b21e86", "77276bc7", "2b4baf28", "4e2dcc30")
+# Versions repeat most of their commands. These bundles have each KEY=VALUE of all of them.
+BUNDLES = [*with_new_words((x for commit in BUNDLED for x in bundles(commit)), r"\S+")]
 
 
 @pytest.fixture

@@ -193,24 +193,20 @@ def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "commit, page, name, arguments",
     [
-        ("d7a761c8", "readme_2", "MeanBaseline", {}),
         ("d7a761c8", "extending_0", "Unclipped", {}),
         ("d7a761c8", "extending_0", "Penalized", {"strength": 0.1}),
-        ("d7a761c8", "extending_1", "RunningBaseline", {}),
         ("d7a761c8", "extremes", "Extremes", {"keep": 2}),
-        ("d7a761c8", "unsure", "Unsure", {}),
         ("d7a761c8", "taught", "Taught", {"teacher": partial(load_policy, "tiny")}),
         ("6e5b424b", "readme_2", "MeanBaseline", {}),
         ("6e5b424b", "extending_0", "WithNLL", {"nll_coef": 0.2}),
-        ("6e5b424b", "extending_1", "Penalized", {"strength": 0.1}),
         ("6e5b424b", "extending_2", "RunningBaseline", {}),
         ("6e5b424b", "unsure", "Unsure", {}),
-        ("f6038186", "extending_1", "Unclipped", {}),
         ("f6038186", "experience_replay", "Replay", {}),
-        ("93b21e86", "extending_1", "Unclipped", {}),
+        ("4e2dcc30", "extending_11", "WithPassRate", {}),
     ],
 )
 def test_documented_subclass_trains_in_a_trainer(commit, page, name, arguments, in_tmp_path):
+    """A class that several versions document trains once."""
     algorithm = getattr(program(page, commit), name)("tiny", lr=1e-4, **arguments)
     trainer = Trainer(max_epochs=1, logger=False, limit_val_batches=0)
     trainer.fit(algorithm, datamodule=rlzoo.RolloutDataModule("arithmetic", **SMALL))

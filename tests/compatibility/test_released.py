@@ -24,17 +24,21 @@ from rlzoo.algos.distillation.teachers import Teachers
 from rlzoo.compatibility import MODULES, NAMES, OldNameWarning, file_of
 from rlzoo.config.composition import hydra_config
 from rlzoo.config.schema import check_settings
+from rlzoo.data.rollout_files import read_rollouts, rollout_files
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.export import export
 from rlzoo.logs.loggers import CSVLogger
+from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import GVM, Sampler
 from tests.algos.scored_steps import step
 from tests.compatibility import trainer_checkpoints
 from tests.conftest import make_tiny_model
 from tests.evaluation.evaluations import passed
+from tests.evaluation.report.generated import page_data
 from tests.helpers import warm
-from tests.helpers.released import FIXTURES, fill
+from tests.helpers.released import FIXTURES, RUNS, fill
 
 
 @pytest.fixture
@@ -108,22 +112,33 @@ def test_a_name_that_never_was_is_not_found():
 
 # --- run directories ----------------------------------------------------------------------------
 
-RECORDED = (  # the command in tests/fixtures/README.md
+RECORDED = (  # the command in tests/fixtures/README.md, without its sampler
     *("seed=1", "engine=transformers", "logger=csv", "num_threads=1"),
     *("data.num_train=16", "data.num_val=4"),
     *("datamodule.prompts_per_epoch=8", "datamodule.responses_per_step=16"),
     *("datamodule.val_responses=2", "datamodule.max_response_tokens=32", "algo.updates=2"),
-    *("sampler=gvm", "sampler.callback.pilots=2"),
 )
+WITH_GVM = ("sampler=gvm", "sampler.callback.pilots=2")
 COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min", "budget/max")
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
-VARIANTS = {  # runs with further settings
-    "format_9_lora": ("lora={r:2}",),
-    "format_9_radam": ("algo.optimizer._target_=torch.optim.RAdam", "~algo.optimizer.fused"),
+VARIANTS = {  # the settings that these runs have in place of WITH_GVM
+    "format_9_lora": (*WITH_GVM, "lora={r:2}"),
+    "format_9_radam": (
+        *WITH_GVM,
+        *("algo.optimizer._target_=torch.optim.RAdam", "~algo.optimizer.fused"),
+    ),
+    "format_10_average": (
+        *("algo=sdpo_paper", "sampler=uniform"),
+        "datamodule.responses_per_prompt=4",
+    ),
+    "format_10_oversample": (
+        *("algo=dapo", "sampler.oversample=true"),
+        *("datamodule.responses_per_prompt=3", "datamodule.responses_per_step=6"),
+    ),
 }
 
 
-@pytest.fixture(scope="module", params=[*(f"format_{n}" for n in range(1, 10)), *VARIANTS])
+@pytest.fixture(scope="module", params=RUNS)
 def released(request, tmp_path_factory) -> Path:
     """A run directory of a released version."""
     run_dir = tmp_path_factory.mktemp("released") / request.param
@@ -141,6 +156,11 @@ def assert_same_row(now, then):
     assert now == pytest.approx(then, rel=1e-4, abs=1e-7, nan_ok=True)
 
 
+def assert_same_logits(first, second):
+    tokens = torch.tensor([[3, 4, 5, 6]])
+    torch.testing.assert_close(first(tokens).logits, second(tokens).logits, atol=1e-4, rtol=0)
+
+
 def columns(path: Path) -> set[str]:
     """Columns that have a value in the last row."""
     with path.open(newline="") as file:
@@ -153,7 +173,7 @@ def columns(path: Path) -> set[str]:
 def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     run_dir = tmp_path / "run"
     shutil.copytree(released, run_dir, symlinks=True)
-    settings = (*RECORDED, *VARIANTS.get(released.name, ()))
+    settings = (*RECORDED, *VARIANTS.get(released.name, WITH_GVM))
     warm.passed(run_dir, *settings, "limits.max_responses=110", "ckpt_path=last", small=False)
     expected, resumed = rows(FIXTURES / f"{released.name}.csv"), rows(run_dir / "metrics.csv")
     assert len(resumed) == len(expected) >= 6
@@ -169,12 +189,12 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [f"format_{number}" for number in (1, 4, 5, 6, 7, 8)])
+@pytest.mark.parametrize("version", [f"format_{number}" for number in (1, 4, 5, 6, 7, 8, 10)])
 def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
     stored = FIXTURES / version  # the config.yaml of format 4 names modules of rlzoo.extras
     with warm.process_kept():
         command = ["--config", str(stored / "config.yaml"), f"run_dir={tmp_path / 'run'}"]
-        with mock.patch.object(sys, "argv", ["rlzoo", "run", *command]):
+        with mock.patch.object(sys, "argv", ["rlzoo", "run", *command, "report=false"]):
             main()
     repeated = rows(tmp_path / "run" / "metrics.csv")
     expected = rows(stored / "metrics.csv")
@@ -188,30 +208,47 @@ def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
 
 @pytest.mark.quick("format_1", "format_8")
 def test_a_released_run_gives_a_report(released, tmp_path):
-    run = read_run(released)
-    assert run.config["reward.parts.accuracy.num_workers"]
+    assert read_run(released).config["reward.parts.accuracy.num_workers"]
     html.write([released], tmp_path / "report.html")
-    (page,) = html.page_data([run])["runs"]
+    (page,) = page_data(tmp_path / "report.html")["runs"]
     assert page["metrics"]["responses"][-1] == rows(released / "metrics.csv")[-1]["responses"]
     assert page["rollouts"] and page["budgets"]
 
 
 @pytest.mark.slow
 def test_a_released_checkpoint_is_exported_and_evaluated(released, tmp_path):
-    export(released / "checkpoints" / "last.ckpt", tmp_path / "policy")
+    checkpoint = released / "checkpoints" / "last.ckpt"
+    export(checkpoint, tmp_path / "policy")
     model = AutoModelForCausalLM.from_pretrained(tmp_path / "policy")
     assert model.num_parameters() > 800_000
+    assert_same_logits(model, load_policy("tiny", init_from=str(checkpoint)))
     suite = ["eval=arithmetic", "eval.arithmetic.data.num_test=4", "k=1", "max_response_tokens=32"]
     evaluation = [f"model={released}", f"run_dir={tmp_path / 'evaluation'}", "num_threads=1"]
     assert "arithmetic" in passed(*evaluation, *suite)
 
 
 @pytest.mark.slow
-def test_rollouts_and_weights_of_a_released_run_train_another(released, tmp_path):
+def test_rollouts_of_a_released_run_are_read_for_a_replay(released):
+    tokenizer = load_tokenizer("tiny")
+    files = rollout_files(str(released / "rollouts"), "replay")
+    assert len(files) == rows(released / "metrics.csv")[-1]["rollout_step"]
+    for number, file in enumerate(files):
+        rollouts = read_rollouts(file, number, tokenizer)
+        stored = pq.read_table(file).to_pydict()
+        assert [ids.tolist() for ids in rollouts.responses] == stored["response_ids"]
+        assert rollouts.rewards.tolist() == pytest.approx(stored["reward"])
+
+
+# The rollout files of format 1 have the fewest columns, and those of the other two have all.
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["format_1", "format_9_lora", "format_10"])
+def test_rollouts_and_weights_of_a_released_run_train_another(name, tmp_path):
+    released = tmp_path / name
+    fill(FIXTURES / name, released)
     num_updates = rows(released / "metrics.csv")[-1]["updates"]
     weights = released / "checkpoints" / "last.ckpt"
     replay = [f"replay={released / 'rollouts'}", f"init_from={weights}"]
-    warm.passed(tmp_path / "run", *RECORDED[:-2], *replay, "sampler=uniform", small=False)
+    warm.passed(tmp_path / "run", *RECORDED, *replay, "sampler=uniform", small=False)
     assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] == num_updates
 
 
@@ -262,10 +299,7 @@ def test_a_trainers_checkpoint_is_loaded_and_exported(kind, checkpoint, tmp_path
         assert (algo.updates, algo.clip_high, algo.hparams["lr"]) == (2, 0.3, 2e-4)
     export(checkpoint, tmp_path / "policy", "tiny")
     exported = AutoModelForCausalLM.from_pretrained(tmp_path / "policy")
-    tokens = torch.tensor([[3, 4, 5, 6]])
-    torch.testing.assert_close(
-        exported(tokens).logits, algo.policy(tokens).logits, atol=1e-4, rtol=0
-    )
+    assert_same_logits(exported, algo.policy)
 
 
 # --- settings -----------------------------------------------------------------------------------

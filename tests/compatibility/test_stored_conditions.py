@@ -74,8 +74,9 @@ def test_released_evaluation_notices_other_settings_and_weights(stored, tmp_path
 
 
 @pytest.mark.slow
-def test_evaluation_of_0_5_is_not_repeated():
-    about = json.loads((FIXTURES / "evaluation_77276bc7.json").read_text())
+@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30"])
+def test_released_evaluation_is_not_repeated(commit):
+    about = json.loads((FIXTURES / f"evaluation_{commit}.json").read_text())
     stored = {name: about[name] for name in ("reward_record", "generation_record", "math-verify")}
     sizes = ("eval.arithmetic.data.num_test=4", "k=1", "max_response_tokens=32")
     assert changes(stored, "tiny", *sizes) == []
@@ -83,8 +84,9 @@ def test_evaluation_of_0_5_is_not_repeated():
 
 
 @pytest.mark.slow
-def test_finished_study_of_0_5_is_not_repeated(tmp_path, capsys):
-    folder = shutil.copytree(FIXTURES / "study_77276bc7", tmp_path / "study")
+@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30"])
+def test_finished_released_study_is_not_repeated(commit, tmp_path, capsys):
+    folder = shutil.copytree(FIXTURES / f"study_{commit}", tmp_path / "study")
     jobs = [Job(variant, 0) for variant in read_study(folder).variants]
     for job in jobs:
         (folder / job.name).mkdir()
@@ -102,8 +104,10 @@ def test_evaluation_notices_an_edited_token_row(tmp_path):
     assert changes(stored, model) == ["model.weights"]
 
 
-# The digests of the tiny policy's file, as the commits 77276bc7 and 2b4baf28 compute them
-@pytest.mark.parametrize("released", ["c7f70008", "c7f70008:2a14650f"])
+# The digests of the tiny policy's file, as 77276bc7, 2b4baf28 and 4e2dcc30 compute them
+@pytest.mark.parametrize(
+    "released", ["c7f70008", "c7f70008:2a14650f", "c7f70008:2a14650f:c5ea3ad3"]
+)
 def test_released_study_keeps_its_runs_and_evaluations(released, tmp_path):
     digest = file_digest(TINY / "model.safetensors")
     edit_last_token(copy_of_tiny(tmp_path / "model"))
@@ -112,7 +116,7 @@ def test_released_study_keeps_its_runs_and_evaluations(released, tmp_path):
         records = (Record(digests={"model.safetensors": x}) for x in (stored, digest))
         assert bool(compare(*records)) == is_stale
     before, now = (Evaluation((), (x,), {}) for x in (released, digest))
-    assert now.continued_in(tmp_path).folder != before.folder
+    assert (now.continued_in(tmp_path).folder == before.folder) == (released == digest)
     (tmp_path / "grpo_0" / before.folder).mkdir(parents=True)
     assert now.continued_in(tmp_path).folder == before.folder
 

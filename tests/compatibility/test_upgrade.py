@@ -25,9 +25,7 @@ from rlzoo.models.checkpoints import data_state, read_state, run_state
 from rlzoo.models.paths import training_settings
 from rlzoo.rollouts.saved import restore_rollouts
 from rlzoo.types import Prompt
-from tests.helpers.released import FIXTURES
-
-FORMATS = [f"format_{number}" for number in range(1, 10)]
+from tests.helpers.released import FIXTURES, FORMATS
 
 
 def recorded_state(version):
