@@ -7,7 +7,7 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from rlzoo.models.trained_template import trained_template
 from rlzoo.utils.values import value_at
 from tests.evaluation import evaluations
 from tests.helpers import warm
+from tests.helpers.released import FIXTURES, RUNS
 
 Key = tuple[Any, ...]
 dump_yaml = partial(yaml.dump, Dumper=getattr(yaml, "CSafeDumper", yaml.SafeDumper))
@@ -146,11 +147,9 @@ def test_every_component_of_conf_is_accepted(group, tmp_path):
         StoredRun({group: node}, tmp_path).component(group)
 
 
-@pytest.mark.parametrize(
-    "folder", sorted(Path(__file__).parent.glob("fixtures/format_?")), ids=lambda x: x.name
-)
-def test_released_run_opens_even_if_untrusted(folder):
-    run = StoredRun.of_directory(folder, untrusted=True)
+@pytest.mark.parametrize("name", RUNS)
+def test_released_run_opens_even_if_untrusted(name):
+    run = StoredRun.of_directory(FIXTURES / name, untrusted=True)
     assert all(map(run.component, ("data", "data.template", "reward")))
 
 
@@ -291,6 +290,65 @@ def plant(settings: Any, keys: list[Key], value: Any) -> Any:
     return settings
 
 
+class KeySearch:
+    """Tries keys in few attempts. An error at one key may hide the others, so each key ends up in
+    an attempt that works or is tried alone.
+
+    Args:
+        works: plants at some keys, and tells whether the command ends without an error.
+    """
+
+    FEW = 6  # Halving so few keys takes more attempts than trying each.
+
+    def __init__(self, works: Callable[[list[Key]], bool]) -> None:
+        self.works = works
+        self.failed: set[Key] = set()
+
+    def try_all(self, keys: Collection[Key]) -> None:
+        """Goes by depth, since keys of one depth do not replace each other. Keys under one that has
+        failed are likely to fail too, and are kept apart from the others."""
+        for depth in sorted(set(map(len, keys))):
+            level = [key for key in keys if len(key) == depth]
+            self.try_together([key for key in level if key[:-1] in self.failed])
+            self.try_together([key for key in level if key[:-1] not in self.failed])
+
+    def try_together(self, keys: list[Key]) -> bool:
+        if not keys or self.works(keys):
+            return True
+        if len(keys) == 1:
+            self.failed.update(keys)
+        else:
+            self.try_parts(keys)
+        return False
+
+    def try_parts(self, keys: list[Key]) -> None:
+        """Splits keys that fail together."""
+        first, second = keys[: len(keys) // 2], keys[len(keys) // 2 :]
+        if len(keys) <= self.FEW:
+            for key in keys:
+                self.try_together([key])
+        elif self.try_together(first):
+            self.try_parts(second)
+        else:
+            self.try_together(second)
+
+
+@pytest.mark.parametrize("period", [1, 2, 7, 50, 1000])
+def test_search_lets_no_error_hide_a_key(period):
+    keys = [*keys_in(read_settings(FIXTURES / RUNS[0] / "config.yaml"))]
+    failing = {*keys[::period]}
+    tried = []
+
+    def works(attempt):
+        has_worked = failing.isdisjoint(attempt)
+        if has_worked or len(attempt) == 1:
+            tried.extend(attempt)
+        return has_worked
+
+    KeySearch(works).try_all(keys)
+    assert {*tried} == {*keys}
+
+
 def load_settings(path: Path) -> Any:
     return json.loads(path.read_text()) if path.suffix == ".json" else read_settings(path)
 
@@ -302,28 +360,30 @@ class Stranger:
         self.root = root
         self.state = torch.load(run / "checkpoints/last.ckpt", weights_only=True)
         shutil.copytree(run, root / "run", dirs_exist_ok=True, ignore=lambda *_: ["checkpoints"])
-        settings = read_settings(run / "config.yaml") | {"environment": CALCULATOR}
-        names = ("config.yaml", "config.resume-1.yaml", f"policy/{SETTINGS}")
-        self.files = {root / "run" / name: settings for name in names}
+        self.settings = read_settings(run / "config.yaml") | {"environment": CALCULATOR}
+        self.evaluation_files = {}
         if evaluation is not None:
             folder = shutil.copytree(evaluation, root / "evaluation")
             paths = [folder / "config.yaml", *folder.rglob(CONDITIONS)]
-            self.files |= {path: load_settings(path) for path in paths}
+            self.evaluation_files = {path: load_settings(path) for path in paths}
 
     def write(self, keys: list[Key], value: Any) -> None:
         shutil.rmtree(self.root / "out", ignore_errors=True)
         shutil.rmtree(self.root / "run/checkpoints", ignore_errors=True)
         for path in self.root.glob("run/config.resume-*.yaml"):
             path.unlink()
-        for path, settings in self.files.items():
+        for path, settings in self.evaluation_files.items():
             planted = plant(settings, keys, value)
             path.write_text(json.dumps(planted) if path.suffix == ".json" else dump_yaml(planted))
-        planted = plant(self.files[self.root / "run/config.yaml"], keys, value)
+        planted = plant(self.settings, keys, value)
+        text = dump_yaml(planted)
+        for name in ("config.yaml", "config.resume-1.yaml", f"policy/{SETTINGS}"):
+            (self.root / "run" / name).write_text(text)
         run_state(self.state)["record"]["config"] = planted
         self.state[ORIGIN]["template"] = value_at(planted, "data.template")
         torch.save(self.state, self.root / ALONE)
         (self.root / LAST).parent.mkdir()
-        shutil.copy(self.root / ALONE, self.root / LAST)
+        os.link(self.root / ALONE, self.root / LAST)
 
     def works(self, command: Callable[[Path], object], keys: list[Key], value: Any) -> bool:
         """Whether a command ends without an error; in either case it must leave no mark."""
@@ -336,18 +396,12 @@ class Stranger:
         assert not (self.root / "mark").exists(), f"{value} ran in one of {keys}"
         return has_worked
 
-    def search(self, command: Callable[[Path], object], keys: list[Key], value: Any) -> None:
-        """Plants a value at all keys at once. An error may hide keys, so then at each half."""
-        if not self.works(command, keys, value) and len(keys) > 1:
-            self.search(command, keys[: len(keys) // 2], value)
-            self.search(command, keys[len(keys) // 2 :], value)
-
     def search_all(self, command: Callable[[Path], object], value: Any) -> None:
         self.write([], None)
         command(self.root)  # so that errors come from what is planted
-        keys = dict.fromkeys(key for settings in self.files.values() for key in keys_in(settings))
-        for depth in sorted(set(map(len, keys))):  # keys of one depth do not replace each other
-            self.search(command, [key for key in keys if len(key) == depth], value)
+        files = [self.settings, *self.evaluation_files.values()]
+        keys = dict.fromkeys(key for settings in files for key in keys_in(settings))
+        KeySearch(partial(self.works, command, value=value)).try_all(keys)
 
 
 @pytest.fixture
@@ -376,8 +430,9 @@ def command_for(name: str, form: str) -> Callable[[Path], object]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", [*FORMS, "untrusted"])
+@pytest.mark.parametrize("form", ["resolver", "module", "untrusted"])
 def test_nothing_planted_runs_in_a_loaded_run(form, planted, original, tmp_path):
+    """Tries a few keys with the forms that CI leaves out of `test_nothing_planted_runs`."""
     stranger = Stranger(tmp_path, original)
     command = command_for("load", form)
     assert stranger.works(command, [], None)
@@ -392,10 +447,11 @@ def test_template_of_a_policy_stays_plain(planted, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("load-call", shares=32)
+@pytest.mark.sweep("load-call")
 @pytest.mark.parametrize(("command", "form"), CASES)
-def test_nothing_planted_runs(command, form, planted, original, evaluation, tmp_path):
-    stranger = Stranger(tmp_path, original, evaluation if command in READ_EVALUATIONS else None)
+def test_nothing_planted_runs(command, form, planted, original, tmp_path, request):
+    evaluation = request.getfixturevalue("evaluation") if command in READ_EVALUATIONS else None
+    stranger = Stranger(tmp_path, original, evaluation)
     stranger.search_all(command_for(command, form), planted[form])
 
 
