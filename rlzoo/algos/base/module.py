@@ -19,7 +19,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor
 from torch.optim import Optimizer
-from transformers import PreTrainedModel, PreTrainedTokenizerBase, get_constant_schedule_with_warmup
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from rlzoo.algos.base import arguments, pretrained
 from rlzoo.algos.base.checkpointing import wrap_checkpointing
@@ -37,6 +37,7 @@ from rlzoo.learning.optimization import (
     check_schedule_length,
     clip_gradients,
     clip_limit,
+    get_constant_schedule_with_warmup,
     warn_of_lost_updates,
 )
 from rlzoo.learning.traits import Traits
