@@ -32,6 +32,7 @@ from rlzoo.config.composition import UnknownKeys, search_path_of
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by
+from rlzoo.config.schema import check_settings
 from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
@@ -145,6 +146,7 @@ def train(
                     chosen |= trainer_choice(has_gpu=True)
                     with configured_by(overrides, chosen | settings) as for_gpu:
                         cfg.trainer = for_gpu.trainer
+                    check_settings(cfg)
                 fit(cfg)
                 if distributed.is_initialized():
                     distributed.barrier()  # until rank 0 has written everything
@@ -320,7 +322,7 @@ def fit(cfg: DictConfig) -> None:
     from rlzoo import run
     from rlzoo.callbacks.preemption import Preempted, received
     from rlzoo.cli.trial import try_run
-    from rlzoo.loop.launch.training import train as train_from
+    from rlzoo.loop.launch.training import train_checked
 
     if cfg.plan:
         raise UserError(
@@ -336,7 +338,7 @@ def fit(cfg: DictConfig) -> None:
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         received.clear()  # by an earlier run
         try:
-            try_run(cfg) if cfg.trial else train_from(cfg)
+            try_run(cfg) if cfg.trial else train_checked(cfg)
             # In the last step the run is complete, but the program is to stop too.
             stopped_by = next((signal.Signals(number).name for number in received), None)
         except (KeyboardInterrupt, SystemExit) as error:
