@@ -41,7 +41,12 @@ class Entry:
         return build
 
     def weak_reference(self) -> Callable[[], "Entry | None"]:
-        """A function that returns an equal entry, or None once the object is freed."""
+        """A function that returns an equal entry, or None once the object is freed.
+
+        A function that captures no variable holds nothing of size, and stays for `rlzoo.load`.
+        """
+        if inspect.isfunction(self.thing) and not self.thing.__closure__:
+            return lambda: self
         make_reference: Any = weakref.WeakMethod if inspect.ismethod(self.thing) else weakref.ref
         try:
             reference = make_reference(self.thing)

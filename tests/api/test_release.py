@@ -18,6 +18,7 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 import rlzoo
 from rlzoo.algos.base import module
 from rlzoo.callbacks import Checkpoint, RolloutLog, StepTable, Validation, WeightSync
+from rlzoo.config import local
 from rlzoo.errors import UserError
 from rlzoo.samplers import Uniform
 from tests.helpers import toy_runs
@@ -227,3 +228,13 @@ def test_returned_run_keeps_its_own_tools_and_reward(tmp_path):
     assert set(calls) == {"first"}
     assert pickle.loads(pickle.dumps(run)).path == run.path
     del other
+
+
+def test_only_a_function_without_captured_variables_outlives_its_run():
+    with local.owned_by({}):
+        plain = local.path_of(lambda: 1, "plain")
+        capturing = local.path_of(functions(Payload())["reward"], "capturing")
+    gc.collect()
+    assert local.object_at(plain)() == 1
+    with pytest.raises(UserError, match="only while it has the object"):
+        local.object_at(capturing)
