@@ -17,7 +17,7 @@ from rlzoo_bench import __main__ as command
 from rlzoo_bench.helpers import _runs
 from rlzoo_bench.rewards import gold
 from rlzoo_bench.training import mfu, old_logprobs
-from rlzoo_bench.versions import main_job
+from rlzoo_bench.versions import main_job, start
 from tests.helpers import forked, warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
@@ -261,6 +261,14 @@ def test_main_job(capsys, monkeypatch):
     found = figures("main_job", capsys, str(warm.ROOT), "--repeats", "1")
     assert found["gain"] == found["other_gain"]
     assert 0 < found["validation_share"] == found["other_validation_share"] < 1
+
+
+@pytest.mark.heavy
+def test_start(capsys, monkeypatch):
+    monkeypatch.setattr(start, "COMMANDS", ["grade"])
+    monkeypatch.setattr(start, "children_seconds", time.monotonic)  # Forks are no children.
+    found = figures("start", capsys, str(warm.ROOT), "--repeats", "1", "--engines", "transformers")
+    assert found["transformers_low"] == found["transformers"] > 0 and found["help_seconds"] > 0
 
 
 @pytest.mark.heavy

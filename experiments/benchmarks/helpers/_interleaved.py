@@ -3,6 +3,7 @@ all of them alike."""
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median
@@ -15,6 +16,12 @@ class Ratio(NamedTuple):
     median: float
     low: float  # the smallest pair's
     high: float  # the largest pair's
+
+
+def children_seconds() -> float:
+    """Processor seconds of all child processes that have ended."""
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def turns(names: Iterable[str], repeat: int) -> list[str]:

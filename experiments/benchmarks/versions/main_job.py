@@ -26,7 +26,7 @@ from statistics import median
 
 from rlzoo.errors import UserError
 from rlzoo_bench import ROOT
-from rlzoo_bench.helpers._interleaved import figures, ratio, turns
+from rlzoo_bench.helpers._interleaved import children_seconds, figures, ratio, turns
 
 RUN_TARGET = re.compile(r"^run:.*\n\t.* -m rlzoo\.run (.*) \$\(ARGS\)", re.MULTILINE)
 
@@ -38,12 +38,6 @@ def job_settings(checkout: Path) -> list[str]:
     if match is None:
         raise UserError(f"{checkout} has no Makefile with `run`. Name a checkout of rlzoo.")
     return match[1].split()
-
-
-def children_seconds() -> float:
-    """Processor seconds of all child processes that have ended."""
-    times = os.times()
-    return times.children_user + times.children_system
 
 
 def train(checkout: Path, run_dir: Path) -> dict[str, float]:
