@@ -71,7 +71,9 @@ def convert(run_dir: Path, change: Callable[[str, str, Tensor], Tensor]) -> None
             return type(node)((key, walk(part, value, str(key))) for key, value in node.items())
         return [walk(part, value) for value in node] if isinstance(node, list) else node
 
-    for path in (run_dir / "checkpoints").glob("*_*.ckpt"):
+    # `last.ckpt` and `best.ckpt` are links, except in a copy of the repository that followed them.
+    files = [path for path in (run_dir / "checkpoints").glob("*.ckpt") if not path.is_symlink()]
+    for path in files:
         state = torch.load(path, weights_only=False)  # OmegaConf's objects must stay
         state |= {part: walk(part, state[part]) for part in PARTS_WITH_TENSORS if part in state}
         torch.save(state, path)
