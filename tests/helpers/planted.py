@@ -1,6 +1,6 @@
 """Plants each fault of planted.yaml in a copy of the repository and runs what must notice.
 
-    python tests/helpers/planted.py [WORDS] [--under PATH ...] [-j JOBS]
+    python tests/helpers/planted.py [WORDS] [--under PATH ...] [--ci] [-j JOBS]
 
 Prints a line per fault and how many of them were noticed, and ends with exit code 1 if one was not.
 Each fault first meets the tests of `make test`, which notice most of them in some seconds. What is
@@ -33,7 +33,11 @@ from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa
 
 ROOT = Path(__file__).parents[2]
 FAULTS = Path(__file__).with_name("planted.yaml")
-QUICK, SLOW, ALL = "not slow and not browser", "slow and not browser", "not browser"
+Selection = tuple[str, ...]  # arguments of pytest
+QUICK = ("-m", "not slow and not browser")
+SLOW = ("-m", "slow and not browser")
+ALL = ("-m", "not browser")
+SLOW_IN_CI = ("--common-cases", "-m", "slow and not heavy and not browser")
 PASSED = (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
@@ -56,7 +60,7 @@ class Copy:
         self.failure = folder / "failure.txt"  # has the id of the test that failed last
         self.originals: dict[Path, str] = {}
         ignored = shutil.ignore_patterns(".*", "outputs", "build", "*.egg-info")
-        shutil.copytree(ROOT, self.root, ignore=ignored)
+        shutil.copytree(ROOT, self.root, symlinks=True, ignore=ignored)
 
     def plant(self, fault: Fault, package: Package) -> None:
         file, faulty_source = package.plant(fault.target, fault.old, fault.new)
@@ -116,33 +120,37 @@ def select_faults(package: Package, words: str, paths: Sequence[Path]) -> list[F
 
 
 def try_faults(
-    faults: Sequence[Fault], package: Package, copies: Sequence[Copy]
+    faults: Sequence[Fault], package: Package, copies: Sequence[Copy], slow: Selection
 ) -> Iterator[tuple[Fault, str | None]]:
-    """Yields each fault with the test that has noticed it, or with None."""
+    """Yields each fault with the test that has noticed it, or with None.
+
+    Args:
+        slow: the tests for a fault that the quick ones have not noticed.
+    """
     waiting = deque((fault, QUICK) for fault in faults)
     free = list(copies)
-    running: dict[int, tuple[Copy, Fault, str]] = {}  # by the id of the process
+    running: dict[int, tuple[Copy, Fault, Selection]] = {}  # by the id of the process
     while waiting or running:
         while waiting and free:
-            fault, marks = waiting.popleft()
+            fault, selection = waiting.popleft()
             copy = free.pop()
             copy.plant(fault, package)
-            pid = copy.start_pytest("-x", "-m", marks, *shlex.split(fault.tests))
-            running[pid] = copy, fault, marks
+            pid = copy.start_pytest("-x", *selection, *shlex.split(fault.tests))
+            running[pid] = copy, fault, selection
         pid, status = os.wait()
-        copy, fault, marks = running.pop(pid)
+        copy, fault, selection = running.pop(pid)
         test = copy.failed_test(os.waitstatus_to_exitcode(status), fault)
         copy.restore()
         free.append(copy)
-        if test is None and marks == QUICK:
-            waiting.append((fault, SLOW))
+        if test is None and selection == QUICK:
+            waiting.append((fault, slow))
         else:
             yield fault, test
 
 
 def require_passing(tests: Sequence[str], copy: Copy) -> None:
     """A test that fails in the copy anyway would seem to notice every fault."""
-    _, status = os.waitpid(copy.start_pytest("-m", ALL, *sorted(set(tests))), 0)
+    _, status = os.waitpid(copy.start_pytest(*ALL, *sorted(set(tests))), 0)
     if status != 0:
         sys.exit(f"Tests fail without a fault:\n{copy.output.read_text()[-3000:]}")
 
@@ -152,6 +160,7 @@ def main() -> None:
     parser.add_argument("words", nargs="?", default="", help="a regular expression")
     about = "only faults in these files or folders, such as rlzoo/loop"
     parser.add_argument("--under", nargs="+", type=Path, default=[ROOT], metavar="PATH", help=about)
+    parser.add_argument("--ci", action="store_true", help="only with the tests that CI runs")
     parser.add_argument("-j", "--jobs", type=int, default=os.cpu_count(), help="faults at a time")
     options = parser.parse_args()
     package = Package(ROOT)
@@ -161,7 +170,8 @@ def main() -> None:
     failed_tests = []
     with tempfile.TemporaryDirectory() as folder:
         copies = [Copy(Path(folder, str(job))) for job in range(options.jobs)]
-        for fault, test in try_faults(faults, package, copies):
+        slow = SLOW_IN_CI if options.ci else SLOW
+        for fault, test in try_faults(faults, package, copies, slow):
             if test is None:
                 print(f"GREEN {fault.description}", flush=True)
             else:
