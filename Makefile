@@ -40,7 +40,7 @@ install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-newest-vllm test-editor test-like-macos test-arm
+.PHONY: newest test-newest test-newest-short test-newest-vllm test-editor test-like-macos test-arm
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -164,7 +164,13 @@ newest: .venv/.created
 
 test-newest: $(RUN_STAMP) newest
 	$(NEWEST)/bin/python -m pytest -m "not slow and not browser and not vllm and not locked"
+	$(NEWEST)/bin/python -m pytest -n 2 -m slow tests/utils/test_private_names.py \
+		tests/models/test_packed.py
 	$(NEWEST)/bin/python -m pytest -n 0 -m "" --capture=no tests/newest
+
+test-newest-short:
+	$(warning test-newest-short is deprecated, and runs all of test-newest)
+	@$(MAKE) test-newest
 
 # The newest vLLM on the simulated GPUs, where only its Python runs. Its own torch is a CUDA build.
 NEWEST_VLLM := build/newest_vllm

@@ -27,7 +27,7 @@ from rlzoo.rewards.incentives.sample import Response
 from rlzoo.rewards.incentives.statistics import Grouping
 from rlzoo.rewards.incentives.watch import IncentiveWatch, look_level
 from tests.evaluation.report.generated import Call, write_episodes
-from tests.helpers.released import FIXTURES
+from tests.helpers.released import FIXTURES, RUNS
 from tests.rewards.incentives.made_up import SHORTCUT, has_shortcut, make_groups, write_run
 
 
@@ -254,9 +254,9 @@ def test_damaged_settings_are_a_user_error(tmp_path, text):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("folder", sorted(FIXTURES.glob("format_?")), ids=lambda x: x.name)
-def test_run_of_a_released_version_is_read(folder):
-    assert "cannot be read" not in str(rlzoo.why(folder))
+@pytest.mark.parametrize("name", RUNS)
+def test_run_of_a_released_version_is_read(name):
+    assert "cannot be read" not in str(rlzoo.why(FIXTURES / name))
     assert "Responses that match `=`" in str(rlzoo.why(folder, "="))
 
 
