@@ -257,7 +257,7 @@ def test_damaged_settings_are_a_user_error(tmp_path, text):
 @pytest.mark.parametrize("name", RUNS)
 def test_run_of_a_released_version_is_read(name):
     assert "cannot be read" not in str(rlzoo.why(FIXTURES / name))
-    assert "Responses that match `=`" in str(rlzoo.why(folder, "="))
+    assert "Responses that match `=`" in str(rlzoo.why(FIXTURES / name, "="))
 
 
 def test_agent_has_turns_and_a_part_and_aborts_are_left_out(tmp_path):
