@@ -111,14 +111,21 @@ EPISODES = [  # some are in pieces, unless the loss reads whole responses
 EXPERTS = Case("grpo", parts=2, lora=True, experts=True, updates=2, checkpointing=True)
 # Where the optimizer lies is all that is other: parts, groups, adapters, a step that is skipped.
 OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora or case.poison]
+# A rank without data, and parameters without a gradient, take another path in each strategy.
+IDLE = [case for case in CASES if case.algo == "raft" or "critic_warmup" in dict(case.changes)]
+OTHERS = [case for case in CASES if case not in OFFLOADED + IDLE]
 
 
 def cases_of(strategy: str) -> list[Case]:
-    if strategy == "zero3_offload":
-        return OFFLOADED
-    episodes = EPISODES if strategy == "zero2" else EPISODES[:1] * (strategy in ("fsdp", "zero3"))
-    experts = [EXPERTS] * (strategy in ("ddp", "fsdp", "zero2"))
-    return CASES + DISTILLED * (strategy in ("ddp", "fsdp", "zero3")) + episodes + experts
+    """Each of OTHERS and DISTILLED meets one strategy that shards the weights, and each of OTHERS
+    also one that does not. Each of OTHERS meets DeepSpeed once."""
+    further = {
+        "ddp": [*IDLE, *OTHERS[::2], *DISTILLED[::3], EXPERTS],
+        "fsdp": [*IDLE, *OTHERS[1::2], *DISTILLED[::2], EPISODES[0], EXPERTS],
+        "zero2": [*IDLE, *OTHERS[1::2], *EPISODES, EXPERTS],
+        "zero3": [*IDLE, *OTHERS[::2], *DISTILLED[1::2], EPISODES[0]],
+    }
+    return OFFLOADED + further.get(strategy, [])
 
 
 # 31 / 600 of the gradient are in microbatches that bfloat16 loses one by one.
