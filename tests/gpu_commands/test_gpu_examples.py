@@ -16,7 +16,6 @@ NOT_RUN = {  # a part of each example, and the reason
     "from trl import": "It is TRL's program, which the page translates.",
 }
 UNSOLVED = "data=train.parquet"  # the stand-ins guess none of its answers
-IN_CI = "README.md-1"
 BLOCKS = {str(page.relative_to(ROOT)): read_blocks(page) for page in PAGES}
 
 
@@ -36,8 +35,7 @@ def examples():
     for page in BLOCKS:
         for number, script in enumerate(scripts_of(page), 1):
             name = f"{page.removeprefix('docs/')}-{number}"
-            marks = () if name == IN_CI else pytest.mark.heavy
-            yield pytest.param(page, script, id=name, marks=marks)
+            yield pytest.param(page, script, id=name)
 
 
 def write_data_files(page, script):
@@ -53,6 +51,7 @@ def test_each_reason_is_for_one_example():
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.vllm
 @pytest.mark.parametrize(("page", "script"), [*examples()])
 def test_example_runs(page, script, run, tmp_path):
