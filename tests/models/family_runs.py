@@ -6,6 +6,13 @@ from rlzoo.models.tokenizer import load_tokenizer
 from tests.models.families import saved
 
 ROWS = 384  # of the embedding; the tiny tokenizer has fewer tokens
+SHORT_STEPS = (  # Overrides for rollout steps of 16 responses with four tokens, without validation.
+    "datamodule.prompts_per_epoch=8",
+    "datamodule.responses_per_step=16",
+    "datamodule.max_response_tokens=4",
+    "datamodule.temperature=2",
+    "callbacks.validation=null",
+)
 
 
 def directory(folder: Path, family: str = "llama", **changes) -> Path:

@@ -19,6 +19,7 @@ SIZES = {
     "max_response_tokens": 32,
     "engine": "transformers",
 }
+SMALL_STEP = SIZES | {"responses_per_prompt": 2, "responses_per_step": 8}
 FEW = {"num_train": 8, "num_val": 2}
 load = AutoModelForCausalLM.from_pretrained
 load_adapter = AutoPeftModelForCausalLM.from_pretrained

@@ -16,7 +16,7 @@ from rlzoo.api.trained_run import TrainedRun
 from rlzoo.models.loading import TINY
 from tests.rewards.classifiers import save_classifier
 
-STARTS = [f"{subject} {verb}" for subject in ("It", "This film") for verb in "abcde"]
+STARTS = ["It a", "It b", "This film a", "This film b", "This film c"]
 # What only fits answers that are correct or wrong
 JUDGING = re.compile(r"wrong|no answer|correct|avg@|accept_rate|not improved", re.IGNORECASE)
 
@@ -60,11 +60,11 @@ def run(base_model, tmp_path_factory, request) -> tuple[TrainedRun, str]:
 def test_sizes_follow_data_and_model(run):
     run, _ = run
     data, longest = run.config.datamodule, max(map(len, STARTS))
-    assert data.prompts_per_epoch == 8  # two of ten are for validation
+    assert data.prompts_per_epoch == 4  # one of five is for validation
     assert data.responses_per_step == data.responses_per_prompt == 8
     assert data.max_prompt_tokens + data.max_response_tokens == 48
     assert data.max_prompt_tokens <= longest
-    assert run.summary["responses"] == 3 * 8 * 8
+    assert run.summary["responses"] == 3 * 4 * 8
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_the_example_trains(base_model, tmp_path, monkeypatch, capsys):
     """examples/sentiment.py, with random models and one update."""
     train, reward = rlzoo.train, save_classifier(tmp_path / "classifier")
     smaller = {"model": base_model, "reward": reward, "max_responses": 8, "max_response_tokens": 4}
-    smaller |= {"num_threads": 1, "run_dir": str(tmp_path / "run")}
+    smaller |= {"num_threads": 1, "report": False, "run_dir": str(tmp_path / "run")}
     monkeypatch.setattr(rlzoo, "train", lambda **settings: train(**settings | smaller))
     example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "sentiment.py"))
     metrics = example["run"].metrics

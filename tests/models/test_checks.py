@@ -28,8 +28,8 @@ FAMILIES = (
 )
 
 
-@pytest.mark.quick("llama", "gpt2")
-@pytest.mark.sweep("qwen2", "qwen3")
+@pytest.mark.quick("gpt2")
+@pytest.mark.sweep("llama", "qwen2", "qwen3")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_family_computes_its_own_forward_everywhere(family, tmp_path):
     row = examined(family, tmp_path)

@@ -25,8 +25,7 @@ def assert_same_logits(model, expected):
     torch.testing.assert_close(logits(model), expected, atol=2e-4, rtol=0)
 
 
-@pytest.mark.parametrize("as_function", [False, True])
-@pytest.mark.parametrize("make", [tiny, gpt2])
+@pytest.mark.parametrize("make, as_function", [(tiny, False), (gpt2, False), (gpt2, True)])
 def test_first_model_is_the_users_and_the_others_are_copies(make, as_function):
     model = make()
     expected = logits(model.eval())
@@ -72,6 +71,7 @@ def test_model_without_a_name_needs_a_tokenizer():
     assert load_tokenizer(source.path, tokenizer_path=str(TINY)).token_limits.vocabulary == 128
 
 
+@pytest.mark.quick("tiny-settings1", "gpt2")
 @pytest.mark.parametrize(
     "make, settings",
     [
@@ -180,6 +180,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.quick("use_dora", "adapter on", "IA3Config", "float16", "frozen")
 @pytest.mark.parametrize("words", REFUSED)
 def test_model_that_cannot_train_is_refused(words):
     with pytest.raises(UserError, match=words):

@@ -9,6 +9,7 @@ from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, LogitTransform
 from rlzoo.types import collate
 from rlzoo_bench.helpers._live import Live
 from tests.helpers.recorded import recorded_rollouts
+from tests.models.covering import covering_cases
 
 
 def test_scores_are_those_of_a_plain_forward_pass(tiny_model):
@@ -38,16 +39,24 @@ def plain_scores(hidden, head, tokens, temperature, entropy_gradient, transform)
         return logprobs, -(all_logprobs.exp() * all_logprobs).sum(-1)
 
 
-@pytest.mark.quick("False-0-float32", "False-1000-autocast", "True-1000-bfloat16")
-@pytest.mark.parametrize("elements", [2**21, 120])  # one tile, then 9 tokens by 12 places
-@pytest.mark.parametrize("temperature", [1.0, 0.7])
-@pytest.mark.parametrize("entropy_gradient", [False, True])
-@pytest.mark.parametrize("transform", [PLAIN, LogitTransform(0.5), LogitTransform(0.5, 3.0)])
-@pytest.mark.parametrize("precision", ["float32", "autocast", "bfloat16"])
-@pytest.mark.parametrize("frozen, stored", [(False, 0), (False, 1000), (True, 1000)])
+CASES = covering_cases(
+    [120, 2**21],  # 9 tokens by 12 places, and one tile
+    [0.7, 1.0],
+    [True, False],
+    [PLAIN, LogitTransform(0.5), LogitTransform(0.5, 3.0)],
+    ["float32", "autocast", "bfloat16"],
+    [(False, 0), (False, 1000), (True, 1000)],
+    strength=3,
+)
+
+
+@pytest.mark.parametrize(
+    "elements, temperature, entropy_gradient, transform, precision, frozen_and_stored", CASES
+)
 def test_tiles_change_neither_scores_nor_gradients(
-    elements, temperature, entropy_gradient, transform, precision, frozen, stored, monkeypatch
+    elements, temperature, entropy_gradient, transform, precision, frozen_and_stored, monkeypatch
 ):
+    frozen, stored = frozen_and_stored
     monkeypatch.setitem(TILE_ELEMENTS, "cpu", elements)
     monkeypatch.setattr(logprobs, "MAX_STORED_LOGITS", stored)
     draw = torch.Generator().manual_seed(3)

@@ -14,6 +14,7 @@ from rlzoo.testing.ranks import STRATEGIES
 from tests.conftest import make_tiny_model
 from tests.helpers.forked import free_port, on_ranks
 from tests.helpers.zoo import build
+from tests.models.saved_policies import directory, random_model
 
 KEY = "model.layers.0.mlp.up_proj.weight"
 
@@ -87,13 +88,13 @@ def no_reward(completions, **columns):
     return [0.0] * len(completions)
 
 
-def average_and_resume(rank, port, strategy, checkpoint):
+def average_and_resume(rank, port, strategy, model, checkpoint):
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), LOCAL_RANK=str(rank))
     os.environ.update(WORLD_SIZE="2", DS_ACCELERATOR="cpu")
     expected = None
     for epochs, ckpt_path in ((2, None), (3, checkpoint)):
         seed_everything(0)
-        algo = Averaging("tiny", kl_coef=0.1, updates=1, lr=1e-3, scheduler=None)
+        algo = Averaging(model, kl_coef=0.1, updates=1, lr=1e-3, scheduler=None)
         algo.expected = expected
         sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 4}
         data = RolloutDataModule(
@@ -124,4 +125,5 @@ def average_and_resume(rank, port, strategy, checkpoint):
 @pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "deepspeed_zero2", "deepspeed_zero3"])
 def test_two_ranks_average_and_resume_in_half_precision(strategy, tmp_path):
-    on_ranks(average_and_resume, (free_port(), strategy, tmp_path / "step.ckpt"), 2)
+    model = directory(random_model(0, initializer_range=0.1), tmp_path / "model")
+    on_ranks(average_and_resume, (free_port(), strategy, model, tmp_path / "step.ckpt"), 2)

@@ -48,10 +48,10 @@ def test_long_responses_to_a_shared_prompt_need_no_mask(monkeypatch):
 WINDOW = {"sliding_window": 6, "use_sliding_window": True, "max_window_layers": 1}
 
 
+@pytest.mark.quick("qwen2", "gpt2")
 @pytest.mark.parametrize(
     "family, changes",
     [
-        ("llama", {}),
         ("qwen2", WINDOW),
         ("gemma3_text", {"sliding_window": 6}),
         ("llama", {"attention_dropout": 0.1}),  # which the parts have in a copy, as 0

@@ -55,8 +55,13 @@ def test_updates_that_half_weights_lose_are_counted(lr):
 
 @pytest.mark.slow
 def test_weights_too_coarse_for_the_learning_rate_are_reported(tmp_path):
-    options = ("limits.max_responses=16", "model.dtype=bfloat16")
-    output = warm.passed(tmp_path / "coarse", *options, "lr=1e-6")
+    options = (
+        *warm.TOY,
+        "limits.max_responses=16",
+        "model.dtype=bfloat16",
+        "callbacks.validation=null",
+    )
+    output = warm.passed(tmp_path / "coarse", *options, "lr=1e-6", small=False)
     assert re.search(
         r"lr=1e-06 are rounded to 0 for (99|100)% of the policy's weights, which are bfloat16",
         output,

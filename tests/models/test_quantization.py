@@ -32,6 +32,7 @@ from tests.models.saved_policies import (
     FEW,
     LORA,
     SIZES,
+    SMALL_STEP,
     SaveLogprobs,
     assert_same_logprobs,
     checkpoint_of,
@@ -43,6 +44,7 @@ from tests.models.saved_policies import (
     random_model,
     updated,
 )
+from tests.rollouts.parity_runs import by_parity
 
 QLORA = {"lora": LORA, "quantization": "nf4"}
 
@@ -159,12 +161,9 @@ def test_settings_that_cannot_work_are_refused(tmp_path):
 # --- training -------------------------------------------------------------------------------------
 
 
-def by_parity(completion_ids, **_):
-    return [float(sum(ids) % 2) for ids in completion_ids]
-
-
 def short_data():
     sizes = SIZES | {"max_response_tokens": 6, "temperature": 3.0}
+    sizes |= {"responses_per_prompt": 4, "responses_per_step": 16}
     return RolloutDataModule("arithmetic", reward=by_parity, **FEW, **sizes)
 
 
@@ -182,7 +181,7 @@ def short_data():
 )
 def test_adapters_train_in_every_precision(algorithm, dtype, precision, tmp_path, caplog):
     policy = partial(load_policy, "tiny", dtype, gradient_checkpointing=True)
-    algo = algorithm(policy, lr=1e-3, kl_coef=0.1, **QLORA)
+    algo = algorithm(policy, lr=1e-3, kl_coef=0.1, updates=2, **QLORA)
     data = short_data()
     fit(algo, tmp_path, data, precision=precision)
     assert all(x.any() for name, x in algo.policy.named_parameters() if "lora_B" in name)
@@ -231,9 +230,9 @@ def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
 
 @pytest.mark.slow
 def test_engine_in_another_process_has_a_whole_copy(tmp_path):
-    data = RolloutDataModule("arithmetic", **FEW, **SIZES | {"engine": "transformers_process"})
+    data = RolloutDataModule("arithmetic", **FEW, **SMALL_STEP | {"engine": "transformers_process"})
     with forks_for_spawn():
-        trainer = fit(GRPO("tiny", **QLORA), tmp_path, data)
+        trainer = fit(GRPO("tiny", updates=1, **QLORA), tmp_path, data)
     assert trainer.callback_metrics["logprob_gap/mean"] < 1e-4
     assert "copy stays whole" in forecast_line(data.resolved.forecast)
 

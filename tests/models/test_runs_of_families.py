@@ -9,10 +9,10 @@ from transformers import AutoModelForCausalLM
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers import warm
-from tests.models.family_runs import ROWS, by_chance, directory
+from tests.models.family_runs import ROWS, SHORT_STEPS, by_chance, directory
 
 SMALL = [override for override in warm.SMALL if not override.startswith("reward.")]
-ONE_STEP = [*SMALL, "model=hf", "limits.max_responses=16", "datamodule.max_response_tokens=16"]
+ONE_STEP = [*SMALL, *SHORT_STEPS, "model=hf", "limits.max_responses=16"]
 
 
 @pytest.mark.slow

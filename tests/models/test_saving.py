@@ -1,6 +1,5 @@
 """What is saved, loaded by transformers or peft alone, is the policy that was trained."""
 
-import itertools
 import json
 import shutil
 from functools import partial
@@ -21,11 +20,12 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers import warm
+from tests.models.covering import covering_cases
 from tests.models.loaded_models import tiny, with_trained_adapters
 from tests.models.saved_policies import (
     FEW,
     LORA,
-    SIZES,
+    SMALL_STEP,
     assert_same_logprobs,
     checkpoint_of,
     directory,
@@ -41,7 +41,7 @@ def contents(folder):
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
-# --- all combinations -----------------------------------------------------------------------------
+# --- every two choices together -------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -77,19 +77,28 @@ def policy_of(origin, dtype, is_tied, tokenizer, folder):
     return model
 
 
-CELLS = itertools.product(
+CASES = covering_cases(
     ["name", "loaded", "merged", "init_from"],
     ["full", "lora"],
     ["float32", "bfloat16"],
     ["same", "added"],
     ["untied", "tied"],
     ["new", "used"],
+    first=[
+        ("name", "lora", "float32", "same", "untied", "new"),
+        ("merged", "lora", "bfloat16", "added", "tied", "used"),
+        # Each of these has another reason to save the base beside the adapters, or not to.
+        ("loaded", "lora", "bfloat16", "same", "tied", "new"),
+        ("loaded", "lora", "float32", "added", "untied", "used"),
+        ("merged", "lora", "float32", "same", "untied", "new"),
+        ("name", "lora", "bfloat16", "added", "tied", "new"),
+    ],
 )
 
 
 @pytest.mark.quick("merged-lora-bfloat16-added-tied-used", "name-lora-float32-same-untied-new")
 @pytest.mark.sweep
-@pytest.mark.parametrize("origin, training, dtype, tokens, head, target", [*CELLS])
+@pytest.mark.parametrize("origin, training, dtype, tokens, head, target", CASES)
 def test_saved_files_give_the_policy(
     origin, training, dtype, tokens, head, target, used_folder, tmp_path
 ):
@@ -224,8 +233,8 @@ def test_bfloat16_adapters_survive_the_other_merges(tmp_path):
 
 @pytest.mark.slow
 def test_stop_strings_reach_generate_and_the_next_stage(tmp_path):
-    algo = GRPO("tiny", lora=LORA)
-    data = RolloutDataModule("arithmetic", stop=["+"], **FEW, **SIZES)
+    algo = GRPO("tiny", lora=LORA, updates=1)
+    data = RolloutDataModule("arithmetic", stop=["+"], **FEW, **SMALL_STEP)
     fit(algo, tmp_path, data).save_checkpoint(tmp_path / "last.ckpt")
     export(tmp_path / "last.ckpt", tmp_path / "out")
     chat = [{"role": "user", "content": "What is 12 + 30?"}]
@@ -234,8 +243,8 @@ def test_stop_strings_reach_generate_and_the_next_stage(tmp_path):
         options = {"tokenizer": generate.tokenizer, "do_sample": False, "return_full_text": False}
         assert generate(chat, **options)[0]["generated_text"].strip().endswith("+")
     for stop, expected in ((None, ["+"]), ([], None)):
-        algo = GRPO(tmp_path / "out")
-        fit(algo, tmp_path, RolloutDataModule("arithmetic", stop=stop, **FEW, **SIZES))
+        algo = GRPO(tmp_path / "out", updates=1)
+        fit(algo, tmp_path, RolloutDataModule("arithmetic", stop=stop, **FEW, **SMALL_STEP))
         algo.save_pretrained(tmp_path / "next")
         assert load(tmp_path / "next").generation_config.stop_strings == expected
 
@@ -248,6 +257,7 @@ def test_supervised_policy_stops_at_its_end_token(eos_token, tmp_path):
     rows = [{"question": f"What is {i} + 1?", "solution": str(i + 1)} for i in range(20)]
     settings = {"datamodule.batch_size": 4, "updates_per_step": 1, "limits.max_updates": 1}
     settings |= {"run_dir": str(tmp_path), "logger": "csv", "report": False}
+    settings |= {"callbacks.validation": None}
     with warm.process_kept():
         rlzoo.train(algo="sft", data=rows, tokenizer=tokenizer, **settings)
     saved = json.loads((tmp_path / "policy" / "generation_config.json").read_text())

@@ -38,8 +38,8 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.rollout_fields import FIELDS
-from tests.helpers import warm
-from tests.loop.whole_runs import run
+from tests.loop.whole_runs import ONLY_TRAINING, run
+from tests.rollouts.parity_runs import PARITY
 
 PROMPTS = [Prompt(f"p{i}", f"{i}?", str(i), token_ids=(3, 4 + i)) for i in range(3)]
 TOKENIZER = SimpleNamespace(decode=lambda ids: " ".join(str(int(i)) for i in ids))
@@ -419,14 +419,14 @@ class ReadsEchoes(GRPO):
 @pytest.mark.sweep("open groups")
 @pytest.mark.parametrize(
     "options",
-    [("partial_rollout_tokens=11",), ("sampler=gvm", "datamodule.prompts_per_epoch=16")],
+    [("partial_rollout_tokens=2",), ("sampler=gvm", "datamodule.prompts_per_epoch=16")],
     ids=["open groups", "pilots"],
 )
 def test_new_value_survives_two_ranks_a_resume_and_the_files(options, tmp_path):
     options = (
-        *(*warm.SMALL, *options, "engine=transformers", "report=false", "trainer.devices=2"),
+        *(*PARITY, *options, "engine=transformers", "report=false", "trainer.devices=2"),
         *(f"algo={__name__}.ReadsEchoes", f"+callbacks.echoes._target_={__name__}.Echoes"),
-        "limits.max_responses=64",
+        *("limits.max_responses=64", *ONLY_TRAINING),
     )
     run_dir = tmp_path / "run"
     run(run_dir, *options, "limits.max_updates=1")

@@ -29,6 +29,7 @@ from rlzoo_bench.runs.resume import compare
 from tests.helpers import forked, warm, zoo
 from tests.helpers.other_model import make_other_model
 from tests.helpers.recorded import judged, recorded_rollouts
+from tests.loop.whole_runs import ONLY_TRAINING
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
 TOKENS = 5  # of a segment; responses of `drawer_of` have up to 24
@@ -353,6 +354,7 @@ def test_other_algorithms_and_samplers_train(tmp_path, options):
 @pytest.mark.vllm
 def test_vllm_continues_responses(tmp_path):
     options = (*warm.SMALL, *RUN, "engine=vllm", "engine.kv_cache_gb=0.25", "report=false")
+    options += ONLY_TRAINING
     program = forked.Program("rlzoo.run", [*options, f"run_dir={tmp_path}/run"], tmp_path / "out")
     assert program.wait(600) == 0, (tmp_path / "out").read_text()
     rows = metrics(tmp_path / "run")

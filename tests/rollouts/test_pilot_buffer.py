@@ -25,9 +25,9 @@ from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
 from tests.helpers.recorded import recorded_rollouts
 from tests.lightning_table.programs import fit, make_data, weights
+from tests.rollouts.parity_runs import PARITY
 
-NOISE = "+reward.parts.noise._target_=tests.lightning_table.programs.checksum"
-EPOCH = ("sampler=gvm", "datamodule.prompts_per_epoch=12", "datamodule.temperature=1.5", NOISE)
+EPOCH = (*PARITY, "sampler=gvm", "datamodule.prompts_per_epoch=12")
 PIPELINE = ("pipeline=one_step", "engine=transformers_process", "algo.tis_cap=2.0")
 
 
@@ -59,7 +59,7 @@ def logprobs_by_prompt(rows):
 def test_every_pilot_trains_once_also_after_a_resume(options, tmp_path):
     whole, resumed = tmp_path / "whole", tmp_path / "resumed"
     options = (*EPOCH, *options, "val_every=1", "limits.max_responses=48")
-    warm.passed(whole, *options)
+    warm.passed(whole, *options, small=False)
     pilots, trained = read(whole, "pilots"), read(whole, "step")
     first_two = trained.groupby("prompt_id").head(2)
     assert logprobs_by_prompt(first_two) == logprobs_by_prompt(pilots)
@@ -75,15 +75,17 @@ def test_every_pilot_trains_once_also_after_a_resume(options, tmp_path):
     groups, _ = load_groups(whole / "rollouts")
     assert (groups.num_groups * (groups.correct + groups.wrong)).sum() == 48
 
-    warm.passed(resumed, *options, "+callbacks.stop._target_=tests.rollouts.test_pilot_buffer.Stop")
+    stop = "+callbacks.stop._target_=tests.rollouts.test_pilot_buffer.Stop"
+    warm.passed(resumed, *options, stop, small=False)
     assert set(read(resumed, "step")["rollout_step"]) == {0}
-    warm.passed(resumed, *options, "ckpt_path=last")
+    warm.passed(resumed, *options, "ckpt_path=last", small=False)
     assert not equal_but_time(whole / "metrics.csv", resumed / "metrics.csv")
 
 
 @pytest.mark.slow
 def test_first_step_trains_on_no_pilot_of_older_weights(tmp_path):
-    warm.passed(tmp_path, *EPOCH, "sampler.reuse=first_step", "limits.max_responses=56")
+    options = ("sampler.reuse=first_step", "limits.max_responses=56", "callbacks.validation=null")
+    warm.passed(tmp_path, *EPOCH, *options, small=False)
     pilots, trained = read(tmp_path, "pilots"), read(tmp_path, "step")
     assert "token_ages" not in trained and trained["rollout_step"].max() == 2
     first = trained[trained["rollout_step"] == 0].groupby("prompt_id").head(2)

@@ -136,7 +136,7 @@ def train(queue, num_steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [0, 1, 2, 9, 10, 11])  # all pairs of engine, tools and reward
 def test_steps_have_their_own_groups_and_tokens_their_ages(seed):
     rng = random.Random(seed)
     staleness = rng.randint(1, 3)

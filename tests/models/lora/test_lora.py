@@ -42,11 +42,13 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.toy_runs import varied
 from tests.helpers.zoo import build, gradient
 from tests.loop.whole_runs import UNIFORM, run, summary_of, weights
 from tests.models.adapted import scores, stirred
+from tests.models.covering import covering_cases
 from tests.models.families import saved
-from tests.models.family_runs import by_chance, directory
+from tests.models.family_runs import SHORT_STEPS, by_chance, directory
 
 NAMED = {  # the shape of a square weight does not tell whether it is [in, out]
     "qwen2": ["q_proj", "mlp.down_proj"],
@@ -196,8 +198,11 @@ def test_dropout_acts_on_passes_with_gradient_alone(folder):
 
 
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # when it scores
-@pytest.mark.parametrize("entry", ["policy", "backbone", "copy"])
-@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize(
+    "folder, reentrant, entry",
+    covering_cases(["qwen2", "gpt2"], [False, True], ["policy", "backbone", "copy"]),
+    indirect=["folder"],
+)
 def test_recomputed_pass_has_the_dropout_of_the_first(folder, reentrant, entry):
     policy = stirred(factory(folder, lora={"r": 4, "dropout": 0.5})()).train()
     policy = copy.deepcopy(policy) if entry == "copy" else policy
@@ -343,7 +348,8 @@ def test_a_resume_under_other_adapters_is_refused():
 def test_trainer_refuses_to_resume_with_another_rank(tmp_path):
     def fit(rank, epochs, ckpt_path=None):
         sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 4}
-        data = RolloutDataModule(sampler="uniform", max_response_tokens=4, num_val=1, **sizes)
+        sizes |= {"max_response_tokens": 4}
+        data = RolloutDataModule(sampler="uniform", reward=varied, num_train=8, num_val=1, **sizes)
         quiet = {"logger": False, "enable_checkpointing": False, "limit_val_batches": 0}
         trainer = Trainer(accelerator="cpu", max_epochs=epochs, **quiet)
         trainer.fit(GRPO("tiny", updates=1, lora={"r": rank}), datamodule=data, ckpt_path=ckpt_path)
@@ -365,9 +371,11 @@ def test_a_run_resumes_to_the_same_adapters_and_its_policy_loads(family, tmp_pat
     path, other_model = "tiny", ()
     if family != "tiny":
         path = str(directory(tmp_path, family))
-        other_model = ("model=hf", f"model.path={path}", *by_chance(tmp_path))
+        other_model = ("model=hf", f"model.path={path}")
     options = (
         *UNIFORM,
+        *SHORT_STEPS,
+        *by_chance(tmp_path),
         *other_model,
         "model.lora={r: 4, alpha: 8, dropout: 0.1}",
         "model.gradient_checkpointing=true",
@@ -375,12 +383,11 @@ def test_a_run_resumes_to_the_same_adapters_and_its_policy_loads(family, tmp_pat
         "lr=1e-2",
         "sampler=gvm",
         "sampler.pilots=2",
-        "val_every=0",
     )
     whole, parts = tmp_path / "whole", tmp_path / "parts"
-    run(whole, *options, "limits.max_responses=64")  # two rollout steps, with their pilots
-    run(parts, *options, "limits.max_responses=32")
-    run(parts, *options, "limits.max_responses=64", "ckpt_path=last")
+    run(whole, *options, "limits.max_responses=32")  # two rollout steps, with their pilots
+    run(parts, *options, "limits.max_responses=16")
+    run(parts, *options, "limits.max_responses=32", "ckpt_path=last")
     ours, theirs = weights(parts), weights(whole)
     assert all(torch.equal(ours[name], theirs[name]) for name in theirs)
     assert summary_of(whole)["updates"] == 4

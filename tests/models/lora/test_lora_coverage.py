@@ -44,9 +44,13 @@ def test_added_tokens_are_named(tmp_path, caplog):
     model.save_pretrained(tmp_path / "model")
     tokenizer.save_pretrained(tmp_path / "model")
     model_path = f"model.path={tmp_path / 'model'}"
-    output = warm.passed(
-        tmp_path / "run", model_path, "model.lora={r: 2}", "limits.max_responses=1"
+    options = (
+        model_path,
+        "model.lora={r: 2}",
+        "limits.max_responses=1",
+        "callbacks.validation=null",
     )
+    output = warm.passed(tmp_path / "run", *warm.TOY, *options, small=False)
     assert "tokens were added" in output + caplog.text
 
 

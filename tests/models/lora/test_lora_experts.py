@@ -23,7 +23,7 @@ from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.loop.whole_runs import UNIFORM, run, weights
 from tests.models.adapted import scores, stirred
-from tests.models.family_runs import by_chance, directory
+from tests.models.family_runs import SHORT_STEPS, by_chance, directory
 
 TOKENS = torch.tensor([[3, 4, 5, 6, 7]])
 EXPERTS = {"r": 2, "experts": True}
@@ -77,7 +77,7 @@ def test_experts_are_refused_under_zero3_and_in_a_resume_without():
 @pytest.mark.slow
 def test_run_trains_resumes_and_exports_the_experts(tmp_path):
     path = str(directory(tmp_path, "qwen3_moe"))
-    options = [*UNIFORM, "model=hf", f"model.path={path}", *by_chance(tmp_path), "val_every=0"]
+    options = [*UNIFORM, "model=hf", f"model.path={path}", *by_chance(tmp_path), *SHORT_STEPS]
     options += ["model.lora={r: 2, experts: true}", "algo.kl_coef=0.01", "lr=1e-2"]
     whole, parts = tmp_path / "whole", tmp_path / "parts"
     run(whole, *options, "limits.max_responses=32")
