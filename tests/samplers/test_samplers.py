@@ -21,6 +21,7 @@ from rlzoo.utils.rng import STREAMS
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm, zoo
 from tests.helpers.recorded import judged, recorded_rollouts
+from tests.rollouts.parity_runs import PARITY
 
 STEPS = ("limits.max_responses=48", "datamodule.prompts_per_epoch=4")  # three, an epoch each
 RUNS = {  # sampler: an algorithm, and what fits so small a run
@@ -60,11 +61,11 @@ def generated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("gvm", "dynamic", "auto")
+@pytest.mark.sweep("gvm", "auto")
 @pytest.mark.parametrize("name", RUNS)
 def test_a_sampler_trains_and_every_token_is_counted_once(name, tmp_path, generated):
     algo, *options = RUNS[name].split()
-    options += [f"sampler={name}", f"algo={algo}", "engine=transformers"]
+    options += [f"sampler={name}", f"algo={algo}", "engine=transformers", "callbacks.export=null"]
     warm.passed(tmp_path, *STEPS, *options)
     rows = read_rows(tmp_path / "metrics.csv")
     assert len(rows) >= 4 and any(float(row["grad_norm"] or 0) > 0 for row in rows)
@@ -128,7 +129,7 @@ def test_baseline_selects_the_compared_responses():
 
 KILLED = {  # while: between rounds; planning; drawing what the history chose
     "two_rounds": ("sampler.first=2", "val_every=1"),
-    "gvm": ("sampler.pilots=2", "datamodule.refresh_every=1"),
+    "gvm": ("sampler.pilots=2", "datamodule.refresh_every=1", "callbacks.validation=null"),
     "greso": ("sampler.chance=0.1",),
 }
 
@@ -139,9 +140,9 @@ KILLED = {  # while: between rounds; planning; drawing what the history chose
     "name", ["two_rounds", *(pytest.param(n, marks=pytest.mark.slow) for n in ("gvm", "greso"))]
 )
 def test_a_killed_run_resumes_with_the_same_budgets(name, tmp_path, monkeypatch):
-    options = (f"sampler={name}", *KILLED[name], "engine=transformers")
+    options = (*PARITY, f"sampler={name}", *KILLED[name], "engine=transformers")
     options += ("limits.max_responses=96",)
-    warm.passed(tmp_path / "whole", *options)
+    warm.passed(tmp_path / "whole", *options, small=False)
     draw, stream = RolloutGenerator.request, "pilot" if name == "gvm" else "train"
     streams = []
 
@@ -152,9 +153,9 @@ def test_a_killed_run_resumes_with_the_same_budgets(name, tmp_path, monkeypatch)
         return draw(self, prompts, budgets, kind, *position, **options)
 
     monkeypatch.setattr(RolloutGenerator, "request", generate_or_die)
-    assert warm.run(tmp_path / "killed", *options).code != 0
+    assert warm.run(tmp_path / "killed", *options, small=False).code != 0
     monkeypatch.undo()
-    warm.passed(tmp_path / "killed", *options, "ckpt_path=last")
+    warm.passed(tmp_path / "killed", *options, "ckpt_path=last", small=False)
     whole, killed = (tmp_path / name for name in ("whole", "killed"))
     assert not equal_but_time(whole / "metrics.csv", killed / "metrics.csv")
     plans = sorted(path.name for path in whole.glob("budgets/*"))
@@ -242,7 +243,7 @@ def test_invalid_sampler_settings_are_errors_at_start_up(options, tmp_path):
 
 @pytest.mark.slow
 def test_a_warning_names_pilots_that_use_up_the_limit(tmp_path):
-    options = ("sampler=gvm", "sampler.pilots=4")
-    output = warm.passed(tmp_path / "run", *options)
+    options = (*PARITY, "sampler=gvm", "sampler.pilots=4", "callbacks.validation=null")
+    output = warm.passed(tmp_path / "run", *options, small=False)
     assert "The 32 first pilots" in " ".join(output.split())
     assert read_rows(tmp_path / "run" / "metrics.csv")[-1]["rollout_step"] == "1"

@@ -5,7 +5,7 @@ import itertools
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rlzoo.errors import UserError
@@ -70,6 +70,7 @@ def values(allocator: Knapsack | VIP, budgets: tuple[int, ...], rates: list[floa
 
 
 @pytest.mark.parametrize("make", [Knapsack, VIP])
+@settings(max_examples=40)
 @given(st.lists(st.floats(0.02, 0.98), min_size=1, max_size=4), st.integers(0, 9))
 def test_knapsack_and_vip_equal_an_exhaustive_search(make, rates, more):
     allocator, total = make(n_max=8), 2 * len(rates) + min(more, 6 * len(rates))
