@@ -24,6 +24,7 @@ from rlzoo.types import Prompt
 from tests.helpers import warm
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.zoo import build
+from tests.loop.whole_runs import ONLY_TRAINING
 
 PROMPTS = [Prompt(id=f"p{i}", question="?", answer="5") for i in range(3)]
 
@@ -207,6 +208,7 @@ def with_reward(tmp_path, target: str) -> list[str]:
 def test_a_run_counts_partial_rewards_as_wrong_everywhere(tmp_path):
     overrides = with_reward(tmp_path, "tests.rewards.graded.graded")
     limits = ("sampler=gvm", "val_every=1", "limits.max_responses=16")
+    limits += ("datamodule.max_response_tokens=4",)
     warm.passed(tmp_path / "run", *overrides, *limits, small=False)
     with open(tmp_path / "run" / "metrics.csv") as file:
         row = list(csv.DictReader(file))[-1]
@@ -226,6 +228,7 @@ def test_unusable_reference_answers_are_reported_and_counted(tmp_path):
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
     small = [override for override in warm.SMALL if not override.startswith("data.num")]
     data = ("data=jsonl", f"data.path={path}", "data.val_fraction=0.2", "limits.max_responses=16")
+    data += ONLY_TRAINING
     output = " ".join(warm.passed(tmp_path / "run", *small, *data, small=False).split())
     assert (
         "8 of 24 reference answers checked cannot be parsed" in output

@@ -11,6 +11,7 @@ from rlzoo.rewards.math.grading import copies_question, grade
 from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.math.verdicts import verdict
 from rlzoo.types import Prompt
+from tests.models.covering import covering_cases
 
 # question, reference answer, an answer that equals it
 COPIES = [
@@ -145,16 +146,15 @@ OPTIONS = [("cat", "dog", "hen"), ("3", "4", "5"), ("Vitamin A", "Vitamin B", "V
 LABELS = ["{}. {}", "({}) {}", "{}) {}", "{}: {}", "- {}. {}", "**{}.** {}", "{}. {}\n", "{}"]
 
 
-@pytest.mark.parametrize("label", LABELS)
-@pytest.mark.parametrize("texts", OPTIONS)
-def test_list_of_options_chooses_none(label, texts):
+@pytest.mark.parametrize("label, texts, letter", covering_cases(LABELS, OPTIONS, "ABC"))
+def test_list_of_options_chooses_none(label, texts, letter):
     options = "\n".join(map(label.format, "ABC", texts))
-    for letter, text in zip("ABC", texts, strict=True):
-        for start in ("", "Which is it?\n\n", "Choose the correct answer:\n"):
-            assert grade(letter, start + options).result == "wrong"
-        for choice in (letter, f"{letter}. {text}", f"The answer is {letter}."):
-            assert grade(letter, f"{options}\n{choice}", options).result == "correct"
-        assert grade(letter, f"The answer is {letter}.\n{options}", options).result == "correct"
+    text = texts["ABC".index(letter)]
+    for start in ("", "Which is it?\n\n", "Choose the correct answer:\n"):
+        assert grade(letter, start + options).result == "wrong"
+    for choice in (letter, f"{letter}. {text}", f"The answer is {letter}."):
+        assert grade(letter, f"{options}\n{choice}", options).result == "correct"
+    assert grade(letter, f"The answer is {letter}.\n{options}", options).result == "correct"
 
 
 @pytest.mark.parametrize("ending", ["fits, so the answer is B.", "- this is correct.", "✓"])

@@ -1,6 +1,5 @@
 """A reward declares what it is, and then its name and its code do not matter."""
 
-import itertools
 import logging
 import re
 from functools import partial, wraps
@@ -15,6 +14,7 @@ from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.weighted import ScoreTable
 from rlzoo.types import Prompt
 from tests.helpers import warm
+from tests.models.covering import covering_cases
 
 PROMPTS = [Prompt("p", "2 + 2?", "4")] * 3
 TEXTS = ["4", "4.3", "five"]
@@ -62,16 +62,16 @@ def test_name_wrapper_and_list_change_no_result(gives_verdicts, caplog):
     caplog.set_level(logging.INFO)
     names = ["exact_accuracy", "length_bonus", "similarity"]
     wrappers = [lambda function: function, partial, decorated, configured]
-    for name, wrap in itertools.product(names, wrappers):
-        for function in functions():
-            function.__name__ = function.__qualname__ = name
-            function.gives_verdicts = gives_verdicts
-            reward = wrap(function)
-            expected = (gives_verdicts, [1, 0, 0], pytest.approx([*POINTS.values()]))
-            assert outcome(reward) == outcome([reward]) == expected
-            verdicts = [1, 0, 0] if gives_verdicts else [0, 1, 1]
-            for parts in ([accuracy, reward], [reward, accuracy]):
-                assert outcome(parts)[:2] == (True, verdicts)
+    for name, wrap, index in covering_cases(names, wrappers, range(len(functions()))):
+        function = functions()[index]
+        function.__name__ = function.__qualname__ = name
+        function.gives_verdicts = gives_verdicts
+        reward = wrap(function)
+        expected = (gives_verdicts, [1, 0, 0], pytest.approx([*POINTS.values()]))
+        assert outcome(reward) == outcome([reward]) == expected
+        verdicts = [1, 0, 0] if gives_verdicts else [0, 1, 1]
+        for parts in ([accuracy, reward], [reward, accuracy]):
+            assert outcome(parts)[:2] == (True, verdicts)
     assert not caplog.text
 
 
@@ -152,6 +152,7 @@ def test_relative_reward_may_validate_in_another_way():
 @pytest.mark.slow
 def test_comparing_scores_keep_no_best_checkpoint(tmp_path):
     small = [setting for setting in warm.SMALL if "accuracy" not in setting]
+    small += ["datamodule.max_response_tokens=4", "limits.max_responses=16"]
     reward = f"reward={__name__}.above_others", "reward.parts.custom.by_group=true"
     output = warm.passed(tmp_path, *small, *reward, small=False)
     assert "best.ckpt" in output

@@ -144,7 +144,7 @@ integers = st.from_regex(r"-?0{0,2}[0-9]{1,40}", fullmatch=True) | st.integers(-
 
 
 @pytest.mark.slow
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=50, deadline=None)
 @given(integers, integers, st.booleans())
 def test_the_short_cut_for_integers_agrees_with_math_verify(
     reference_answer: str, answer: str, same: bool

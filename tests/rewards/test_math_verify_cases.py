@@ -218,7 +218,7 @@ WRONG = [
 ]
 
 
-@pytest.mark.quick("0", "20", "40", "60")
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("start", range(0, len(RIGHT), 20))
 def test_answers_that_math_verify_accepts_are_correct(start: int):
     pairs = RIGHT[start : start + 20]

@@ -190,7 +190,11 @@ def boxed(answer: str) -> str:
     return rf"Adding up, the answer is $\boxed{{{answer}}}$."
 
 
-@pytest.mark.parametrize(("reference_answers", "same", "others"), SAME, ids=lambda row: row[0][:20])
+@pytest.mark.parametrize(
+    ("reference_answers", "same", "others"),
+    [pytest.param(*row, marks=pytest.mark.slow if i % 4 else ()) for i, row in enumerate(SAME)],
+    ids=lambda row: row[0][:20],
+)
 def test_spellings_are_correct_and_similar_answers_wrong(reference_answers, same, others):
     pairs = [
         (reference_answer, answer)

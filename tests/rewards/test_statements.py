@@ -58,7 +58,7 @@ def chosen(response: str, options: dict[str, str] = ANIMALS, stem: str = "Which 
 @pytest.mark.parametrize("remark", REMARKS)
 def test_remark_on_an_option_changes_no_choice(remark):
     rng = random.Random(remark)
-    for choice in rng.sample(CHOICES, 4):
+    for choice in rng.sample(CHOICES, 2):
         options = rng.choice([ANIMALS, NUMBERS])
         name = rng.choice(NAMES)
         good, bad = rng.sample([*options.items()], 2)

@@ -200,12 +200,17 @@ def test_pid_of_an_ended_worker_gets_no_signal(
 
 
 @pytest.mark.slow
-def test_a_killed_server_is_started_again(own_server, patient_pool: VerifierPool):
+def test_a_killed_or_closed_server_is_started_again(own_server, patient_pool: VerifierPool):
     server = patient_pool._server._process
     killed = [server.pid, *worker_pids(patient_pool)]
     server.kill()
     wait_until_gone(killed)
     assert patient_pool.verify(["5"] * 40, [boxed("5.0")] * 40) == [RIGHT] * 40
+
+    closed = [patient_pool._server._process.pid, *worker_pids(patient_pool)]
+    patient_pool.close()
+    wait_until_gone(closed)
+    assert patient_pool.verify(["5"], [boxed("5.0")]) == [RIGHT]
 
 
 GRADER_OF_LATE_WORKERS = """
@@ -276,17 +281,6 @@ def test_an_interrupted_call_leaves_no_reports_to_the_next(patient_pool: Verifie
     with pytest.raises(KeyboardInterrupt):
         patient_pool.verify(["5"] * 100, [boxed("6.0")] * 100, interrupt)
     assert patient_pool.verify(["5"] * 100, [boxed("5.0")] * 100) == [RIGHT] * 100
-
-
-@pytest.mark.slow
-def test_a_closed_pool_leaves_no_process_and_starts_again(own_server):
-    pool = VerifierPool()
-    assert pool.verify(["5"], [boxed("5.0")]) == [RIGHT]
-    pids = [pool._server._process.pid, *worker_pids(pool)]
-    pool.close()
-    wait_until_gone(pids)
-    assert pool.verify(["5"], [boxed("5.0")]) == [RIGHT]
-    pool.close()
 
 
 ENDLESS_PROGRAM = r"""

@@ -23,6 +23,7 @@ from rlzoo.types import Prompt
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.zoo import build
+from tests.loop.whole_runs import ONLY_TRAINING
 
 PROMPTS = [Prompt(f"p{i}", "?", str(i), row={"level": i}) for i in range(4)]
 TEXTS = ["0", "1 or so", "7", "3"]
@@ -193,7 +194,8 @@ CUSTOM = "+reward.parts.custom={_target_: tests.rewards.graded.custom, weight: 0
 
 @pytest.mark.slow
 def test_a_run_logs_each_part_and_the_answers_read(tmp_path):
-    warm.passed(tmp_path, CUSTOM, "reward=accuracy_format", "limits.max_responses=16")
+    options = (CUSTOM, "reward=accuracy_format", "limits.max_responses=16")
+    warm.passed(tmp_path, *options, *ONLY_TRAINING)
     with open(tmp_path / "metrics.csv") as file:
         row = list(csv.DictReader(file))[-1]
     names = ("accuracy", "format", "custom")
