@@ -18,12 +18,13 @@ SOURCES = [
     ("docs", "*.ipynb"),
 ]
 CODE = [path for folder, files in SOURCES for path in (ROOT / folder).rglob(files)]
+TEST_FILES = {path.name for path in CODE if path.is_relative_to(ROOT / "tests")}
 
 WRITTEN = {"table.md", "by_task.md"}  # pages that a study writes
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 PAGE = re.compile(r"(?<![\w/.-])((?:[\w-]+/)*[\w-]+\.md)\b")
-SECTION = re.compile(r"([\w/-]+\.md) (\d+(?:\.\d+)?)(?: and (\d+(?:\.\d+)?))?")
-TITLE = re.compile(r'([\w/-]+\.md), "([^"]+)"')
+SECTION = re.compile(r"(?<![\w/-])([\w/-]+\.md) (\d+(?:\.\d+)?)(?: and (\d+(?:\.\d+)?))?")
+TITLE = re.compile(r'(?<![\w/-])([\w/-]+\.md), "([^"]+)"')
 FUNCTION = re.compile(r"((?:[\w.-]+/)+[\w-]+\.py)::([\w.]+)")
 FOLDERS = "rlzoo|conf|tests|docs|experiments|requirements"
 PLACE = re.compile(rf"(?<![\w/.-])((?:{FOLDERS})/(?:[\w*-]+/)*[\w*-]+\.(?:py|yaml|md|csv|png|txt))")
@@ -63,6 +64,7 @@ def defined(module: Path) -> set[str]:
     return set(names(ast.parse(module.read_text()).body, ""))
 
 
+@functools.cache
 def is_there(dotted: str) -> bool:
     """Whether rlzoo.a.b is a room or a module, or a name that the module rlzoo.a defines."""
     parts = dotted.split(".")
@@ -76,33 +78,37 @@ def is_there(dotted: str) -> bool:
     return False
 
 
+@functools.cache
+def is_place(pattern: str) -> bool:
+    return any(ROOT.glob(pattern.replace("NAME", "*")))
+
+
 def faults(citing: Path) -> Iterator[str]:
     """Each citation that leads nowhere."""
     text = re.sub(r"\s*\n[ \t]*#?[ \t]*(?=\S)", " ", citing.read_text())  # citations may be wrapped
+    # Searching only the words that can name a file or a folder is much faster.
+    paths = " ".join(word for word in text.split() if "/" in word or ".md" in word or ".py" in word)
 
     def page(name: str) -> Path | None:
         folders = (ROOT, citing.parent, ROOT / "docs")
         return next((folder / name for folder in folders if (folder / name).is_file()), None)
 
-    yield from (name for name in PAGE.findall(text) if name not in WRITTEN and not page(name))
-    for name, *sections in SECTION.findall(text):
+    yield from (name for name in PAGE.findall(paths) if name not in WRITTEN and not page(name))
+    for name, *sections in SECTION.findall(text) if ".md " in text else ():
         known = [heading.split()[0].rstrip(".") for heading in headings(page(name) or citing)]
         yield from (f"{name} {number}" for number in sections if number and number not in known)
-    for name, title in TITLE.findall(text):
+    for name, title in TITLE.findall(text) if '.md, "' in text else ():
         if title not in headings(page(name) or citing):
             yield f'{name}, "{title}"'
-    for name, place in ANCHOR.findall(text):
+    for name, place in ANCHOR.findall(paths):
         if place not in map(anchor, headings(page(name) or citing)):
             yield f"{name}#{place}"
-    yield from (folder for folder in STUDY.findall(text) if not (ROOT / folder).is_dir())
-    for file, name in FUNCTION.findall(text):
+    yield from (folder for folder in STUDY.findall(paths) if not (ROOT / folder).is_dir())
+    for file, name in FUNCTION.findall(paths):
         if not (ROOT / file).is_file() or name not in defined(ROOT / file):
             yield f"{file}::{name}"
-    yield from (
-        place for place in PLACE.findall(text) if not any(ROOT.glob(place.replace("NAME", "*")))
-    )
-    tests = ROOT / "tests"
-    yield from (name for name in TEST_FILE.findall(text) if not any(tests.rglob(name)))
+    yield from (place for place in PLACE.findall(paths) if not is_place(place))
+    yield from (name for name in TEST_FILE.findall(paths) if name not in TEST_FILES)
     yield from (name for name in DOTTED.findall(text) if not is_there(name))
 
 

@@ -59,7 +59,10 @@ def public_classes():
     return sorted((x for x in classes if x.__name__ not in UNCHECKED), key=lambda x: x.__name__)
 
 
-@pytest.mark.parametrize("cls", public_classes(), ids=lambda cls: cls.__name__)
+PUBLIC_CLASSES = public_classes()
+
+
+@pytest.mark.parametrize("cls", PUBLIC_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_number_and_choice_is_checked(cls):
     parameters = [
         x for x in constructor_signature(cls).parameters.values() if x.kind not in VARIADIC
@@ -110,10 +113,26 @@ def received(cls, name, value):
         sys.settrace(previous)
 
 
+def owner_of(cls, name):
+    """The class whose constructor is the first to name an argument."""
+    classes = (x for x in cls.__mro__ if "__init__" in vars(x))
+    return next((x for x in classes if name in inspect.signature(x.__init__).parameters), cls)
+
+
+def is_inherited(cls, name):
+    """Whether an argument goes to the same constructor as in a public ancestor."""
+    ancestors = (x for x in cls.__mro__[1:] if x in PUBLIC_CLASSES)
+    return any(owner_of(x, name) is owner_of(cls, name) for x in ancestors)
+
+
 @pytest.mark.quick("GRPO", "GVM", "Limits")
-@pytest.mark.parametrize("cls", public_classes(), ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", PUBLIC_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_number_is_converted_or_refused(cls):
     for name, annotation, whole in numeric_arguments(cls):
+        if whole is not None and is_inherited(cls, name):  # The ancestor's case has all values.
+            value = received(cls, name, np.int64(whole))
+            assert value == whole and type(value) in (int, float), name
+            continue
         takes_bool = mentions(annotation, bool)
         valid = {np.True_: True, 0: False} if takes_bool and whole is None else {}
         for value, expected in valid.items():

@@ -67,6 +67,9 @@ def get(library: str, url: str, timeout: float) -> None:
     elif library == "openai":
         with module.OpenAI(base_url=url, api_key="-", timeout=timeout, max_retries=0) as client:
             client.models.list()
+    elif library.startswith("httpx"):
+        no_certificates = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Loading them takes long.
+        module.get(url, timeout=timeout, verify=no_certificates).raise_for_status()
     else:
         module.get(url, timeout=timeout).raise_for_status()
 

@@ -40,12 +40,16 @@ def constant(node: ast.AST) -> object:
     return node.value if isinstance(node, ast.Constant) else None
 
 
+def name_of(node: ast.AST) -> str | None:
+    return node.id if isinstance(node, ast.Name) else None
+
+
 def is_vars(node: ast.AST) -> bool:
-    return isinstance(node, ast.Call) and ast.unparse(node.func) == "vars"
+    return isinstance(node, ast.Call) and name_of(node.func) == "vars"
 
 
 def names_in_call(call: ast.Call) -> list[object]:
-    function = ast.unparse(call.func)
+    function = name_of(call.func)
     if function in ("hasattr", "setattr") or (function == "getattr" and len(call.args) == 3):
         return [constant(call.args[1])]
     if isinstance(call.func, ast.Attribute) and is_vars(call.func.value):
@@ -53,9 +57,9 @@ def names_in_call(call: ast.Call) -> list[object]:
     return []
 
 
-def silent_uses(tree: ast.AST) -> Iterator[object]:
+def silent_uses(nodes: list[ast.AST]) -> Iterator[object]:
     """Names in uses that raise nothing if the name is unknown."""
-    for node in ast.walk(tree):
+    for node in nodes:
         is_stored = isinstance(getattr(node, "ctx", None), ast.Store)
         if isinstance(node, ast.Attribute) and is_stored:
             yield node.attr
@@ -67,25 +71,29 @@ def silent_uses(tree: ast.AST) -> Iterator[object]:
             yield from (x.name for x in node.body if isinstance(x, ast.FunctionDef))
 
 
-def own_or_checked(tree: ast.AST) -> Iterator[object]:
+def own_or_checked(nodes: list[ast.AST]) -> Iterator[object]:
     """Names that a class reads from itself, and those that a module calls or checks."""
-    methods = {node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)}
-    for node in ast.walk(tree):
+    methods = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    for node in nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load):
-            if ast.unparse(node.value) in ("self", "cls") or node.attr in methods:
+            if name_of(node.value) in ("self", "cls") or node.attr in methods:
                 yield node.attr
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "require_private":
+        elif isinstance(node, ast.Call) and name_of(node.func) == "require_private":
             yield constant(node.args[1])
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).startswith("vars(self)."):
-            yield from map(constant, node.args[:1])
-        elif isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "OVERRIDDEN":
+        elif isinstance(node, ast.Call) and is_vars(getattr(node.func, "value", node.func)):
+            if ast.unparse(node.func).startswith("vars(self)."):
+                yield from map(constant, node.args[:1])
+        elif isinstance(node, ast.Assign) and name_of(node.targets[0]) == "OVERRIDDEN":
             yield from ast.literal_eval(node.value)
 
 
 def unchecked(sources: list[str]) -> set[object]:
-    trees = [ast.parse(source) for source in sources]
-    silent = {name for tree in trees for name in silent_uses(tree) if is_private(name)}
-    return silent - {name for tree in trees for name in own_or_checked(tree)}
+    silent, known = set(), set()
+    for source in sources:
+        nodes = [*ast.walk(ast.parse(source))]
+        silent.update(filter(is_private, silent_uses(nodes)))
+        known.update(own_or_checked(nodes))
+    return silent - known
 
 
 @pytest.mark.parametrize(

@@ -286,7 +286,8 @@ def test_sweep_continues_after_a_refused_job(tmp_path):
     small = ("num_threads=1", "data.num_train=16", "data.num_val=2", "sampler=uniform")
     small += ("datamodule.prompts_per_epoch=4", "datamodule.responses_per_prompt=4")
     small += ("datamodule.responses_per_step=16", "limits.max_responses=16", "report=false")
-    small += ("datamodule.max_response_tokens=32", "datamodule.val_responses=2", "logger=csv")
+    small += ("datamodule.max_response_tokens=4", "logger=csv")
+    small += ("callbacks.validation=null", "callbacks.export=null")
     varied = ("seed=0,1", "algo.updates=0,2")
     code, output = rlzoo(*small, "--multirun", *varied, cwd=tmp_path)
     assert code == 2 and "Traceback" not in output, output

@@ -127,13 +127,13 @@ NO_VALUES = {
 
 
 @pytest.mark.quick(
-    "datamodule.t",
-    "seed=",
+    "datamodule.temperature=nan",
+    "seed=abc",
     "algo.u",
-    "engine=vllm engine.k",
+    "engine=vllm engine.kv_cache_gb=0",
     "model.dtype",
-    "strategy",
-    "sampler=gvm sampler.n",
+    "strategy=ddp",
+    "sampler=gvm sampler.n_min",
 )
 @pytest.mark.parametrize(("overrides", "words"), NO_VALUES.items(), ids=NO_VALUES)
 def test_a_value_that_is_none_is_refused_with_key_value_and_fix(overrides, words):
@@ -233,6 +233,7 @@ def test_a_leading_tilde_is_the_home_folder_in_every_path(tmp_path: Path, monkey
 def test_a_run_directory_under_the_home_folder_is_made_there(tmp_path: Path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    warm.passed(Path("~/there"), "limits.max_responses=16", "val_every=0")
+    options = (*warm.TOY, "limits.max_responses=16", "callbacks.validation=null")
+    warm.passed(Path("~/there"), *options, small=False)
     assert (tmp_path / "there" / "policy").is_dir()
     assert not (tmp_path / "~").exists()
