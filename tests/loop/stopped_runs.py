@@ -271,9 +271,11 @@ def stop_and_resume(case: Case, folder: Path, references: Path):
     assert last.resolve().name == f"step_{fault.num_trained:06d}.ckpt"
     fit(folder, case, Fault(None), last)
 
-    reference = references / f"{case.mode}-{case.strategy}"
+    # The other modes change neither the prompts nor, where they are compared, the weights.
+    mode = case.mode if case.mode in ("partial", "averaged") else "on_policy"
+    reference = references / f"{mode}-{case.strategy}"
     if not all(all_gather((reference / "checkpoints" / "last.ckpt").exists())):
-        fit(reference, case, Fault(None))
+        fit(reference, case._replace(mode=mode), Fault(None))
     responses = trained(folder)
     assert responses.prompt_id.tolist() == trained(reference).prompt_id.tolist()
     assert (responses.reward >= 1).all()

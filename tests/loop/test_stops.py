@@ -1,7 +1,7 @@
 """Whatever stops a run outside of its updates, it loses no trained step and skips none."""
 
 import threading
-from itertools import product
+from itertools import combinations, product
 
 import pytest
 from lightning import Callback, Trainer
@@ -22,7 +22,7 @@ from tests.loop.stopped_runs import (
     stop_and_resume_on_rank,
     trained,
 )
-from tests.loop.whole_runs import run
+from tests.loop.whole_runs import ONLY_TRAINING, one_layer_model, run
 
 pytestmark = pytest.mark.slow
 
@@ -46,11 +46,33 @@ STOPS = [
     *product(["exit"], ["budgets", "epoch_end"]),
     ("outage", "reward"),
 ]
+COMMON_STOPS = [
+    Case("outage", "reward"),
+    Case("signal", "generation", "stale"),
+    Case("job", "validation"),
+    Case("job", "generation", "stale", "ddp"),
+    Case("service", "generation"),
+]
+
+
+def pairs_in(case):
+    return {*combinations(case, 2)}
+
+
+def stops_in_pairs():
+    """Cases in which every two of cause, point, mode and strategy occur together."""
+    settings = product(STOPS, ["on_policy", "stale"], ["auto", "ddp"])
+    candidates = [Case(*stop, mode, strategy) for stop, mode, strategy in settings]
+    chosen = [*COMMON_STOPS]
+    missing = set().union(*map(pairs_in, candidates)).difference(*map(pairs_in, chosen))
+    while missing:
+        chosen.append(max(candidates, key=lambda case: len(pairs_in(case) & missing)))
+        missing.difference_update(pairs_in(chosen[-1]))
+    return chosen
 
 
 def cases():
-    for stop, mode, strategy in product(STOPS, ["on_policy", "stale"], ["auto", "ddp"]):
-        yield Case(*stop, mode, strategy)
+    yield from stops_in_pairs()
     for mode in ("on_policy", "stale", "partial", "ahead"):  # within an epoch
         yield Case("outage", "reward", mode, after=1)
         yield Case("job", "reward", mode, after=1)
@@ -76,15 +98,10 @@ def references(tmp_path_factory):
 
 
 @pytest.mark.sweep(
-    "outage-reward-on_policy-auto-2",
+    *map(str, COMMON_STOPS),
     "bug-advantages-on_policy-auto-1",
-    "signal-generation-stale-auto-2",
-    "bug-generation-stale-ddp-2",
     "bug-own_batch_end-on_policy-ddp-1",
     "bug-own_validation_start-interval-ddp-1",
-    "job-validation-on_policy-auto-2",
-    "job-generation-stale-ddp-2",
-    "service-generation-on_policy-auto-2",
     str(KILLED_AHEAD),
 )
 @pytest.mark.parametrize("case", [*cases()], ids=str)
@@ -108,8 +125,8 @@ def test_error_within_an_update_saves_nothing(tmp_path):
 )
 def test_command_saves_after_an_error_of_one_rank(strategy, tmp_path):
     folder = tmp_path / "run"
-    options = [*warm.SMALL, "report=false", "callbacks.checkpoint.every=null"]
-    options += ["datamodule.max_response_tokens=4", "trainer.devices=2", f"strategy={strategy}"]
+    options = [*warm.TOY, *ONLY_TRAINING, "report=false", "callbacks.checkpoint.every=null"]
+    options += ["trainer.devices=2", f"strategy={strategy}", one_layer_model(tmp_path / "model")]
     options += ["sampler._target_=tests.loop.stopped_runs.FailsOnLastRank"]
     output = run(folder, *options, expected=2)
     assert "saved after rollout step 1" in output

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -10,8 +11,10 @@ import time
 from pathlib import Path
 
 import torch
+from transformers import AutoModelForCausalLM
 
 from rlzoo.models.checkpoints import full_weights
+from rlzoo.models.paths import TINY
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.helpers.forked import Program, Ranks
@@ -32,6 +35,23 @@ SMALL = (
     "algo.updates=2",
     "report=false",
 )
+SHORT_RESPONSES = (  # A checksum stands in for the verifier, so every group has mixed rewards.
+    "datamodule.max_response_tokens=4",
+    "datamodule.temperature=2",
+    "~reward.parts.accuracy",
+    "+reward.parts.checksum._target_=tests.lightning_table.programs.checksum",
+    "reward.verdict=checksum",
+    "reward.correct_above=0.5",
+)
+ONLY_TRAINING = ("callbacks.validation=null", "callbacks.export=null")
+
+
+def one_layer_model(folder: Path) -> str:
+    """The override for the tiny policy's first layer, whose shards need fewer collective calls."""
+    shutil.copytree(TINY, folder)
+    depth = {"num_hidden_layers": 1, "layer_types": ["full_attention"]}
+    AutoModelForCausalLM.from_pretrained(TINY, **depth).save_pretrained(folder)
+    return f"model.path={folder}"
 
 
 def start(run_dir: Path, *overrides: str, program: str = "rlzoo.run", cwd: Path = ROOT) -> Program:
@@ -75,12 +95,16 @@ def summary_of(run_dir: Path) -> dict:
     return json.loads((run_dir / "summary.json").read_text())
 
 
-def assert_same_run(run_dir: Path, other: Path) -> None:
+def assert_same_results(run_dir: Path, other: Path) -> None:
     assert equal_but_time(run_dir / "metrics.csv", other / "metrics.csv") == []
     assert equal_but_time(run_dir / "ledger.csv", other / "ledger.csv") == []
     ours, theirs = weights(run_dir), weights(other)
     assert ours.keys() == theirs.keys()
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
+
+
+def assert_same_run(run_dir: Path, other: Path) -> None:
+    assert_same_results(run_dir, other)
     for folder in ("rollouts", "budgets"):
         names = [sorted(p.name for p in (d / folder).iterdir()) for d in (run_dir, other)]
         assert names[0] == names[1]
