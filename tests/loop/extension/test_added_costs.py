@@ -17,6 +17,7 @@ from rlzoo.types import Rollouts
 from tests.config.composed import compose
 from tests.helpers import warm
 from tests.loop.extension.counting import LIMIT, TOKENIZER, A, extended
+from tests.loop.whole_runs import ONLY_TRAINING, SHORT_RESPONSES
 
 
 def test_estimated_steps_are_those_until_the_ledger_ends_the_run():
@@ -83,7 +84,7 @@ def test_trial_describes_the_own_responses(keeps_own, is_derived):
 def test_trial_and_plan_count_what_treerl_generates(tmp_path, monkeypatch, limit):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
     small = [x for x in warm.SMALL if not x.startswith(("limits", "logger"))]
-    options = (*small, "algo=treerl", "report=false", "callbacks.validation=null", limit)
+    options = (*small, "algo=treerl", "report=false", *ONLY_TRAINING, *SHORT_RESPONSES, limit)
     text = warm.passed(tmp_path, *options, "trial=true", small=False)
     assert "Trial: 16 responses" in text and "The run has 2 rollout steps" in text
     assert "partial_rollout_tokens" not in text  # which the run would refuse

@@ -8,37 +8,46 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.logs.loggers import read_metrics
 from rlzoo_bench.gpu._gpu_items import extended_steps
 from rlzoo_bench.gpu._gpu_workspace import ItemReport, Workspace
-from tests.helpers import warm
+from tests.helpers import forked, warm
 from tests.lightning_table.programs import make_trainer
 from tests.loop.extension import methods, random_calls
 from tests.loop.extension.random_calls import assert_counts_agree
-from tests.loop.whole_runs import assert_same_run, run, weights
+from tests.loop.whole_runs import (
+    ONLY_TRAINING,
+    SHORT_RESPONSES,
+    assert_same_results,
+    one_layer_model,
+    run,
+    weights,
+)
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import SMALL_VLLM, STEP, short_rows
 
 pytestmark = pytest.mark.slow
 
-# Responses in two steps of 4 prompts with 4 responses: those that are added, and given.
+# Responses in the last step of 4 prompts with 4 responses: those that are added, and given.
 METHODS = {
-    "SPO": (64, 0),
-    "TreeRL": (32, 0),
-    "SGRPO": (32, 0),
-    "BREAD": (8, 0),
-    "PrefixRFT": (8, 8),
-    "RISE": (16, 0),
-    "CritiqueGRPO": (4, 2),
-    "LUFFY": (0, 8),
+    "SPO": (32, 0),
+    "TreeRL": (16, 0),
+    "SGRPO": (16, 0),
+    "BREAD": (4, 0),
+    "PrefixRFT": (4, 4),
+    "RISE": (8, 0),
+    "CritiqueGRPO": (2, 1),
+    "LUFFY": (0, 4),
     "ExGRPO": (3, 1),
-    "SvS": (12, 0),
-    "AbsoluteZero": (40, 0),
-    "VeriFree": (0, 32),
+    "SvS": (6, 0),
+    "AbsoluteZero": (20, 0),
+    "VeriFree": (0, 16),
 }
 
 
+@pytest.mark.sweep("SPO", "SGRPO", "LUFFY", "ExGRPO", "SvS", "VeriFree")
 @pytest.mark.parametrize("name", METHODS)
 def test_published_method_is_a_subclass(name, tmp_path):
     algo = getattr(methods, name)("tiny", lr=1e-4, updates=2)
-    sizes = {"prompts_per_epoch": 8, "responses_per_prompt": 4, "responses_per_step": 16}
+    steps = 2 if name == "ExGRPO" else 1  # It adds nothing to its first step.
+    sizes = {"prompts_per_epoch": 4 * steps, "responses_per_prompt": 4, "responses_per_step": 16}
     data = RolloutDataModule(
         engine="transformers", num_train=16, num_val=2, max_response_tokens=40, **sizes
     )
@@ -46,52 +55,54 @@ def test_published_method_is_a_subclass(name, tmp_path):
         make_trainer(tmp_path, max_epochs=1, limit_val_batches=0).fit(algo, datamodule=data)
     counts = algo.ledger.counts
     assert (counts["responses/added"], counts["responses/given"]) == METHODS[name]
-    assert algo.ledger.responses == 32 + counts["responses/added"] and counts["updates"] > 0
+    assert algo.ledger.responses == 16 * steps + counts["responses/added"] and counts["updates"] > 0
 
 
 ALGO = f"algo={random_calls.__name__}.RandomCalls"
 RANDOM = (
     *(x for x in warm.SMALL if not x.startswith(("reward.", "sampler", "limits"))),
-    *(ALGO, "report=false", "callbacks.validation=null", "callbacks.export=null"),
+    *(ALGO, "report=false", *ONLY_TRAINING),
     *("lr=1e-4", "limits.max_responses=null"),
 )
 SAMPLERS = sorted(file.stem for file in (conf_dir() / "sampler").glob("*.yaml"))
 LARGER_GROUPS = ("datamodule.responses_per_prompt=16", "datamodule.responses_per_step=64")
+SHORT = (*SHORT_RESPONSES, "datamodule.max_response_tokens=6")  # The longest cut prefix has 5.
+SHORT_WITH_KL = ("sampler=uniform", "algo.kl_coef=0.1", *SHORT)
 ON_TWO_RANKS = ("ddp", "fsdp", "deepspeed_zero1", "deepspeed_zero2", "deepspeed_zero3")
 SETUPS = {
     **{name: (f"sampler={name}", *LARGER_GROUPS) for name in SAMPLERS},
     **{name: (f"sampler={name}",) for name in ("neyman", "vip")},  # their largest group is 16
     "gvm": ("sampler=gvm", "sampler.pilots=2", "algo.kl_coef=0.1"),
-    "lora": ("sampler=uniform", "+model.lora.r=4"),
+    "lora": ("sampler=uniform", "+model.lora.r=4", *SHORT),
     "votes": ("sampler=uniform", "reward=majority_vote"),
     "process": ("sampler=uniform", "engine=transformers_process"),
-    **{
-        name: ("sampler=uniform", "algo.kl_coef=0.1", "trainer.devices=2", f"strategy={name}")
-        for name in ON_TWO_RANKS
-    },
+    **{name: (*SHORT_WITH_KL, "trainer.devices=2", f"strategy={name}") for name in ON_TWO_RANKS},
 }
 
 
 @pytest.mark.sweep("gvm", "lora", "deepspeed_zero3")
 @pytest.mark.parametrize("setup", SETUPS)
 def test_random_calls_are_counted_and_resume_exactly(setup, tmp_path):
-    options = (*RANDOM, *SETUPS[setup], f"seed={[*SETUPS].index(setup)}")
+    options = (*RANDOM, *SETUPS[setup], f"seed={[*SETUPS].index(setup)}", "limits.max_updates=6")
+    if setup in ON_TWO_RANKS:
+        options += (one_layer_model(tmp_path / "model"),)
     whole = tmp_path / "whole"
-    run(whole, *options, "limits.max_updates=6")
+    second_step = whole / "checkpoints" / "step_000002.ckpt"
+    with forked.forks_for_spawn():
+        run(whole, *options, "callbacks.checkpoint.keep_every_n_steps=2")
+        run(tmp_path / "resumed", *options, f"ckpt_path={second_step}")
     assert_counts_agree(whole)
-    run(tmp_path / "resumed", *options, "limits.max_updates=4")
-    run(tmp_path / "resumed", *options, "limits.max_updates=6", "ckpt_path=last")
-    assert_same_run(tmp_path / "resumed", whole)
+    assert_same_results(tmp_path / "resumed", whole)
     if setup in ON_TWO_RANKS:
         alone = [x for x in options if not x.startswith(("trainer.devices", "strategy"))]
-        run(tmp_path / "alone", *alone, "limits.max_updates=6")
+        run(tmp_path / "alone", *alone)
         ours, theirs = (read_metrics(x) for x in (whole, tmp_path / "alone"))
         for name in ("tokens", "shaped/reward", "ref_kl", "grad_norm"):
             assert ours[name] == pytest.approx(theirs[name], rel=1e-3, abs=1e-6), name
 
 
 def test_replay_repeats_the_run_without_the_hook(tmp_path):
-    options = (*RANDOM, "limits.max_updates=4", "algo.old_logprobs=trainer")
+    options = (*RANDOM, *SHORT, "limits.max_updates=4", "algo.old_logprobs=trainer")
     run(tmp_path / "first", *options, "sampler=pods", "sampler.group_size=2")
     replay = f"replay={tmp_path / 'first/rollouts'}"
     run(tmp_path / "again", *options, "sampler=uniform", replay)
@@ -134,7 +145,8 @@ class OnRankZero(GRPO):
 
 
 def test_ranks_with_different_calls_get_an_error(tmp_path):
-    options = (*warm.SMALL, f"algo={__name__}.OnRankZero", "trainer.devices=2", "report=false")
+    options = (*warm.TOY, *ONLY_TRAINING, f"algo={__name__}.OnRankZero")
+    options += ("trainer.devices=2", "report=false")
     output = " ".join(run(tmp_path / "run", *options, expected=2).split())
     assert "Rank 0 asks for 4 added responses in extend_rollouts, but rank 1 returns 16" in output
 
@@ -174,7 +186,7 @@ class SecondPasses(GRPO):
 
 
 def test_passes_rewards_and_step_of_a_subclass_are_logged(tmp_path):
-    run(tmp_path, *warm.SMALL, f"algo={__name__}.SecondPasses")
+    run(tmp_path, *warm.TOY, f"algo={__name__}.SecondPasses")
     last = {name: values[-1] for name, values in read_metrics(tmp_path).items()}
     assert last["mine/step"] == 1
     assert last["backward/extra"] == last["backward/training"] == last["forward/extra"] - 10
