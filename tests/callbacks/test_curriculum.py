@@ -17,10 +17,12 @@ from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt, Rollouts
 from tests.helpers import warm
+from tests.loop.whole_runs import ONLY_TRAINING
 
 SETTINGS = (
     "+callbacks.curriculum={_target_: rlzoo.callbacks.curriculum.Curriculum, threshold: 0.3}",
     "data.num_train=80",
+    *ONLY_TRAINING,
 )
 
 

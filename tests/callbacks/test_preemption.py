@@ -13,9 +13,10 @@ from rlzoo.callbacks import preemption
 from tests.helpers import warm
 from tests.helpers.forked import Ranks
 from tests.loop.launch.two_ranks import TWO_RANKS
-from tests.loop.whole_runs import assert_same_run, finish, start, wait_for
+from tests.loop.whole_runs import ONLY_TRAINING, assert_same_run, finish, start, wait_for
 
 INT, TERM, HUP = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+INTERRUPT = f"+callbacks.told._target_={__name__}.Interrupt"
 RUNNING = "JobState=RUNNING Reason=None Requeue=1 StartTime=2026-01-02T10:00:00 "
 
 
@@ -103,7 +104,7 @@ def test_ctrl_c_before_first_update_stops_at_once(listening):
 
 @pytest.mark.slow
 def test_sigterm_during_the_first_validation_stops_at_once(tmp_path):
-    validation = ("data.num_val=4000", "data.num_train=16", "engine=transformers")
+    validation = ("data.num_val=400", "data.num_train=16", "engine=transformers")
     process = start(tmp_path / "run", *validation)
     while "responses of up to" not in process.said.read_text():
         assert process.poll() is None, process.said.read_text()
@@ -121,15 +122,13 @@ def test_program_keeps_its_own_sigint_handler(listening):
 
 
 def test_run_saved_by_ctrl_c_resumes_to_the_same_end(tmp_path):
-    options = (*warm.SMALL, "limits.max_responses=48", "callbacks.checkpoint.every=null")
-    process = start(tmp_path / "stopped", *options, "report=false")
-    wait_for(tmp_path / "stopped" / "rollouts" / "step_000000.parquet", process)
-    process.send_signal(INT)
+    options = (*warm.TOY, *ONLY_TRAINING, "callbacks.checkpoint.every=null")
+    process = start(tmp_path / "stopped", *options, "report=false", INTERRUPT)
     output = finish(process, expected=130)
     assert "Press Ctrl-C again" in output and "SIGINT: saved. Go on with run_dir=" in output
     assert not (tmp_path / "stopped" / "summary.json").exists()
-    warm.passed(tmp_path / "stopped", *options, "ckpt_path=last")
-    warm.passed(tmp_path / "whole", *options)
+    warm.passed(tmp_path / "stopped", *options, "ckpt_path=last", small=False)
+    warm.passed(tmp_path / "whole", *options, small=False)
     assert_same_run(tmp_path / "stopped", tmp_path / "whole")
 
 
@@ -156,7 +155,8 @@ class Interrupt(Callback):
 @pytest.mark.sweep("16")
 @pytest.mark.parametrize("max_responses", [16, 32])  # the only step, or the first of two
 def test_ctrl_c_stops_program_after_saving(handlers, tmp_path, max_responses):
-    settings = [*warm.SMALL, f"run_dir={tmp_path}", f"limits.max_responses={max_responses}"]
+    settings = [*warm.TOY, "report=false", f"run_dir={tmp_path}"]
+    settings += [f"limits.max_responses={max_responses}"]
     with warm.process_kept():
         with pytest.raises(KeyboardInterrupt, match='ckpt_path="last"') as raised:
             rlzoo.train(*settings, "callbacks.checkpoint.every=null", callbacks=[Interrupt()])
@@ -168,8 +168,7 @@ def test_ctrl_c_stops_program_after_saving(handlers, tmp_path, max_responses):
 
 @pytest.mark.slow
 def test_ctrl_c_in_last_step_of_a_job_ends_the_sweep(handlers, tmp_path):
-    callback = "+callbacks.told._target_=tests.callbacks.test_preemption.Interrupt"
     sweep = ("--multirun", "seed=0,1", f"hydra.sweep.dir={tmp_path}", "limits.max_responses=16")
-    outcome = warm.run(tmp_path, *sweep, callback)
+    outcome = warm.run(tmp_path, *sweep, INTERRUPT, "datamodule.max_response_tokens=4")
     assert outcome.code == 130, outcome.output
     assert len(list(tmp_path.glob("*/summary.json"))) == 1

@@ -23,6 +23,7 @@ from rlzoo.models.loading import TINY
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.loop.run_files import contents
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 ONE_STEP = "limits.max_responses=16"
 SFT = (
@@ -167,8 +168,8 @@ def test_an_end_of_lightnings_closes_the_run(tmp_path):
     own = "+callbacks.own._target_=tests.loop.test_ends."
     for name, stopped_by, options in (
         ("epochs", "trainer.max_epochs=1", ["trainer.max_epochs=1", "callbacks.checkpoint=null"]),
-        ("later", "trainer.should_stop", [f"{own}StopsWithTheEpoch"]),
-        ("asked", "trainer.should_stop", [f"{own}StopsAtOnce"]),
+        ("later", "trainer.should_stop", [f"{own}StopsWithTheEpoch", *SHORT_RESPONSES]),
+        ("asked", "trainer.should_stop", [f"{own}StopsAtOnce", *SHORT_RESPONSES]),
     ):
         run_dir = tmp_path / name
         output = warm.passed(run_dir, *options, "limits.max_responses=1000")
@@ -197,7 +198,7 @@ def a_model(folder: Path, **generation: object) -> Path:
 @pytest.mark.slow
 def test_inconsistent_generation_config_is_exported(tmp_path):
     model = a_model(tmp_path / "model", do_sample=False, temperature=0.6)
-    output = warm.passed(tmp_path / "run", f"model.path={model}", ONE_STEP)
+    output = warm.passed(tmp_path / "run", f"model.path={model}", ONE_STEP, *SHORT_RESPONSES)
     assert "generation_config.json is inconsistent" in output and "temperature" in output
     kept = json.loads((tmp_path / "run" / "policy" / "generation_config.json").read_text())
     assert kept["temperature"] == 0.6 and not kept.get("do_sample", False)
@@ -378,8 +379,8 @@ def test_run_resumes_after_a_failure_of_its_engine(monkeypatch, tmp_path):
 
     with monkeypatch.context() as patch:
         patch.setattr(TransformersEngine, "generate", failing)
-        outcome = warm.run(tmp_path / "run", "limits.max_responses=48")
+        outcome = warm.run(tmp_path / "run", *SHORT_RESPONSES, "limits.max_responses=48")
     assert outcome.code == 2 and "ZeroDivisionError" in outcome.output
-    warm.passed(tmp_path / "run", "limits.max_responses=48", "ckpt_path=last")
+    warm.passed(tmp_path / "run", *SHORT_RESPONSES, "limits.max_responses=48", "ckpt_path=last")
     steps = [row["rollout_step"] for row in read_rows(tmp_path / "run" / "metrics.csv")]
     assert steps == ["0", "1", "2", "3"]

@@ -29,6 +29,7 @@ from rlzoo.samplers.gvm import GVM
 from rlzoo.types import Prompt
 from tests.conftest import make_tiny_model
 from tests.helpers import warm
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 ONE_STEP = ("limits.max_responses=16", "data.num_val=1", "datamodule.val_responses=1")
 
@@ -57,7 +58,7 @@ def test_nan_weights_stop_the_run_at_the_boundary(tmp_path, monkeypatch):
         return found
 
     monkeypatch.setattr(torch.optim.AdamW, "step", spoiling)
-    told = warm.refused(tmp_path / "run", *ONE_STEP)
+    told = warm.refused(tmp_path / "run", *ONE_STEP, *SHORT_RESPONSES)
     assert re.search(r"policy.model.embed_tokens.weight is NaN or infinite after update \d", told)
     assert "model.dtype=float32" in told
     assert not (tmp_path / "run" / "policy").exists()

@@ -16,16 +16,17 @@ from rlzoo.logs.limits import Limits
 from rlzoo.loop import RolloutLoop
 from rlzoo.models.checkpoints import data_state, run_state
 from tests.helpers import warm
+from tests.helpers.toy_runs import varied
 from tests.lightning_table.programs import SIZES, fit
 from tests.loop.whole_runs import summary_of
 
 pytestmark = pytest.mark.slow
 UPDATES = 2  # of a rollout step; an epoch has two steps
 NUM_EPOCHS = 2
-DATA = SIZES | {"max_response_tokens": 32, "temperature": 1.0, "engine": "transformers"}
+DATA = SIZES | {"max_response_tokens": 4, "engine": "transformers"}
 COMMAND = (
     *(f"{name}={value}" for name, value in DATA.items()),
-    *("reward=math", "sampler=uniform"),
+    *("reward=tests.helpers.toy_runs.varied", "sampler=uniform"),
     *(f"algo.updates={UPDATES}", "lr=1e-4", "val_every=0", "logger=csv", "callbacks.export=null"),
     *(f"trainer.max_epochs={NUM_EPOCHS}", "limits.max_responses=null", "num_threads=1"),
 )
@@ -48,7 +49,7 @@ def trainer(folder, max_responses=None, ckpt_path=None):
     settings = {"max_epochs": NUM_EPOCHS, "gradient_clip_val": 1.0, "ckpt_path": ckpt_path}
     with warm.process_kept():
         warnings.filterwarnings("error", ".*not resumable")
-        fit(folder, *callbacks, data=RolloutDataModule(reward="math", **DATA), **settings)
+        fit(folder, *callbacks, data=RolloutDataModule(reward=varied, **DATA), **settings)
     return last_checkpoint(folder)
 
 
@@ -89,7 +90,6 @@ def test_uninterrupted_runs_are_equal(stopped):
 
 
 @pytest.mark.sweep(
-    "command-command-within_epoch",
     "command-trainer-between_epochs",
     "trainer-command-within_epoch",
     "trainer-trainer-between_epochs",

@@ -22,6 +22,7 @@ from rlzoo.loop.rehearsal import (
 from rlzoo.memory.reductions import FILE, Leeway, Reductions, read_reductions, write_reductions
 from tests.helpers import warm
 from tests.helpers.forked import Ranks
+from tests.helpers.toy_runs import varied
 from tests.loop import whole_runs
 from tests.loop.out_of_memory import (
     ERRORS,
@@ -35,12 +36,13 @@ from tests.loop.out_of_memory import (
     saved_reductions,
 )
 from tests.loop.supervised.sft_runs import SMALL as SUPERVISED
+from tests.loop.whole_runs import ONLY_TRAINING, SHORT_RESPONSES
 
-ONLY_TRAINING = ("callbacks.validation=null", "callbacks.export=null")
 QUICK = (*SGD, *ONLY_TRAINING)
+SHORT = (*QUICK, *SHORT_RESPONSES)
 GVM = ("sampler=gvm", "sampler.pilots=4", "limits.max_responses=48")
 ALGORITHMS = {
-    "grpo": ("algo.kl_coef=0.1",),
+    "grpo": ("algo.kl_coef=0.1", *SHORT_RESPONSES),
     "ppo": ("algo=ppo", "algo.critic_lr=0.001"),
     "iterative_dpo": ("algo=iterative_dpo",),
     "lora": ("+model.lora.r=4", "algo.updates=1"),
@@ -80,7 +82,7 @@ def generated_cases():
             error = planted(phase, [number], backward, source=next(sources))
             yield pytest.param(options, error, id=name)
     yield pytest.param(GVM, planted("planning", [1]), id="gvm-norms")
-    later = ("algo.kl_coef=0.1", "algo.updates=1", "limits.max_responses=16")
+    later = ("algo.kl_coef=0.1", "algo.updates=1", "limits.max_responses=16", *SHORT_RESPONSES)
     error = planted("training", [1, 3], backward=True, source="cublas")
     yield pytest.param(later, error, id="later-microbatch")
     teacher = ("algo=opsd",)
@@ -127,7 +129,7 @@ def test_supervised_training_repeats_its_passes(phase, tmp_path):
 
 @pytest.mark.slow
 def test_checkpointing_follows_the_smallest_microbatch_and_resumes(tmp_path):
-    auto = (*QUICK, "model.gradient_checkpointing=auto")
+    auto = (*SHORT, "model.gradient_checkpointing=auto")
     first = ("limits.max_responses=16", *planted("training", [1, 2]))
     warm.passed(tmp_path, *auto, *first)
     reductions = saved_reductions(tmp_path)
@@ -155,7 +157,7 @@ def test_run_that_can_reduce_nothing_names_the_fix(options, advice, tmp_path):
 @pytest.mark.slow
 def test_error_in_the_optimizer_step_is_not_repeated(tmp_path):
     with mock.patch("torch.optim.sgd.sgd", side_effect=fail) as step:
-        message = warm.refused(tmp_path, *QUICK)
+        message = warm.refused(tmp_path, *SHORT)
     assert step.call_count == 1
     assert "use model.lora" in message and not (tmp_path / FILE).exists()
 
@@ -171,7 +173,8 @@ def test_subclass_in_a_trainer_logs_no_dropped_microbatch(tmp_path):
     def fit(*callbacks):
         lightning.seed_everything(0)
         sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
-        data = RolloutDataModule(**sizes, max_response_tokens=32, num_val=2)
+        sizes |= {"num_train": 16, "num_val": 2}
+        data = RolloutDataModule(**sizes, reward=varied, max_response_tokens=4, temperature=2.0)
         trainer = lightning.Trainer(
             max_epochs=1,
             limit_val_batches=0,
@@ -195,7 +198,7 @@ def test_subclass_in_a_trainer_logs_no_dropped_microbatch(tmp_path):
 # --- several ranks --------------------------------------------------------------------------------
 
 
-def on_two_ranks(run_dir, *overrides, base=QUICK):
+def on_two_ranks(run_dir, *overrides, base=SHORT):
     arguments = [f"run_dir={run_dir}", "report=false", *warm.SMALL, *base, *overrides]
     ranks = Ranks("rlzoo.run", [*arguments, "trainer.devices=2"], run_dir.with_suffix(".txt"))
     output, _ = ranks.communicate(timeout=300)

@@ -14,11 +14,14 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.servers.process import EngineProcess
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.models.policy import load_policy
-from tests.helpers import warm
+from tests.helpers import forked, warm
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 EPOCHS = (  # two epochs of three rollout steps
     "datamodule.prompts_per_epoch=12",
     "limits.max_responses=96",
+    "callbacks.export=null",
+    *SHORT_RESPONSES,
 )
 GAP = "algo.max_logprob_gap=1e-3"  # less than the policy moves in a step
 AHEAD = ("pipeline=one_step", "algo.tis_cap=2.0", "engine=transformers", GAP, *EPOCHS)
@@ -134,7 +137,8 @@ def test_what_cannot_draw_beside_training_is_refused(tmp_path, options, message)
 def test_an_engine_in_a_process_of_its_own_draws_the_same(tmp_path):
     make = functools.partial(load_policy, "tiny")
     policy, ids = make(), ([2], 0)
-    here, there = TransformersEngine(make, *ids), EngineProcess(make, *ids, num_threads=1)
+    with forked.forks_for_spawn():
+        here, there = TransformersEngine(make, *ids), EngineProcess(make, *ids, num_threads=1)
     requests = [Request((5, 6, 7, 8), (1, 2, 3)), Request((9, 6), (4,))]
     try:
         for version in range(2):

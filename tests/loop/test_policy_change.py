@@ -22,6 +22,11 @@ from tests.loop.whole_runs import run
 pytestmark = pytest.mark.slow
 
 
+def short_fit(folder, **settings):
+    settings = {"enable_checkpointing": False, "limit_val_batches": 0} | settings
+    return fit(folder, data=make_data(max_response_tokens=4), **settings)
+
+
 class KeepsPolicy(GRPO):
     def compute_advantages(self, rollouts):
         self.kept = copy.deepcopy(self.policy), rollouts
@@ -49,9 +54,9 @@ def test_change_of_one_update_is_that_of_the_plain_forward(tmp_path):
 
 
 def test_measuring_leaves_a_fixed_rate_run_as_it_is(tmp_path, monkeypatch):
-    plain = fit(tmp_path)
+    plain = short_fit(tmp_path)
     monkeypatch.setattr("rlzoo.loop.policy_change.TOKENS_PER_MEASURED", 1)
-    measured = fit(tmp_path)
+    measured = short_fit(tmp_path)
     assert "step_kl" in measured.callback_metrics.keys() - plain.callback_metrics.keys()
     assert torch.equal(weights(plain.lightning_module), weights(measured.lightning_module))
 
@@ -75,15 +80,15 @@ def test_every_step_has_the_rate_of_the_last_measurement(tmp_path):
             measured.append(self.loop.change_meter is not None)
 
     measured = []
-    fit(tmp_path, algo=make_algo(Checks, lr="auto", scheduler=None), max_epochs=5)
+    short_fit(tmp_path, algo=make_algo(Checks, lr="auto", scheduler=None), max_epochs=5)
     assert all(measured[:8]) and not all(measured)
 
 
 def test_steps_that_leave_the_policy_unchanged_keep_the_rate(tmp_path):
     frozen = make_algo(PPO, lr="auto", critic_warmup=2)
-    fit(tmp_path, algo=frozen)
+    short_fit(tmp_path, algo=frozen)
     without_signal = make_algo(lr="auto")
-    fit(tmp_path, algo=without_signal, data=make_data(temperature=1e-4))
+    fit(tmp_path, algo=without_signal, data=make_data(temperature=1e-4, max_response_tokens=4))
     assert without_signal.ledger.updates == 0
     assert frozen.auto_lr == without_signal.auto_lr == AutoLR()
 
@@ -125,11 +130,13 @@ def test_policy_that_is_sure_keeps_its_accuracy(algo, temperature, sure_policy, 
 
 
 def test_trainer_resumes_with_the_same_rates(tmp_path):
-    settings = {"precision": "bf16-mixed", "enable_checkpointing": False}
+    settings = {"precision": "bf16-mixed"}
     whole, resumed = make_algo(lr="auto"), make_algo(lr="auto")
-    fit(tmp_path, algo=whole, max_epochs=2, **settings)
-    fit(tmp_path, algo=make_algo(lr="auto"), **settings).save_checkpoint(tmp_path / "half.ckpt")
-    fit(tmp_path, algo=resumed, max_epochs=2, ckpt_path=tmp_path / "half.ckpt", **settings)
+    short_fit(tmp_path, algo=whole, max_epochs=2, **settings)
+    short_fit(tmp_path, algo=make_algo(lr="auto"), **settings).save_checkpoint(
+        tmp_path / "half.ckpt"
+    )
+    short_fit(tmp_path, algo=resumed, max_epochs=2, ckpt_path=tmp_path / "half.ckpt", **settings)
     assert whole.auto_lr.lr == resumed.auto_lr.lr > 10 * START_LR
     assert torch.equal(weights(whole), weights(resumed))
 

@@ -4,6 +4,7 @@ import pandas as pd
 import pytest
 
 from tests.helpers import warm
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 pytestmark = pytest.mark.slow
 RUN = ("report=false", "callbacks.validation=null", "callbacks.export=null")
@@ -36,7 +37,8 @@ def test_replay_repeats_the_updates(case, tmp_path):
 
 
 def test_another_algorithm_gets_only_the_responses(tmp_path):
-    grad_norms(tmp_path / "run", "sampler=pods", "sampler.group_size=2")
+    one_step = ("limits.max_responses=16", *SHORT_RESPONSES)
+    grad_norms(tmp_path / "run", *one_step, "sampler=pods", "sampler.group_size=2")
     file = tmp_path / "run/rollouts/step_000000.parquet"
     pd.read_parquet(file).to_parquet(tmp_path / "columns.parquet")  # which drops the metadata
     expected = grad_norms(tmp_path / "a", "algo=rloo", f"replay={tmp_path / 'columns.parquet'}")

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from rlzoo.logs.loggers import read_rows
+from tests.helpers import warm
 from tests.loop.whole_runs import (
+    ONLY_TRAINING,
     ROOT,
     SMALL,
     UNIFORM,
@@ -65,8 +67,9 @@ def test_the_same_seed_gives_the_same_run_to_the_last_digit(reference, tmp_path)
 @pytest.mark.slow
 def test_another_seed_gives_another_run(reference, tmp_path):
     small = [option for option in SMALL if not option.startswith("limits")]
-    run(tmp_path / "other", *small, "limits.max_responses=1", "seed=1")  # one rollout step
-    other, first = (read_rows(d / "metrics.csv")[1] for d in (tmp_path / "other", reference))
+    run(tmp_path / "other", *small, *ONLY_TRAINING, "limits.max_responses=1", "seed=1")
+    (other,) = read_rows(tmp_path / "other" / "metrics.csv")
+    first = read_rows(reference / "metrics.csv")[1]
     assert other["rollout_step"] == first["rollout_step"] and other["tokens"] != first["tokens"]
 
 
@@ -97,8 +100,8 @@ def test_run_killed_after_every_boundary_resumes_equally(reference, tmp_path):
 @pytest.mark.slow
 def test_dynamic_sampling_pays_for_what_it_throws_away(tmp_path):
     small = [o for o in UNIFORM if not o.startswith("sampler")]
-    run(tmp_path / "dapo", *small, "algo=dapo", "limits.max_responses=64")
-    rows = read_rows(tmp_path / "dapo" / "metrics.csv")[1:]
+    run(tmp_path / "dapo", *small, *ONLY_TRAINING, "algo=dapo", "limits.max_responses=64")
+    rows = read_rows(tmp_path / "dapo" / "metrics.csv")
     drawn = [int(row["num_rollouts"]) for row in rows]
     assert max(int(row["rounds"]) for row in rows) > 1 and max(drawn) > 32
     assert summary_of(tmp_path / "dapo")["responses"] == sum(drawn)
@@ -106,7 +109,8 @@ def test_dynamic_sampling_pays_for_what_it_throws_away(tmp_path):
 
 @pytest.mark.slow
 def test_killed_ppo_resumes_to_equal_actor_and_critic(tmp_path):
-    options = (*UNIFORM, "algo=ppo", "limits.max_responses=96", "algo.critic_warmup=1")
+    options = (*warm.TOY, *ONLY_TRAINING, "report=false", "limits.max_responses=48")
+    options += ("algo=ppo", "algo.critic_warmup=1")
     run(tmp_path / "whole", *options)
     killed = tmp_path / "killed"
     process = start(killed, *options)
@@ -121,7 +125,7 @@ def test_killed_ppo_resumes_to_equal_actor_and_critic(tmp_path):
 @pytest.mark.slow
 def test_replayed_rollouts_train_without_new_responses(reference, tmp_path):
     options = ("algo=raft_pp", "limits.max_responses=null", f"replay={reference / 'rollouts'}")
-    run(tmp_path / "replay", *UNIFORM, *options)
+    run(tmp_path / "replay", *UNIFORM, *ONLY_TRAINING, *options)
     summary = summary_of(tmp_path / "replay")
     assert summary["responses"] == 0 and summary["updates"] > 0
     assert summary["ledger"]["responses/replay"] == 128  # what the reference trained on
@@ -148,7 +152,7 @@ def test_correct_rollouts_are_data_for_supervised_training(reference, tmp_path):
 def test_gradients_that_are_not_finite_stop_the_run_with_a_word(tmp_path):
     output = run(
         tmp_path / "nan",
-        *UNIFORM,
+        *warm.TOY,
         "lr=1e30",
         "algo.max_skipped_updates=1",
         "algo.passes=4",
@@ -159,7 +163,7 @@ def test_gradients_that_are_not_finite_stop_the_run_with_a_word(tmp_path):
 
 @pytest.mark.slow
 def test_full_disk_keeps_the_last_checkpoint(tmp_path):
-    options = (*UNIFORM, "limits.max_responses=64", "val_every=0")
+    options = warm.TOY
     disk = tmp_path / "disk"
     disk.mkdir()
     mount = ["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", str(disk)]
@@ -178,13 +182,12 @@ def test_full_disk_keeps_the_last_checkpoint(tmp_path):
 
 @pytest.mark.slow
 def test_a_policy_exported_by_one_run_starts_another(reference, tmp_path):
-    small = [o for o in SMALL if not o.startswith("limits")]
     run(
         tmp_path / "next",
-        *small,
+        *warm.TOY,
         f"model.path={reference / 'policy'}",
         f"init_from={reference / 'checkpoints' / 'best.ckpt'}",
-        "limits.max_responses=32",
+        "limits.max_responses=16",
     )
     assert (tmp_path / "next" / "summary.json").exists()
 
@@ -200,7 +203,10 @@ def test_the_whole_loop_runs_on_the_real_gsm8k(tmp_path):
         f"data.path={SHARED_DATA / 'gsm8k' / 'train.jsonl'}",
         "data.max_prompts=32",
         "datamodule.max_prompt_tokens=1024",
-        "datamodule.max_response_tokens=16",
-        "limits.max_responses=64",
+        "datamodule.max_response_tokens=4",
+        "datamodule.prompts_per_epoch=4",
+        "datamodule.responses_per_step=8",
+        "datamodule.val_responses=1",
+        "limits.max_responses=16",
     )
-    assert summary_of(tmp_path / "gsm8k")["responses"] >= 64
+    assert summary_of(tmp_path / "gsm8k")["responses"] >= 16

@@ -46,7 +46,7 @@ def groups(run_dir):
 
 
 def fit(algo, tmp_path, trainer=None, **settings):
-    data = rlzoo.RolloutDataModule("arithmetic", max_response_tokens=24, **SIZES | settings)
+    data = rlzoo.RolloutDataModule("arithmetic", **SIZES | {"max_response_tokens": 4} | settings)
     options = {"max_epochs": 2, "limit_val_batches": 0, "enable_checkpointing": False}
     options |= {"logger": False, "enable_progress_bar": False} | (trainer or {})
     with warm.process_kept():
@@ -133,7 +133,7 @@ def age_cases():
 def test_stored_logprobs_are_those_of_the_weights_of_their_age(settings, tmp_path):
     algo = CheckingAges("tiny", lr=3e-4, updates=2)
     with forked.forks_for_spawn():
-        fit(algo, tmp_path, {"max_epochs": 3}, **settings)
+        fit(algo, tmp_path, {"max_epochs": 3}, max_response_tokens=24, **settings)
     assert len(algo.errors["own"]) == algo.ledger.counts["tokens/train"]
     assert max(algo.errors["own"]) < 1e-3 < 0.05 < max(algo.errors["other"])
 

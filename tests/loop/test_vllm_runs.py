@@ -45,7 +45,7 @@ def record_shared_memory(process: Program, seen: set[Path]) -> None:
             for one in (whole, *whole.children(recursive=True)):
                 maps = Path(f"/proc/{one.pid}/maps").read_text()
                 seen |= {Path(path) for path in re.findall(r"/dev/shm/\S+", maps)}
-        time.sleep(0.05)
+        time.sleep(0.25)  # Reading the maps is expensive, and the memory stays for seconds.
 
 
 @pytest.mark.slow

@@ -94,6 +94,7 @@ def test_small_microbatches_pass_over_each_response_once(tmp_path, plain):
     assert counts["passes/training"] > plain[0]["passes/training"]
 
 
+@pytest.mark.slow
 def test_engine_computes_prompts_once_and_few_unused_tokens(plain):
     counts, prompts, responses = plain
     groups = [prompts[i] for i in range(0, len(prompts), 4)]  # of four responses

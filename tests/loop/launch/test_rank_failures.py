@@ -24,6 +24,7 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow  # two tasks of SLURM are told so by default: tests/multinode/test_slurm.py
+@pytest.mark.heavy
 def test_two_ranks_save_on_a_signal_and_resume_equally(reference, tmp_path):
     run_dir = tmp_path / "told"
     ranks = Ranks("rlzoo.run", [f"run_dir={run_dir}", *TWO_RANKS], tmp_path / "told.txt")

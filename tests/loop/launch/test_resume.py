@@ -46,13 +46,15 @@ SINGLE = (
     "algo.critic_warmup=3",
 )
 SHORT = (*OPTIONS, "limits.max_responses=144", "strategy=deepspeed_zero2")  # three rollout steps
+TOY = (*warm.TOY, "report=false", "callbacks.validation=null")
 TRIES = 3  # a kill that comes a moment late is tried again
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    run_dir = tmp_path_factory.mktemp("resume") / "reference"
-    run_to_the_end(run_dir, SHORT)
+def sharded(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run of two rollout steps, on two ranks with ZeRO-2."""
+    run_dir = tmp_path_factory.mktemp("resume") / "sharded"
+    run(run_dir, *TOY, "trainer.devices=2", "strategy=deepspeed_zero2")
     return run_dir
 
 
@@ -89,7 +91,9 @@ def mid_accumulation(run: WatchedRun) -> bool:
 @pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.deepspeed
-def test_two_ranks_killed_while_saving_resume_equally(reference, tmp_path):
+def test_two_ranks_killed_while_saving_resume_equally(tmp_path):
+    reference = tmp_path / "reference"
+    run_to_the_end(reference, SHORT)
     run_dir = tmp_path / "killed"
     for moment in (in_a_second_save, mid_accumulation):
         assert any(moment(kill_when(run_dir, moment)) for _ in range(TRIES)), moment.__name__
@@ -127,12 +131,10 @@ def test_distillation_that_is_killed_ends_as_one_left_alone(algorithm, teacher, 
 
 
 @pytest.mark.deepspeed
-def test_a_sharded_checkpoint_exports_and_starts_another_run(tmp_path):
-    run_dir = tmp_path / "run"
-    run(run_dir, *warm.TOY, "report=false", "trainer.devices=2", "strategy=deepspeed_zero2")
-    last = run_dir / "checkpoints" / "last.ckpt"
+def test_a_sharded_checkpoint_exports_and_starts_another_run(sharded, tmp_path):
+    last = sharded / "checkpoints" / "last.ckpt"
     export(last.resolve(), tmp_path / "policy")
-    expected = load_file(run_dir / "policy" / "model.safetensors")
+    expected = load_file(sharded / "policy" / "model.safetensors")
     initial = dict(load_policy("tiny").named_parameters())
     assert not any(torch.equal(initial[name], expected[name]) for name in expected)
     assert_equal(load_file(tmp_path / "policy" / "model.safetensors"), expected)
@@ -144,26 +146,26 @@ def test_a_sharded_checkpoint_exports_and_starts_another_run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-def test_resume_weights_continues_on_another_number_of_ranks(reference, tmp_path):
+def test_resume_weights_continues_on_another_number_of_ranks(sharded, tmp_path):
     run_dir = tmp_path / "moved"
-    shutil.copytree(reference, run_dir, symlinks=True)
-    alone = (*OPTIONS, "strategy=auto", "trainer.devices=1", "ckpt_path=last")
-    output = run(run_dir, *alone, "limits.max_responses=192", expected=2)
+    shutil.copytree(sharded, run_dir, symlinks=True)
+    alone = (*TOY, "limits.max_responses=48", "ckpt_path=last")
+    output = run(run_dir, *alone, expected=2)
     assert "saved by 2 process(es) under DeepSpeed stage 2" in output and "resume=weights" in output
-    run(run_dir, *alone, "limits.max_responses=192", "resume=weights")
-    before, after = (read_rows(d / "metrics.csv") for d in (reference, run_dir))
-    assert [row["rollout_step"] for row in after] == [str(step) for step in range(7)]
+    run(run_dir, *alone, "resume=weights")
+    before, after = (read_rows(d / "metrics.csv") for d in (sharded, run_dir))
+    assert [row["rollout_step"] for row in after] == ["1", "2", "3"]
     same = [name for name in before[0] if not name.startswith("time/")]
     assert [[row[name] for name in same] for row in after[: len(before)]] == [
         [row[name] for name in same] for row in before
     ]
-    assert int(after[-1]["responses"]) == 192
+    assert int(after[-1]["responses"]) == 48
 
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-def test_what_each_rank_spent_is_kept(reference):
-    steps = rank_seconds(reference)
+def test_what_each_rank_spent_is_kept(sharded):
+    steps = rank_seconds(sharded)
     assert [*steps] == [*range(1, len(steps) + 1)]
     assert all(value > 0 for name in ("generation", "training") for value in steps[1][name])
     first, second = np.sum([[*step.values()] for step in steps.values()], axis=(0, 1))

@@ -23,6 +23,7 @@ from rlzoo.types import Prompt
 from tests.config.assembly.records import record_of, resolve_command
 from tests.helpers import warm
 from tests.loop.run_files import contents
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 BEGUN = ("sampler=gvm", "engine=transformers")
 
@@ -186,7 +187,7 @@ SMALL = tuple(option for option in warm.SMALL if not option.startswith(("data.",
 def options(folder: Path, name: str = "data", model: str = "tiny") -> tuple[str, ...]:
     data = ("data=jsonl", f"data.path={folder / name}.jsonl", "data.val_fraction=0.2")
     plain = ("data.template.system=null", "data.template.user_suffix=''", f"model.path={model}")
-    return (*SMALL, *data, *plain, "limits.max_responses=16")
+    return (*SMALL, *SHORT_RESPONSES, *data, *plain, "limits.max_responses=16")
 
 
 def write_data(path: Path, answer: int = 2) -> None:

@@ -57,7 +57,7 @@ def overrides(part, target):
 
 
 def assert_resumes_or_is_refused(name, settings, folder):
-    settings = [*warm.TOY, *settings]
+    settings = [*warm.TOY, "callbacks.validation=null", *settings]
     if name in REFUSED:
         assert REFUSED[name] in warm.refused(folder, *settings, small=False)
         assert not [*folder.glob("rollouts/*")]
@@ -73,7 +73,7 @@ def assert_resumes_or_is_refused(name, settings, folder):
     assert any(not torch.equal(before[key], after[key]) for key in before)
 
 
-@pytest.mark.sweep("torch.optim.RAdam", "bitsandbytes.optim.AdamW8bit")
+@pytest.mark.sweep("bitsandbytes.optim.AdamW8bit")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_optimizer_resumes_exactly(name, tmp_path):
     adapters = ["lora={r:2}"] if name == "torch.optim.Muon" else []  # it takes only matrices

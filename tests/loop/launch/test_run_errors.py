@@ -4,8 +4,6 @@ import errno
 import json
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import hydra
@@ -20,6 +18,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop.launch.run_dir import claim, find_checkpoint
 from rlzoo.loop.launch.training import build
 from rlzoo.run import explain
+from tests.helpers.forked import Program
 from tests.loop.whole_runs import finish, start
 
 ROOT = Path(__file__).parents[3]
@@ -78,18 +77,19 @@ def test_a_wrong_value_fails_at_start_up_with_the_fix(tmp_path, override, words)
 
 
 MISTAKES = """
-import json, sys
+import sys
 import rlzoo, rlzoo.run
 rows = [{"question": "1+1", "result": "2"}]
 calls = [{"lr": "fast"}, {"model": "./nowhere"}, {"model": "weights"}, {"data": "no.jsonl"},
     {"data": rows}, {"data": rows, "algo": "sft", "max_updates": 9}, {"data": "latin.csv"},
     {"data": "latin.csv", "reward": "accuracy_format"},
     {"prompts_per_epoch": 4, "responses_per_step": 24}]
+messages = open("messages.txt", "w")
 for settings in calls:
     try:
         rlzoo.train(**settings)
     except ValueError as error:
-        print(error)
+        print(error, file=messages, flush=True)
 for argument in ("lr=fast", "data=no.jsonl", "data=latin.csv"):
     sys.argv = ["rlzoo", argument]
     try:
@@ -104,16 +104,17 @@ def test_mistakes_in_settings_and_files_get_one_message(tmp_path):
     (tmp_path / "weights").mkdir()
     (tmp_path / "weights" / "config.json").write_text("{}")
     (tmp_path / "latin.csv").write_bytes("question,answer\nWie groß ist 1+1?,2\n".encode("latin1"))
-    command = [sys.executable, "-c", MISTAKES]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    messages = [line for line in done.stdout.splitlines() if line != "PyTorch is loading."]
+    script = tmp_path / "mistakes.py"
+    script.write_text(MISTAKES)
+    output = finish(Program(str(script), [], tmp_path / "output.txt", cwd=tmp_path))
+    messages = (tmp_path / "messages.txt").read_text().splitlines()
     words = "lr must be,./nowhere,tokenizer,no such file,result,result,UTF-8,UTF-8,multiple".split(
         ","
     )
-    assert len(messages) == len(words), done.stdout + done.stderr
+    assert len(messages) == len(words), messages
     for message, word in zip(messages, words, strict=True):
         assert word in message
-    assert done.stderr.count("rlzoo: ") == 3
+    assert output.count("rlzoo: ") == 3
 
 
 def test_a_run_directory_is_used_by_one_run_at_a_time(tmp_path):

@@ -11,12 +11,15 @@ from rlzoo.engines.base import ServerError
 from rlzoo.engines.transformers.engine import TransformersEngine
 from tests.helpers import warm
 from tests.loop.small_loop import loop_of
+from tests.loop.whole_runs import SHORT_RESPONSES
 
 # Epochs of two steps, with a validation after each
 RUN = (
     "limits.max_responses=80",
     "callbacks.checkpoint.every=100",
     "val_every=2",
+    "callbacks.export=null",
+    *SHORT_RESPONSES,
 )
 
 
