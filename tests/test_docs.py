@@ -114,7 +114,8 @@ def faults(citing: Path) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_what_is_cited_exists():
-    citing = {*PAGES, *REPORTS, *CODE} - {Path(__file__)}
+    with_made_up_files = {Path(__file__), ROOT / "tests/test_changed.py"}
+    citing = {*PAGES, *REPORTS, *CODE} - with_made_up_files
     found = {f"{path.relative_to(ROOT)}: {fault}" for path in citing for fault in faults(path)}
     assert not sorted(found)
 
