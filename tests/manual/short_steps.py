@@ -5,6 +5,7 @@ from tests.helpers.doc_pages import ROOT
 STEP = 32
 SETTINGS = (
     "report=false",
+    "logger=csv",
     "data.num_train=64",
     "data.num_val=2",
     "val_responses=1",

@@ -10,6 +10,7 @@ import pytest
 import rlzoo
 from tests.helpers.doc_pages import ROOT
 from tests.helpers.manual import follow_page
+from tests.manual.short_runs import NO_EXPORT
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/agents.md"
@@ -35,7 +36,7 @@ def reader(tmp_path_factory, runs):
     def train_briefly(*, model, max_responses, **settings):
         subject = settings.get("environment") or settings.get("agent") or settings["tools"][0]
         name = subject.__name__
-        runs[name] = train(*overrides, run_dir=folder / "outputs" / name, **settings)
+        runs[name] = train(*overrides, NO_EXPORT, run_dir=folder / "outputs" / name, **settings)
         return runs[name]
 
     folder = tmp_path_factory.mktemp("agents")

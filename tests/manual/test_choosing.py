@@ -4,6 +4,7 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
+from tests.manual.short_runs import TRAINING_ONLY
 from tests.manual.short_steps import SETTINGS, shorter_limits
 
 PAGE = "docs/choosing.md"
@@ -16,7 +17,7 @@ def reader(tmp_path_factory):
         PAGE,
         tmp_path_factory.mktemp("choosing"),
         replace=shorter_limits(PAGE),
-        run_settings=SETTINGS,
+        run_settings=(*SETTINGS, *TRAINING_ONLY),
     )
 
 

@@ -4,6 +4,9 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
+from tests.manual.short_runs import QUIET, SHORT_RESPONSES, TRAINING_ONLY, in_python
+
+SETTINGS = (*QUIET, SHORT_RESPONSES, *TRAINING_ONLY)
 
 
 @pytest.mark.slow
@@ -11,11 +14,8 @@ def test_examples_run(tmp_path):
     reader = follow_page(
         "docs/coming_from.md",
         tmp_path,
-        replace={
-            "max_responses=256": "max_responses=64",
-            'run_dir="outputs/trl"': 'run_dir="outputs/trl", report=False',
-        },
-        run_settings=("report=false", "num_threads=1"),
+        replace={"max_responses=256": "max_responses=64", **in_python(SETTINGS)},
+        run_settings=SETTINGS,
         refused=["# refused"],
     )
     assert "algo.passes=2" in reader.output_of("num_iterations")

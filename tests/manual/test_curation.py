@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import ONE_STEP
+from tests.manual.short_runs import ONE_STEP, SHORT_RESPONSES, TRAINING_ONLY
 
 pytestmark = pytest.mark.slow
 
@@ -13,7 +13,8 @@ pytestmark = pytest.mark.slow
 def reader(tmp_path_factory):
     folder = tmp_path_factory.mktemp("curation")
     stand_ins = {"max_responses=256": "max_responses=32"}
-    return follow_page("docs/curation.md", folder, replace=stand_ins, run_settings=ONE_STEP)
+    settings = (*ONE_STEP, SHORT_RESPONSES, *TRAINING_ONLY)
+    return follow_page("docs/curation.md", folder, replace=stand_ins, run_settings=settings)
 
 
 def remaining(reader, name):

@@ -9,7 +9,15 @@ import rlzoo
 from rlzoo.data.prompts import FilePrompts
 from tests.helpers.doc_pages import ROOT, rows_of
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import ONE_STEP, SHORT_RESPONSES, in_python
+from tests.manual.short_runs import (
+    NO_CHECKPOINT,
+    NO_EXPORT,
+    NO_VALIDATION,
+    ONE_STEP,
+    SHORT_RESPONSES,
+    in_python,
+    in_runs,
+)
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/data.md"
@@ -17,12 +25,13 @@ PAGE = "docs/data.md"
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
-    settings = (*ONE_STEP, SHORT_RESPONSES)
+    settings = (*ONE_STEP, SHORT_RESPONSES, NO_CHECKPOINT, NO_EXPORT)
     stand_ins = {
         "max_responses=256": "max_responses=32",
         "max_responses: 256": "max_responses: 32",
         "avg_at_8": "avg_at_1",
-        **in_python(settings),
+        **in_runs(["nested", "brief", "two"], NO_VALIDATION),
+        **in_python([*settings, NO_VALIDATION]),
     }
     folder = tmp_path_factory.mktemp("data")
     return follow_page(PAGE, folder, replace=stand_ins, run_settings=settings)

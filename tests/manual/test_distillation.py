@@ -4,7 +4,14 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import QUIET, SHORT_RESPONSES
+from tests.manual.short_runs import (
+    NO_CHECKPOINT,
+    NO_EXPORT,
+    NO_VALIDATION,
+    QUIET,
+    SHORT_RESPONSES,
+    in_runs,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -15,12 +22,14 @@ def reader(tmp_path_factory):
         "max_responses=1024": "max_responses=32",
         "responses_per_step=64 ": "",
         "max_responses=256": "max_responses=16",
+        **in_runs(["student", "distributions", "subjects", "opsd", "sdpo", "clipped"], NO_EXPORT),
     }
     settings = (
         *QUIET,
         SHORT_RESPONSES,
         "responses_per_step=16",
-        "val_responses=1",
+        NO_VALIDATION,
+        NO_CHECKPOINT,
         "data.num_train=64",
         "data.num_val=4",
     )

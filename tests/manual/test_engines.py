@@ -8,6 +8,7 @@ import pytest
 import rlzoo
 from rlzoo.cli.serve import read_settings
 from tests.helpers.manual import follow_page, read_blocks
+from tests.manual.short_runs import TRAINING_ONLY
 from tests.manual.short_steps import SETTINGS, shorter_limits
 
 PAGE = "docs/engines.md"
@@ -15,7 +16,8 @@ PAGE = "docs/engines.md"
 
 @pytest.mark.slow
 def test_examples_run_with_their_settings(tmp_path):
-    follow_page(PAGE, tmp_path, replace=shorter_limits(PAGE), run_settings=SETTINGS)
+    settings = (*SETTINGS, *TRAINING_ONLY)
+    follow_page(PAGE, tmp_path, replace=shorter_limits(PAGE), run_settings=settings)
     assert rlzoo.load(tmp_path / "outputs/stop").config.datamodule.stop[0] == "</answer>"
     metrics = rlzoo.load(tmp_path / "outputs/transformers").metrics
     assert metrics["logprob_gap/mean"].iloc[-1] < 1e-4

@@ -14,6 +14,7 @@ from tests.helpers.manual import Reader, follow_page, read_blocks
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import Call, with_calls
 from tests.helpers.zoo import build
+from tests.manual.short_runs import NO_EXPORT, NO_VALIDATION, TRAINING_ONLY
 from tests.manual.short_steps import SETTINGS, STEP, shorter_limits
 
 PAGE = "docs/extending.md"
@@ -30,7 +31,8 @@ def reader(tmp_path_factory):
         "rlzoo run ": f"rlzoo run {' '.join(SETTINGS)} ",  # so that the settings above win
     }
     folder = tmp_path_factory.mktemp("mine")
-    return follow_page(PAGE, folder, replace=shorter_limits(PAGE) | stand_ins)
+    replace = shorter_limits(PAGE) | stand_ins
+    return follow_page(PAGE, folder, replace=replace, run_settings=TRAINING_ONLY)
 
 
 def load(reader, name):
@@ -88,12 +90,12 @@ def test_turn_bonus_adds_the_reward_of_a_call_to_its_tokens(reader):
 
 def test_state_of_an_algorithm_is_resumed(reader):
     baselines = []
-    for name, stops in (("whole", [48]), ("resumed", [16, 48])):
+    for name, stops in (("whole", [32]), ("resumed", [16, 32])):
         run_dir = reader.folder / name
         for limit in stops:
             settings = ("algo=mine.RunningBaseline", f"limits.max_responses={limit}")
             with reader.in_folder():
-                warm.passed(run_dir, *settings, "ckpt_path=auto")
+                warm.passed(run_dir, *settings, NO_VALIDATION, NO_EXPORT, "ckpt_path=auto")
         state = torch.load(run_dir / "checkpoints" / "last.ckpt", weights_only=True)
         baselines.append(state["baseline"])
     assert baselines[0] == baselines[1] > 0
@@ -118,6 +120,10 @@ def test_missed_prompts_get_larger_budgets(reader):
 def test_sampler_is_selected_by_a_file_of_its_group(reader):
     with reader.in_folder():
         reader.save(reader.folder / "groups/sampler/hard_first.yaml", "_target_: mine.HardFirst")
-        settings = ("sampler=hard_first", "hydra.searchpath=[file://groups]")
-        warm.passed(reader.folder / "outputs/by_name", *settings)
+        settings = (
+            "sampler=hard_first",
+            "hydra.searchpath=[file://groups]",
+            "limits.max_responses=16",
+        )
+        warm.passed(reader.folder / "outputs/by_name", *settings, *TRAINING_ONLY)
     assert load(reader, "by_name").config.sampler._target_ == "mine.HardFirst"

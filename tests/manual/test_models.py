@@ -5,7 +5,14 @@ import torch
 from safetensors.torch import load_file
 
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import ONE_STEP
+from tests.manual.short_runs import (
+    NO_CHECKPOINT,
+    NO_VALIDATION,
+    ONE_STEP,
+    SHORT_RESPONSES,
+    TRAINING_ONLY,
+    in_runs,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -19,6 +26,9 @@ def reader(tmp_path_factory):
         "responses_per_step=128 ": "",
         "max_responses=256": "max_responses=32",
         '("arithmetic")': f'("arithmetic", {small})',
+        **in_runs(["lora", "qlora"], NO_VALIDATION, NO_CHECKPOINT),
+        **in_runs(["merged"], SHORT_RESPONSES, *TRAINING_ONLY),
+        **in_runs(["smol", "sizes"], *TRAINING_ONLY),
     }
     settings = (*ONE_STEP, "data.num_train=64", "data.num_val=4")
     with pytest.MonkeyPatch.context() as patch:

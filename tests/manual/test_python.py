@@ -7,14 +7,18 @@ import pytest
 from tests.helpers.manual import follow_page
 
 pytestmark = pytest.mark.slow
+QUIET = "report=False, logger='csv'"
 SHORT = "max_response_tokens=32"
 FEW = f"num_train=64, num_val=2, {SHORT}"
 SHORTER = {
-    "max_responses=256": f"max_responses=32, responses_per_step=32, report=False, {SHORT}",
-    "max_updates=4": "max_updates=4, batch_size=4, report=False",
+    "max_responses=256": f"max_responses=32, responses_per_step=32, {QUIET}, {SHORT}",
+    "max_updates=4": f"max_updates=4, batch_size=4, {QUIET}",
+    "prompts_per_epoch=8, responses_per_step=64": "prompts_per_epoch=4, responses_per_step=32",
+    "max_responses=128": "max_responses=64",
+    "tokens >= 2000": "tokens >= 200",
     '"arithmetic",': f'"arithmetic", {FEW},',
     'engine="transformers",': 'engine="transformers", responses_per_step=32,',
-    "train(callbacks=": f"train({FEW}, responses_per_step=64, report=False, callbacks=",
+    "train(callbacks=": f"train({FEW}, responses_per_step=32, {QUIET}, callbacks=",
 }
 
 
@@ -45,7 +49,7 @@ def test_callback_logs_and_stops_the_run(reader):
 def test_trainer_saves_policy_and_checkpoint(reader):
     assert (reader.folder / "trained/config.json").is_file()
     assert (reader.folder / "outputs/trainer/checkpoints/last.ckpt").is_file()
-    assert reader.scope["trainer"].global_step == 8  # 128 responses
+    assert reader.scope["trainer"].global_step == 8  # 64 responses
 
 
 def test_options_reach_the_engine(reader):

@@ -6,6 +6,7 @@ import rlzoo
 from rlzoo.config.effects import declared_effects
 from rlzoo.declarations import Effect
 from tests.helpers.manual import follow_page
+from tests.manual.short_runs import NO_EXPORT, NO_VALIDATION, TRAINING_ONLY, in_runs
 from tests.manual.short_steps import SETTINGS, STEP, shorter_limits
 
 PAGE = "docs/resuming.md"
@@ -14,7 +15,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
-    few = {'"arithmetic",': '"arithmetic", num_train=64, num_val=2, max_response_tokens=32,'}
+    sizes = "num_train=64, num_val=2, val_responses=1, max_response_tokens=32"
+    few = {
+        "prompts_per_epoch=8, responses_per_step=64": "prompts_per_epoch=4, responses_per_step=32",
+        '"arithmetic",': f'"arithmetic", {sizes},',
+        **in_runs(["first"], NO_VALIDATION, NO_EXPORT),
+        **in_runs(["second"], *TRAINING_ONLY),
+    }
     return follow_page(
         PAGE,
         tmp_path_factory.mktemp("resuming"),

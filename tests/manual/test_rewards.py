@@ -11,6 +11,7 @@ from rlzoo.rewards.math import grade
 from rlzoo.types import Prompt
 from tests.helpers.doc_pages import ROOT, rows_of
 from tests.helpers.manual import follow_page
+from tests.manual.short_runs import NO_VALIDATION, in_runs
 from tests.rewards.classifiers import save_classifier
 from tests.rewards.judges.judge_server import Server
 
@@ -20,6 +21,10 @@ ONE_STEP = (
     *("responses_per_step=32", "prompts_per_epoch=4", "sampler=uniform", "report=false"),
     *("logger=csv", "val_responses=1", "num_threads=1", "max_response_tokens=32"),
     *("callbacks.checkpoint=null", "callbacks.export=null"),
+)
+NOT_VALIDATED = (
+    *("exact", "combined", "brief", "near", "format", "judged", "rubric", "relative"),
+    *("overlong", "verl", "bonus", "remote"),
 )
 
 
@@ -44,6 +49,7 @@ def reader(tmp_path_factory):
             "max_responses: 512": "max_responses: 32\ndata.num_train: 64\ndata.num_val: 4",
             "localhost:8000": f"127.0.0.1:{server.server_port}",
             "distilbert/distilbert-base-uncased-finetuned-sst-2-english": classifier,
+            **in_runs(NOT_VALIDATED, NO_VALIDATION),
         }
         folder = tmp_path_factory.mktemp("rewards")
         try:

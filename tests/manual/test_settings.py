@@ -10,6 +10,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.run import expand_arguments
 from tests.helpers.doc_pages import ROOT
 from tests.helpers.manual import expand_words, follow_page
+from tests.manual.short_runs import TRAINING_ONLY, in_runs
 
 SMALL = (
     *("report=false", "logger=csv", "num_threads=1", "reward.parts.accuracy.num_workers=1"),
@@ -26,6 +27,7 @@ def test_examples_run(tmp_path):
         replace={
             "max_responses=512": "max_responses=32",
             "max_responses: 512": "max_responses: 32",
+            **in_runs(["rloo", "linear", "shifted", "choice"], *TRAINING_ONLY),
         },
         run_settings=SMALL,
         refused=["kl_cof"],

@@ -9,7 +9,7 @@ import rlzoo
 from tests.helpers.doc_pages import ROOT
 from tests.helpers.manual import follow_page
 from tests.loop.supervised.chat_models import data_from, template, tokenizer_with, trained
-from tests.manual.short_runs import QUIET, in_python
+from tests.manual.short_runs import NO_CHECKPOINT, NO_VALIDATION, QUIET, in_python, in_runs
 
 pytestmark = pytest.mark.slow
 PAGE = "docs/sft.md"
@@ -24,6 +24,7 @@ def reader(tmp_path_factory):
         "max_updates=200\n)": "max_updates=2, updates_per_step=2\n)",
         "max_updates=50": "max_updates=2 updates_per_step=2",
         "max_responses=256": "max_responses=64 responses_per_step=64 val_responses=1",
+        **in_runs(["rl"], NO_VALIDATION, NO_CHECKPOINT),
         **in_python(QUIET),
     }
     folder = tmp_path_factory.mktemp("sft")

@@ -6,7 +6,7 @@ import pytest
 
 import rlzoo
 from tests.helpers.manual import follow_page
-from tests.manual.short_runs import QUIET
+from tests.manual.short_runs import QUIET, SHORT_RESPONSES, TRAINING_ONLY, in_runs
 
 pytestmark = pytest.mark.slow
 STEP = "responses_per_step=32 val_responses=1"
@@ -23,6 +23,8 @@ def reader(tmp_path_factory):
         "max_updates=200": "max_updates=1 updates_per_step=1",
         "eval=letter_counting": "eval=letter_counting eval.letter_counting.data.num_test=4",
         "eval=reasoning_gym": "eval=reasoning_gym eval.reasoning_gym.data.num_test=4 k=1",
+        **in_runs(["arithmetic"], SHORT_RESPONSES, *TRAINING_ONLY),
+        **in_runs(["gym"], "max_response_tokens=8"),
     }
     sizes = ("data.num_train=96", "data.num_val=8", "data.num_test=4")
     folder = tmp_path_factory.mktemp("tasks")
