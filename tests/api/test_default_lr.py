@@ -186,6 +186,7 @@ def test_settings_that_need_a_number_keep_it(algo, overrides, expected, small_mo
 @pytest.mark.parametrize("first, expected", [(["lr=1e-6"], 1e-6), ([], 1e-5)])
 def test_resumed_lora_run_keeps_its_number(algo, first, expected, small_model, tmp_path):
     settings = *algo, f"model={small_model}", "model.lora={r: 2}", "engine=transformers"
+    settings += "datamodule.max_response_tokens=4", "callbacks.validation=null"
     warm.passed(tmp_path, *settings, *first, "limits.max_responses=16")
     warm.passed(tmp_path, *settings, "ckpt_path=last")
     assert yaml.safe_load((tmp_path / "config.yaml").read_text())["lr"] == expected

@@ -15,6 +15,8 @@ from rlzoo.config.schema import check_settings
 from rlzoo.loop.supervised import SFT
 from tests.helpers import warm
 
+SHORT = (*warm.TOY, "callbacks.validation=null")
+
 
 class WithSGD(GRPO):
     def default_optimizer(self):
@@ -76,15 +78,15 @@ def trained_with(run_dir):
 
 @pytest.mark.slow
 def test_setting_that_replaces_a_hook_is_named(tmp_path):
-    settings = "algo.optimizer.weight_decay=0.5", "limits.max_responses=16"
-    output = warm.passed(tmp_path, f"algo={__name__}.WithBoth", *settings)
+    settings = *SHORT, "algo.optimizer.weight_decay=0.5", "limits.max_responses=16"
+    output = warm.passed(tmp_path, *settings, f"algo={__name__}.WithBoth", small=False)
     assert trained_with(tmp_path) == "AdamW"
     assert "WithBoth.default_optimizer is not used" in output
     assert "WithBoth.default_scheduler is not used" in output
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("WithBoth-settings0-SGD")
+@pytest.mark.sweep("WithBoth-settings0-SGD", "WithBoth-settings1-AdamW")
 @pytest.mark.parametrize(
     "name, settings, optimizer",
     [
@@ -95,13 +97,13 @@ def test_setting_that_replaces_a_hook_is_named(tmp_path):
 )
 def test_run_resumes_with_its_optimizer(name, settings, optimizer, tmp_path, monkeypatch):
     """Runs with AdamW begin as in the released versions, which did not look for the hooks."""
-    settings = (f"algo={__name__}.{name}", *settings)
+    settings = (*SHORT, f"algo={__name__}.{name}", *settings)
     with monkeypatch.context() as released:
         if optimizer == "AdamW":
             released.setattr(subclasses, "overridden_defaults", lambda algorithm: set())
-        warm.passed(tmp_path / "whole", *settings)
-        warm.passed(tmp_path / "parts", *settings, "limits.max_responses=16")
-    output = warm.passed(tmp_path / "parts", *settings, "ckpt_path=last")
+        warm.passed(tmp_path / "whole", *settings, small=False)
+        warm.passed(tmp_path / "parts", *settings, "limits.max_responses=16", small=False)
+    output = warm.passed(tmp_path / "parts", *settings, "ckpt_path=last", small=False)
     assert trained_with(tmp_path / "parts") == optimizer
     assert ("default_optimizer is not used" in output) == (optimizer == "AdamW")
     whole, parts = (

@@ -21,7 +21,7 @@ from rlzoo import GRPO, GSPO, GVM, RolloutDataModule, Uniform
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_rows
-from tests.api.plain_trainers import SIZES, plain_trainer
+from tests.api.plain_trainers import SIZES, TOY_SIZES, plain_trainer
 from tests.helpers.forked_popen import run_launcher
 
 EXAMPLE = Path(__file__).parents[2] / "examples/lightning_trainer.py"
@@ -114,7 +114,7 @@ def test_lightnings_callbacks_work_in_a_run(tmp_path):
 def test_rows_of_a_plain_trainers_logger_have_its_steps(tmp_path):
     logger = CSVLogger(tmp_path)
     trainer = plain_trainer(tmp_path, logger=logger, max_epochs=1, num_sanity_val_steps=0)
-    trainer.fit(GRPO("tiny", updates=2), datamodule=RolloutDataModule(**SIZES))
+    trainer.fit(GRPO("tiny", updates=2), datamodule=RolloutDataModule(**TOY_SIZES))
     rows = read_rows(Path(logger.log_dir) / "metrics.csv")
     assert [row["step"] for row in rows if row["reward"]] == ["1", "3"]
 
@@ -135,7 +135,7 @@ def test_rows_and_a_reward_of_ones_own(tmp_path):
 
     steps, rows = Steps(), [{"prompt": f"What is {i} + 1?"} for i in range(6)]
     trainer = plain_trainer(tmp_path, steps, max_epochs=1, limit_val_batches=0)
-    data = RolloutDataModule(rows, reward=short, max_response_tokens=24)
+    data = RolloutDataModule(rows, reward=short, max_response_tokens=8)
     trainer.fit(GRPO("tiny"), datamodule=data)
     assert steps.rewards and max(steps.rewards) < 0
 
@@ -166,7 +166,7 @@ def test_objects_that_do_not_fit_are_explained(algo, data, callbacks, message, t
 
 @pytest.mark.slow
 def test_data_module_of_an_earlier_fit_trains_as_long(tmp_path):
-    data, steps = RolloutDataModule(**SIZES), []
+    data, steps = RolloutDataModule(**TOY_SIZES), []
     for _ in range(2):
         trainer = plain_trainer(tmp_path, max_epochs=1)
         trainer.fit(GRPO("tiny"), datamodule=data)
@@ -229,7 +229,7 @@ class Own(GRPO):
 )
 def test_trainer_that_ends_or_validates_within_a_rollout_step(settings, steps, tmp_path):
     trainer = plain_trainer(tmp_path, **({"max_epochs": 1} | settings))
-    trainer.fit(Own("tiny", factor=0.5), datamodule=RolloutDataModule(**SIZES))
+    trainer.fit(Own("tiny", factor=0.5), datamodule=RolloutDataModule(**TOY_SIZES))
     assert trainer.global_step == steps
     assert trainer.callback_metrics["own"] == 0.5 and "reward" in trainer.callback_metrics
 

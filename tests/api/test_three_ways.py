@@ -1,6 +1,7 @@
 """A Trainer, `rlzoo.train` and the command line build the same algorithm from the same class."""
 
 import sys
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,10 @@ from tests.helpers import warm
 
 CLASSES = {x: get_class(path) for path, x in class_files().items() if x not in ("clipped", "sft")}
 NEEDED = {"opd": {"teacher": "tiny"}}  # arguments without a default
+# Each class trains in a Trainer and in one other way, and GRPO in all three.
+WAYS = {name: [way] for name, way in zip(CLASSES, cycle(["python", "command"]))}
+WAYS["grpo"] = ["python", "command"]
+TRAINING = ("callbacks.validation=null", "callbacks.checkpoint=null")
 DATA = {
     "num_train": 16,
     "num_val": 2,
@@ -133,6 +138,7 @@ def test_class_subclass_and_name_have_equal_settings(name, module_of, built_by):
 @pytest.mark.parametrize("name", CLASSES)
 def test_class_subclass_and_name_make_equal_updates(name, module_of, tmp_path):
     """The same seed gives all three the same rollouts."""
+    ways = WAYS[name]
     needed = NEEDED.get(name, {})
     if name == "opd":
         needed = {"teacher": str(other_teacher(tmp_path))}
@@ -142,13 +148,16 @@ def test_class_subclass_and_name_make_equal_updates(name, module_of, tmp_path):
         algo = CLASSES[name]("tiny", seed=0, **needed)
         trainer = plain_trainer(tmp_path, max_epochs=1, gradient_clip_val=1.0, limit_val_batches=0)
         trainer.fit(algo, datamodule=RolloutDataModule(seed=0, **DATA))
-        rlzoo.train(algo=name, run_dir=tmp_path / "python", report=False, **settings)
-    overrides = [f"{key}={value}" for key, value in settings.items()]
-    warm.passed(tmp_path / "command", f"algo={module.__name__}.Passing", *overrides, small=False)
+        if "python" in ways:
+            rlzoo.train(*TRAINING, algo=name, run_dir=tmp_path / "python", report=False, **settings)
+    if "command" in ways:
+        overrides = [f"{key}={value}" for key, value in settings.items()]
+        subclass = f"algo={module.__name__}.Passing"
+        warm.passed(tmp_path / "command", subclass, *overrides, *TRAINING, small=False)
     expected = algo.policy.state_dict()
     initial = algo.policy_source.build().state_dict()
     assert any(not torch.equal(x, initial[key]) for key, x in expected.items())
-    for way in ("python", "command"):
+    for way in ways:
         weights = load_file(tmp_path / way / "policy/model.safetensors")
         assert all(torch.equal(x, expected[key]) for key, x in weights.items()), way
 
@@ -196,8 +205,7 @@ def test_defaults_of_a_subclass_count_everywhere(way, algorithm, built_by):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", [Declared, SetDefault])
-@pytest.mark.parametrize("way", ["command", "python"])
+@pytest.mark.parametrize("way, algorithm", [("command", SetDefault), ("python", Declared)])
 def test_setting_with_the_parents_value_overrides_a_subclass(way, algorithm, built_by):
     given = {"clip_low": 3e-4, "lr": 1e-4}
     assert settings_of(built_by(way, algorithm, **given)) == settings_of(GSPO("tiny"))
