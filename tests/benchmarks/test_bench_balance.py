@@ -36,6 +36,7 @@ def test_a_step_is_as_the_bench_says(name):
     assert 0.0 < (lengths == 4096).float().mean() < 0.15 or name == "lognormal"
 
 
+@pytest.mark.sweep("64-256")
 @pytest.mark.parametrize("prompts, responses", [(128, 1024), (64, 256)])
 def test_ranks_have_at_most_a_tenth_more_tokens_than_the_mean(prompts, responses, capsys):
     bench.main(["--prompts", str(prompts), "--responses", str(responses), "--seeds", "2"])

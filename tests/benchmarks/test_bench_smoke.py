@@ -16,6 +16,7 @@ from rlzoo.loop.launch.process_state import LIBRARIES
 from rlzoo_bench import __main__ as command
 from rlzoo_bench.helpers import _runs
 from rlzoo_bench.rewards import gold
+from rlzoo_bench.runs import trial
 from rlzoo_bench.training import mfu, old_logprobs
 from rlzoo_bench.versions import main_job, start
 from tests.helpers import forked, warm
@@ -281,7 +282,9 @@ def test_memory(capsys):
 
 
 def test_objective(capsys, tmp_path):
-    warm.passed(tmp_path / "run", "callbacks.rollout_log.rollouts_every=1")
+    warm.passed(
+        tmp_path / "run", "callbacks.rollout_log.rollouts_every=1", "callbacks.validation=null"
+    )
     found = figures("objective", capsys, str(tmp_path / "run"))
     assert sum(found["prompts"]) == pytest.approx(1, abs=0.01)
     assert len(found["weights"]) == len(found["rates"])
@@ -344,7 +347,17 @@ def test_scoring(capsys):
     assert 0 <= found["waiting_share"] < 1 and found["off_over_on_1m"] > 0
 
 
-def test_trial(capsys):
+def test_trial(capsys, monkeypatch, tmp_path):
+    """The trial runs in this process, where it can be shortened. The measured run has its own."""
+    in_own_process = trial.run
+
+    def run(*arguments):
+        if "trial=true" in arguments:
+            return warm.passed(tmp_path, "trial=true")
+        return in_own_process(*arguments)
+
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
+    monkeypatch.setattr(trial, "run", run)
     found = figures("trial", capsys, *warm.SMALL)
     assert found["forecast_hours"] < 0.1  # seconds, which the trial rounds to tenths of minutes
     assert 0.2 < found["memory_ratio"] < 5

@@ -29,7 +29,7 @@ def stop_with_suffix(template, *arguments):
 
 @pytest.fixture(scope="module")
 def policy(tmp_path_factory):
-    settings = {"data.template.user_suffix": SUFFIX}
+    settings = {"data.template.user_suffix": SUFFIX, "max_responses": 16, "val_every": 0}
     return number_run.train(tmp_path_factory.mktemp("trained") / "run", **settings) / "policy"
 
 

@@ -325,7 +325,7 @@ def test_a_pattern_that_no_variant_fits_is_told(tmp_path):
 
 @pytest.mark.slow
 def test_rewards_without_verdicts_are_compared_by_their_mean(tmp_path):
-    run = number_run.train(tmp_path / "run")
+    run = number_run.train(tmp_path / "run", max_response_tokens=4)
     study_drift.read_drift(run)
     design = Design(["reward"])  # an axis with the name of a column
     results = [read_result(run, (name,)) for name in ("first", "second")]
@@ -373,7 +373,8 @@ def test_drift_is_of_the_prompts_and_responses_that_the_run_has(tmp_path, monkey
 @pytest.mark.sweep("0-steps0")
 @pytest.mark.parametrize(("every", "steps"), [(0, []), (2, ["1"])])
 def test_drift_leaves_out_steps_without_a_rollout_file(tmp_path, every, steps):
-    run = number_run.train(tmp_path / "run", **{"callbacks.rollout_log.rollouts_every": every})
+    settings = {"callbacks.rollout_log.rollouts_every": every, "max_response_tokens": 4}
+    run = number_run.train(tmp_path / "run", **settings)
     drift = study_drift.read_drift(run)
     assert [*drift["along"]] == steps
     assert read_result(run, ("A",)).totals["entropy"] == drift["final"]["entropy"] > 0
