@@ -16,8 +16,9 @@ from rlzoo.errors import install_command
 ROOT = Path(__file__).resolve().parents[1]
 ALONE = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 RUN = (  # the main job, cut to two rollout steps
-    "run algo=grpo sampler=auto run_dir=run limits.max_responses=64 data.num_val=8"
-    " datamodule.responses_per_step=32 datamodule.prompts_per_epoch=8"
+    "run algo=grpo sampler=auto run_dir=run limits.max_responses=32 data.num_val=2"
+    " datamodule.responses_per_step=16 datamodule.prompts_per_epoch=4"
+    " datamodule.max_response_tokens=32 data.num_train=64 num_threads=1"
 ).split()
 
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -43,11 +45,19 @@ def modules(root: Path) -> dict[str, Path]:
     return {n.removesuffix("__init__").rstrip("."): f for n, f in zip(names, files, strict=True)}
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """The statements within a node, at any depth. `ast.walk` would also visit every expression."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
 @functools.cache
-def imports_and_constants(file: Path) -> list[ast.AST]:
-    """These nodes of a file, within functions too."""
-    nodes = ast.walk(ast.parse(file.read_text()))
-    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom | ast.Constant)]
+def import_nodes(file: Path) -> list[ast.Import | ast.ImportFrom]:
+    """The imports of a file, within functions too."""
+    nodes = statements(ast.parse(file.read_text()))
+    return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
 
 
 @functools.cache
@@ -56,7 +66,7 @@ def imports(root: Path) -> dict[str, set[str]]:
     known = modules(root)
     found: dict[str, set[str]] = {name: set() for name in known}
     for name, file in known.items():
-        for node in imports_and_constants(file):
+        for node in import_nodes(file):
             named = []
             if isinstance(node, ast.Import):
                 named = [alias.name for alias in node.names]
@@ -161,7 +171,8 @@ def named_parts(root: Path) -> set[str]:
     return {
         module
         for module, file in modules(root).items()
-        for node in imports_and_constants(file)
+        if f'"{root.name}.' in file.read_text()
+        for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Constant) and in_package(str(node.value), root)
         if is_optional(str(node.value).removeprefix(f"{root.name}.")) and not is_optional(module)
     }
@@ -190,7 +201,7 @@ def test_imports_within_functions_are_read(tmp_path):
 def imported_names(file: Path) -> list[str]:
     """The full name of all that a file imports, within functions too."""
     names = []
-    for node in imports_and_constants(file):
+    for node in import_nodes(file):
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -205,6 +216,7 @@ def test_tests_import_helpers_and_no_other_tests():
     ties = [
         f"{file.relative_to(tests)} -> {name}"
         for file in sorted(tests.rglob("*.py"))
+        if test_modules.intersection(re.findall(r"\btest_\w+", file.read_text()))
         for name in imported_names(file)
         if test_modules.intersection(name.split("."))
     ]
