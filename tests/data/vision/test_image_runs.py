@@ -3,14 +3,11 @@
 import csv
 import functools
 import json
-import random
 import sys
 from dataclasses import replace
 from pathlib import Path
-from string import ascii_lowercase
 
 import lightning
-import pandas
 import pyarrow.parquet
 import pytest
 import torch
@@ -24,7 +21,6 @@ from rlzoo.evaluation.report.responses import ResponseReader
 from rlzoo.export import export
 from rlzoo_bench.families._tiny_image_models import noise, save_model, write_rows
 from tests.data.vision.image_models import odd_bytes
-from tests.data.vision.image_rows import write
 from tests.helpers import forked, warm
 
 pytestmark = pytest.mark.slow
@@ -41,6 +37,8 @@ RUN = (
     ),
 )
 ONE_STEP = "limits.max_responses=16"
+TWO_STEPS = ("limits.max_responses=32", "algo.updates=2")
+NO_VALIDATION = "callbacks.validation=null"
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +82,7 @@ def weights(run_dir):
 def qwen_run(saved, rows, tmp_path_factory):
     """Two steps of a family that has its tower only in a run with images."""
     run_dir = tmp_path_factory.mktemp("run")
-    train(run_dir, saved("qwen3_5"), rows, "limits.max_responses=32")
+    train(run_dir, saved("qwen3_5"), rows, *TWO_STEPS)
     return run_dir
 
 
@@ -99,25 +97,15 @@ def test_run_trains_the_language_model_alone(qwen_run, saved):
 
 
 def test_resumed_run_ends_as_an_uninterrupted_one(qwen_run, saved, rows, tmp_path):
-    train(tmp_path, saved("qwen3_5"), rows, ONE_STEP)
-    train(tmp_path, saved("qwen3_5"), rows, "limits.max_responses=32", "ckpt_path=last")
+    """Its column of images has another name, which must change nothing either."""
+    renamed = Path(rows).with_name("renamed.jsonl")
+    renamed.write_text(Path(rows).read_text().replace('"image":', '"mynbiq":'))
+    arguments = (tmp_path, saved("qwen3_5"), renamed, *TWO_STEPS, NO_VALIDATION)
+    train(*arguments, ONE_STEP)
+    train(*arguments, "ckpt_path=last")
     torch.testing.assert_close(weights(tmp_path), weights(qwen_run), rtol=0, atol=0)
     export(tmp_path / "checkpoints/last.ckpt", tmp_path / "again/policy")
     torch.testing.assert_close(weights(tmp_path / "again"), weights(qwen_run), rtol=0, atol=0)
-
-
-def test_name_of_the_column_of_images_changes_no_metric(saved, tmp_path):
-    for i in range(12):
-        noise(i).save(tmp_path / f"{i}.png")
-    results = []
-    for name in ("image", "".join(random.Random(0).sample(ascii_lowercase, 6))):
-        rows = [{"question": "What?", "answer": i, name: f"{i}.png"} for i in range(12)]
-        data = write(tmp_path / f"{name}.jsonl", rows)
-        train(tmp_path / name, saved("qwen3_vl"), data, ONE_STEP, "report=false")
-        metrics = pandas.read_csv(tmp_path / name / "metrics.csv")
-        results.append(metrics.drop(columns=metrics.filter(regex="time|second|memory").columns))
-    assert results[0]["grad_norm"].max() > 0
-    pandas.testing.assert_frame_equal(*results, check_exact=True)
 
 
 def test_image_that_does_not_fit_names_the_limit(saved, rows, tmp_path, monkeypatch):
@@ -132,9 +120,8 @@ def test_image_that_does_not_fit_names_the_limit(saved, rows, tmp_path, monkeypa
 
 
 def test_replay_reads_the_recorded_images(qwen_run, saved, rows, tmp_path):
-    train(
-        tmp_path, saved("qwen3_5"), rows, "limits.max_responses=32", f"replay={qwen_run}/rollouts"
-    )
+    replay = f"replay={qwen_run}/rollouts"
+    train(tmp_path, saved("qwen3_5"), rows, *TWO_STEPS, NO_VALIDATION, replay)
     torch.testing.assert_close(weights(tmp_path), weights(qwen_run), rtol=0, atol=1e-4)
 
 
@@ -167,11 +154,10 @@ def test_report_shows_the_images(qwen_run):
         ("gemma3", ["sampler=gvm", "sampler.pilots=2", "model.lora={r:2}", "algo.kl_coef=0.1"]),
         ("qwen2_5_vl", ["datamodule.partial_rollout_tokens=2", "limits.max_responses=32"]),
         ("idefics3", ["algo=opd", "algo.teacher=${model.path}", "trainer.precision=bf16-mixed"]),
-        ("llava", ["algo=opsd"]),
         ("llava", ["algo=opsd_paper"]),
         ("internvl", ["model.lora={r:2}", "model.quantization=nf4"]),
     ],
-    ids=["ppo", "gvm", "partial", "opd", "opsd", "opsd_paper", "qlora"],
+    ids=["ppo", "gvm", "partial", "opd", "opsd_paper", "qlora"],
 )
 def test_all_models_of_a_run_share_one_pass_for_an_image(
     family, overrides, saved, rows, tmp_path, encoded
@@ -181,13 +167,15 @@ def test_all_models_of_a_run_share_one_pass_for_an_image(
     assert max(column(tmp_path, "logprob_gap/mean")) < (0.1 if family == "idefics3" else 1e-4)
 
 
-def test_mark_in_a_hint_is_text(saved, rows, tmp_path):
+def test_mark_in_a_hint_is_text(saved, rows, tmp_path, encoded):
     table = [json.loads(line) for line in Path(rows).read_text().splitlines()]
     hinted = Path(rows).with_name("hinted.jsonl")
     solution = {"solution": "Compare <image> with <image>."}
     hinted.write_text("\n".join(json.dumps(row | solution) for row in table))
     train(tmp_path, saved("llava"), hinted, ONE_STEP, "algo=opsd")
     assert max(column(tmp_path, "grad_norm")) > 0
+    assert 4 < len(encoded) == len({*encoded})
+    assert max(column(tmp_path, "logprob_gap/mean")) < 1e-4
 
 
 def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkeypatch):
@@ -202,7 +190,7 @@ def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkey
         return replace(whole, features=features)
 
     monkeypatch.setattr(decoding, "image_pass", without_deepstack)
-    arguments = (f"model={saved('qwen3_vl')}", f"data={rows}", *RUN, ONE_STEP)
+    arguments = (f"model={saved('qwen3_vl')}", f"data={rows}", *RUN, ONE_STEP, NO_VALIDATION)
     assert "log-probs differ from the trainer's" in warm.refused(tmp_path, *arguments, small=False)
 
 
@@ -256,8 +244,9 @@ PROGRAM_ROWS = [{"question": "What?", "image": noise(i), "answer": "1"} for i in
 def test_subclass_trains_in_a_trainer(is_loaded, saved, tmp_path):
     path = saved("qwen3_5")
     policy = AutoModelForImageTextToText.from_pretrained(path) if is_loaded else path
-    algo = Signs(policy, lr=1e-3, lora={"r": 2})
-    data = rlzoo.RolloutDataModule(PROGRAM_ROWS, reward=odd_bytes, **SIZES)
+    algo = Signs(policy, lr=1e-3, lora={"r": 2}, updates=1)
+    sizes = SIZES | {"responses_per_prompt": 2}
+    data = rlzoo.RolloutDataModule(PROGRAM_ROWS, reward=odd_bytes, **sizes)
     options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     with warm.process_kept():
         lightning.Trainer(max_epochs=1, default_root_dir=tmp_path, **options).fit(algo, data)
@@ -270,7 +259,12 @@ def test_subclass_trains_in_a_trainer(is_loaded, saved, tmp_path):
 
 def test_train_function_takes_a_loaded_model_and_pil_images(saved, tmp_path):
     model = AutoModelForImageTextToText.from_pretrained(saved("idefics3"))
-    settings = SIZES | {"max_responses": 16, "report": False, "run_dir": str(tmp_path)}
+    settings = SIZES | {
+        "max_responses": 16,
+        "updates": 1,
+        "report": False,
+        "run_dir": str(tmp_path),
+    }
     with warm.process_kept():
         rlzoo.train(model=model, data=PROGRAM_ROWS, reward=brightness, **settings)
     table = pyarrow.parquet.read_table(tmp_path / "rollouts/step_000000.parquet")
@@ -283,7 +277,7 @@ def test_run_on_text_imports_nothing_for_images(saved, tmp_path, monkeypatch):
     file = tmp_path / "text.jsonl"
     file.write_text("".join(f'{{"question": "{i}?", "answer": 1}}\n' for i in range(12)))
     for family in ("llava", "qwen3_5"):
-        output = train(tmp_path / family, saved(family), file, ONE_STEP)
+        output = train(tmp_path / family, saved(family), file, ONE_STEP, "algo.updates=1")
         assert "The data has no images" in output
     assert not [name for name in weights(tmp_path / "qwen3_5") if "visual" in name]
 
