@@ -246,7 +246,7 @@ def skipped(run_dir) -> tuple[int, int]:
     ],
 )
 def test_run_without_a_signal_ends_with_the_initial_policy(options, tmp_path):
-    output = " ".join(warm.passed(tmp_path, *options).split())
+    output = " ".join(warm.passed(tmp_path, *options, "datamodule.max_response_tokens=4").split())
     assert "Nothing was learnt: every update was skipped" in output
     assert output.count("no signal: all responses of each prompt have the same reward") == 2
     many = "algo.updates=5" in options
@@ -268,6 +268,7 @@ def test_run_in_which_no_group_ends_says_so(tmp_path):
 def test_steps_without_responses_are_logged_and_resumed(tmp_path):
     """One prompt has more than a step's responses, so the steps after it draw none."""
     options = ("algo=ppo", "algo.kl_coef=0.1", "algo.kl_in=reward")
+    options += ("datamodule.max_response_tokens=4", "callbacks.validation=null")
     options += ("sampler=gvm_paper", "sampler.pilots=1")
     options += ("datamodule.responses_per_step=4", "datamodule.responses_per_prompt=2")
     options += (

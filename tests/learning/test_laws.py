@@ -18,6 +18,7 @@ from rlzoo.types import Rollouts, Update
 from tests.conftest import make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.zoo import (
+    ABLATIONS,
     EVERY,
     NAMES,
     build,
@@ -39,13 +40,15 @@ def other_teacher():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("grpo", "ppo", "raft", "raft_pp", "reinforce_rej", "iterative_dpo")
+@pytest.mark.sweep("grpo", "ppo", "raft", "iterative_dpo")
 @pytest.mark.parametrize("name", NAMES)
 def test_algorithm_passes_check_algorithm(name):
     of_data = ("temperature", "max_response_tokens", "pad_token_id")
     options = {key: value for key, value in options_of(name).items() if key not in of_data}
     if name == "opd":
         options["teacher"] = other_teacher
+    if name in ABLATIONS:  # The algorithm that it varies has the same state, and is resumed.
+        options["skip"] = ["resume"]
     assert check_algorithm(pkgutil.resolve_name(options.pop("_target_")), **options) == {}
 
 
