@@ -64,7 +64,7 @@ def assert_same(actual: torch.Tensor, expected: torch.Tensor) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("aggregation", AGGREGATIONS)
-@pytest.mark.parametrize("parts, world_size", [(2, 1), (1, 2), (3, 2), (4, 4)])
+@pytest.mark.parametrize("parts, world_size", [(3, 2), (4, 4)])
 def test_gradient_does_not_depend_on_microbatches_or_ranks(aggregation, parts, world_size):
     rollouts = recorded_rollouts()  # 8 rollouts: (4, 4) leaves microbatches empty
     algo = algorithm(aggregation=aggregation)

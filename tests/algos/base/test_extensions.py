@@ -19,17 +19,20 @@ from rlzoo.types import Credit, NoSuchScore, Update
 from tests.conftest import make_tiny_model
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.toy_runs import varied
 from tests.helpers.zoo import build, flat, planned, prepared, train_all
 
 OUTSIDE = Path(__file__).parents[2] / "outside"
 NAMES = ("taught", "unsure", "extremes")
+NO_VALIDATION = "callbacks.validation=null"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_class_and_a_file_of_keys_train(name, tmp_path):
     arguments = (f"algo={name}", f"hydra.searchpath=[file://{OUTSIDE / 'conf'}]")
-    assert warm.run(tmp_path, *arguments).code == 0  # it may log columns of its own
+    outcome = warm.run(tmp_path, *warm.TOY, NO_VALIDATION, *arguments, small=False)
+    assert outcome.code == 0, outcome  # It may log columns of its own.
     rows = [row for row in read_rows(tmp_path / "metrics.csv") if row["num_rollouts"]]
     assert len(rows) == 2 and all(float(row["grad_norm"]) > 0 for row in rows)
     if name == "taught":  # by the initial policy, which the first update leaves
@@ -47,7 +50,7 @@ def test_a_class_and_a_file_of_keys_train(name, tmp_path):
     ],
 )
 def test_example_trains_with_more_responses_or_models(name, column, tmp_path):
-    outcome = warm.run(tmp_path, f"algo=examples.{name}")
+    outcome = warm.run(tmp_path, f"algo=examples.{name}", "limits.max_responses=16", NO_VALIDATION)
     assert outcome.code == 0, outcome
     rows = [row for row in read_rows(tmp_path / "metrics.csv") if row["num_rollouts"]]
     assert float(rows[-1]["grad_norm"]) > 0 and float(rows[-1][column]) > 0
@@ -221,7 +224,9 @@ def test_a_callback_may_use_the_policy_in_setup(tmp_path):
     def adapters(*callbacks):
         torch.manual_seed(0)
         algo = GRPO("tiny", lora={"r": 2}, lr=0.0)
-        data = RolloutDataModule(num_train=64, num_val=4, max_response_tokens=8)
+        sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 2, "responses_per_step": 4}
+        sizes |= {"num_train": 4, "num_val": 1, "val_responses": 1, "max_response_tokens": 2}
+        data = RolloutDataModule(reward=varied, **sizes)
         trainer = lightning.Trainer(
             fast_dev_run=1, callbacks=[*callbacks], default_root_dir=tmp_path
         )

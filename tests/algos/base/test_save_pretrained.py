@@ -19,17 +19,19 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
 from tests.helpers import forked
+from tests.helpers.toy_runs import varied
 from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
-from tests.models.saved_policies import (
-    SIZES,
-    LastLogprobs,
-    SaveLogprobs,
-    fit,
-    logprobs,
-)
+from tests.models.saved_policies import SIZES, LastLogprobs, SaveLogprobs, fit, logprobs
 from tests.strategies.steps import STRATEGIES
 
 SYSTEM = "What is 1 + 1?"  # in tokens that the tiny policy knows
+TOY_SIZES = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
+TOY_SIZES |= {"max_response_tokens": 4, "temperature": 2.0, "engine": "transformers"}
+
+
+def toy_data(**settings):
+    """One rollout step of short responses, whose rewards differ."""
+    return RolloutDataModule(reward=varied, num_train=8, num_val=2, **TOY_SIZES | settings)
 
 
 def assert_saved(folder, expected):
@@ -78,8 +80,8 @@ def test_saved_adapters_load_with_peft(trained, tmp_path):
 def test_next_training_takes_the_saved_template(load, trained, tmp_path):
     trained[0].save_pretrained(tmp_path / "start")
     rows = [{"question": f"What is {i} + 2?", "answer": str(i + 2)} for i in range(20)]
-    data = RolloutDataModule(rows, **SIZES)
-    fit(GRPO(load(str(tmp_path / "start"))), tmp_path, data)
+    data = RolloutDataModule(rows, reward=varied, **TOY_SIZES)
+    fit(GRPO(load(str(tmp_path / "start")), updates=1), tmp_path, data)
     assert SYSTEM in data.tokenizer.decode([*data.train_prompts[0].token_ids])
 
 
@@ -102,7 +104,7 @@ def test_loaded_model_trains_as_its_directory(algorithm, lora, tmp_path):
     AutoTokenizer.from_pretrained(TINY).save_pretrained(tmp_path / "model")
     algos = [algorithm(x, lr=1e-3, kl_coef=0.1, lora=lora) for x in (model, tmp_path / "model")]
     for algo in algos:
-        fit(algo, tmp_path)
+        fit(algo, tmp_path, toy_data())
     assert algos[0].policy is model and not torch.equal(logits(model), logits(tiny()))
     torch.testing.assert_close(algos[0].state_dict(), algos[1].state_dict(), atol=0, rtol=0)
 
@@ -113,17 +115,12 @@ def test_model_without_a_name_trains_with_a_tokenizer(as_function, tmp_path):
     model = gpt2(vocab_size=tiny().config.vocab_size)
     algo = GRPO((lambda: model) if as_function else model, lr=1e-3)
     tokenizer = AutoTokenizer.from_pretrained(TINY)
-    sizes = SIZES | {"max_prompt_tokens": 128}
-    data = RolloutDataModule("arithmetic", reward=short, tokenizer=tokenizer, **sizes)
+    data = toy_data(tokenizer=tokenizer, max_prompt_tokens=128)
     before = logprobs(model.eval())
     fit(algo, tmp_path, data)
     algo.save_pretrained(tmp_path / "out")
     assert not torch.equal(logprobs(model), before)
     assert_saved(tmp_path / "out", logprobs(model))
-
-
-def short(completions, **columns):
-    return [-float(len(completion)) for completion in completions]
 
 
 # --- several processes --------------------------------------------------------------------------
