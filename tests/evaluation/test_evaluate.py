@@ -273,6 +273,7 @@ def test_bad_input_is_refused_by_name(arguments, told, tmp_path):
 def test_suites_are_validated_at_their_own_intervals(tmp_path):
     suite = "eval.arithmetic"
     own = (f"{suite}.data.num_test=6", f"{suite}.k=3", f"{suite}.every=1", "val_every=0")
+    own += (f"{suite}.max_response_tokens=2",)
     warm.passed(tmp_path / "with", "eval=arithmetic", *own)
     warm.passed(tmp_path / "without")
     found, plain = (rows(tmp_path / name / "metrics.csv") for name in ("with", "without"))

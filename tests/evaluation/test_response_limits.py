@@ -20,6 +20,7 @@ from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.engines.transformers.decoding import CachedDecoder
+from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.environments.agents.agent import Agent
 from rlzoo.evaluation.responses import read_responses
 from rlzoo.evaluation.scores import suite_folder
@@ -138,6 +139,15 @@ def test_command_for_servers_has_the_length_of_validation(tmp_path):
     assert "max_prompt_tokens=32 max_response_tokens=256" in engine.replicas.start_command
 
 
+def test_vllm_gets_the_length_of_the_longest_validation():
+    lengths = {"max_prompt_tokens": 32, "max_response_tokens": 64}
+    engine = VLLMEngine("tiny", [0], **lengths)
+    data = built_data(engine=engine, val_max_response_tokens=256, **lengths)
+    assert engine._arguments()["max_model_len"] == 32 + 256
+    suite = Suite(ArithmeticPrompts(num_test=2), max_response_tokens=300).prepare("suite", data)
+    assert engine._arguments()["max_model_len"] == suite.longest_prompt + 300
+
+
 @pytest.mark.parametrize("stream, tokens", [("train", 100 + 8), ("val", 100 + 64)])
 def test_agent_has_more_context_only_in_validation(stream, tokens):
     """Its own prompt is a little longer than `max_prompt_tokens`."""
@@ -188,7 +198,7 @@ def test_resumed_run_keeps_microbatches_sized_for_suites():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("vllm")
+@pytest.mark.sweep("transformers")
 @pytest.mark.parametrize(
     "engine",
     [

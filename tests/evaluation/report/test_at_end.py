@@ -42,7 +42,7 @@ def test_report_calls_no_hook_and_best_is_the_checkpoint(tmp_path, monkeypatch):
 def test_failing_report_leaves_a_traceback_and_exit_code_0(tmp_path, monkeypatch):
     for function in ("at_end.plot_run", "html.write"):
         monkeypatch.setattr(f"rlzoo.evaluation.report.{function}", lambda *arguments: 1 / 0)
-    output = warm.passed(tmp_path, "report=true")
+    output = warm.passed(tmp_path, *warm.TOY, "limits.max_responses=16", "report=true", small=False)
     assert "went from" in output and "report.html could not be written" in output
     assert (tmp_path / "log.txt").read_text().count("ZeroDivisionError") == 2
 
