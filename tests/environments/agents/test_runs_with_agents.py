@@ -78,10 +78,11 @@ def test_a_run_that_failed_between_calls_resumes_equally(whole, tmp_path):
             patch.setattr(AgentEpisodes, "take", fail)
         return sample(self, request, *arguments, **options)
 
+    options = (*RUN, "callbacks.validation=null")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(RolloutGenerator, "sample", sample_until_failure)
-        assert "between two calls" in warm.run(tmp_path, *RUN, small=False).output
-    warm.passed(tmp_path, *RUN, "ckpt_path=last", small=False)
+        assert "between two calls" in warm.run(tmp_path, *options, small=False).output
+    warm.passed(tmp_path, *options, "ckpt_path=last", small=False)
     pd.testing.assert_frame_equal(rollouts(tmp_path), rollouts(whole))
     assert_same_weights(whole, tmp_path)
 
@@ -144,7 +145,7 @@ def test_a_subclass_in_a_trainer_sees_the_turns_of_whole_groups(tmp_path):
     def solve(client, question):
         return float(len(say(client, say(client, question)[:4] + "?")) % 2)
 
-    algo = Watching("tiny", lr=1e-3)
+    algo = Watching("tiny", lr=1e-3, updates=1)
     data = rlzoo.RolloutDataModule("arithmetic", agent=solve, max_response_tokens=24, **SIZES)
     trainer = lightning.Trainer(
         accelerator="cpu",
@@ -166,4 +167,5 @@ def warns(client, question):
 
 @pytest.mark.filterwarnings("default")
 def test_pythons_warning_about_the_agent_reaches_the_terminal(tmp_path):
-    assert "about my own code" in warm.passed(tmp_path, f"agent={__name__}.warns")
+    options = (f"agent={__name__}.warns", "limits.max_responses=16", "callbacks.validation=null")
+    assert "about my own code" in warm.passed(tmp_path, *options)
