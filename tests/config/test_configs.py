@@ -126,16 +126,20 @@ def test_every_choice_builds_a_whole_run(choice, tmp_path, monkeypatch):
             data.reward.close()
 
 
-@pytest.mark.parametrize("path", [conf_dir() / f"{name}.yaml" for name in FILES], ids=FILES)
-def test_every_configuration_file_and_value_has_a_comment(path):
+def test_every_configuration_file_and_value_has_a_comment():
+    for name in FILES:
+        assert_commented(conf_dir() / f"{name}.yaml")
+
+
+def assert_commented(path):
     lines = [line.strip() for line in path.read_text().splitlines() if line.strip()]
-    assert lines[0].startswith("# ")
+    assert lines[0].startswith("# "), path
     if path.parent.name == "experiment":  # values of other files' keys
         return
     structure = ("-", "defaults:", "_target_:", "_partial_:", "{}")
     for above, line in pairwise(lines):
         if not line.startswith(structure) and not line.endswith(":") and "${" not in line:
-            assert "#" in line or above.startswith("#"), line
+            assert "#" in line or above.startswith("#"), f"{path}: {line}"
 
 
 def test_algorithm_of_another_package_is_found_by_its_name(tmp_path: Path, monkeypatch):

@@ -12,15 +12,15 @@ from rlzoo.evaluation.report.runs import read_run
 from tests.helpers import warm
 
 LINE = re.compile(r": budgets (\d+) to (\d+)(?:; (\d+) of (\d+) prompts got none)?")
+NO_VALIDATION = "callbacks.validation=null"
 
 
 @pytest.fixture(scope="module")
 def gvm_run(tmp_path_factory):
     """The directory, the output and the budgets of a run with one plan."""
     run_dir = tmp_path_factory.mktemp("gvm")
-    output = warm.passed(
-        run_dir, "sampler=gvm_paper", "sampler.pilots=1", "limits.max_responses=40"
-    )
+    options = ("sampler=gvm_paper", "sampler.pilots=1", "limits.max_responses=40")
+    output = warm.passed(run_dir, *options, NO_VALIDATION)
     budgets = pd.read_parquet(run_dir / "budgets" / "plan_0000.parquet").budget
     assert budgets.min() == 0
     return run_dir, output, budgets
@@ -49,17 +49,18 @@ def test_report_has_questions_of_prompts_without_response(gvm_run):
 @pytest.mark.slow
 @pytest.mark.parametrize(("sampler", "count"), [("uniform", 0), ("two_rounds", 2)])
 def test_only_unequal_budgets_are_printed(tmp_path, sampler, count):
-    first = ["sampler.first=2", "datamodule.responses_per_prompt=8"] if count else []
-    sizes = ["datamodule.responses_per_step=64", "limits.max_responses=128"] if count else []
-    output = warm.passed(tmp_path, f"sampler={sampler}", *first, *sizes)
+    two_rounds = (*warm.SMALL, "sampler.first=2", "datamodule.responses_per_prompt=8")
+    two_rounds += ("datamodule.responses_per_step=64", "limits.max_responses=128")
+    sizes = two_rounds if count else warm.TOY
+    output = warm.passed(tmp_path, *sizes, f"sampler={sampler}", NO_VALIDATION, small=False)
     assert (tmp_path / "log.txt").read_text().count(": budgets ") == count
     assert ("length budgets" in output) == (count > 0)
 
 
 @pytest.mark.slow
 def test_plain_trainer_prints_budgets_in_each_epoch(tmp_path, capsys):
-    sizes = {"prompts_per_epoch": 8, "responses_per_step": 64, "max_response_tokens": 32}
-    data = rlzoo.RolloutDataModule("arithmetic", **sizes)
+    sizes = {"prompts_per_epoch": 8, "responses_per_step": 32, "max_response_tokens": 32}
+    data = rlzoo.RolloutDataModule("arithmetic", responses_per_prompt=4, **sizes)
     trainer = Trainer(
         max_epochs=2,
         limit_val_batches=0,
@@ -68,5 +69,5 @@ def test_plain_trainer_prints_budgets_in_each_epoch(tmp_path, capsys):
         enable_checkpointing=False,
     )
     with warm.process_kept():
-        trainer.fit(rlzoo.GRPO("tiny"), datamodule=data)
+        trainer.fit(rlzoo.GRPO("tiny", updates=1), datamodule=data)
     assert len(re.findall(r"budgets \d+ to \d+", capsys.readouterr().out)) == 2

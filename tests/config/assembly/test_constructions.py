@@ -41,11 +41,12 @@ class CountedSampler(Uniform):
 
 def command(folder, *overrides):
     sampler = f"sampler._target_={__name__}.CountedSampler"
-    warm.passed(folder, f"algo={__name__}.Counted", "sampler=uniform", sampler, *overrides)
+    warm.passed(folder, *warm.TOY, f"algo={__name__}.Counted", sampler, *overrides, small=False)
 
 
 def function(folder, **settings):
     settings = DATA | {"max_responses": 16, "report": False, "logger": "csv"} | settings
+    settings |= {"updates": 1, "val_responses": 1}
     with warm.process_kept():
         rlzoo.train(algo=Counted, sampler=CountedSampler, run_dir=folder, **settings)
 
@@ -53,7 +54,9 @@ def function(folder, **settings):
 def trainer(folder, max_epochs, ckpt_path=None):
     program = plain_trainer(folder, CountedSampler(), max_epochs=max_epochs, limit_val_batches=0)
     with warm.process_kept():
-        program.fit(Counted("tiny"), datamodule=RolloutDataModule(**DATA), ckpt_path=ckpt_path)
+        program.fit(
+            Counted("tiny", updates=1), datamodule=RolloutDataModule(**DATA), ckpt_path=ckpt_path
+        )
     program.save_checkpoint(folder / "saved.ckpt")
 
 
