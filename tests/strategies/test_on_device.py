@@ -27,7 +27,12 @@ RUN = (
     *("sampler=uniform", "engine=transformers", "val_every=0", "callbacks.validation=null"),
     *("datamodule.prompts_per_epoch=8", "datamodule.responses_per_prompt=2"),
     *("datamodule.responses_per_step=16", "algo.updates=2", "algo.kl_coef=1e-3"),
-    *("trainer.precision=bf16-mixed", "reward.parts.accuracy.num_workers=1"),
+    "trainer.precision=bf16-mixed",
+)
+ON_A_GPU = ("trainer=gpu", "reward.parts.accuracy.num_workers=1")
+ON_A_CPU = (
+    *("trainer=cpu", "num_threads=1", "report=false", "reward=tests.helpers.toy_runs.varied"),
+    *("datamodule.max_response_tokens=4", "datamodule.temperature=2"),
 )
 
 
@@ -73,7 +78,7 @@ def check(ranks: int, device: str, folder: Path, record_property) -> None:
     assert sizes == ranks * [EXCHANGED[device]]
 
 
-@pytest.mark.parametrize("device", [SLOW, CUDA])
+@pytest.mark.parametrize("device", [CUDA])  # On a CPU, the next test takes its path.
 def test_one_rank_makes_the_update_of_float32(device, tmp_path, record_property):
     check(1, device, tmp_path, record_property)
 
@@ -102,7 +107,7 @@ def test_fsdp_puts_only_shards_on_the_gpus(device, tmp_path, record_property):
     ],
 )
 def test_a_run_of_one_rank_is_saved_exported_and_goes_on(device, strategy, tmp_path):
-    there = ("trainer=gpu",) if device == "cuda" else ("trainer=cpu", "num_threads=1")
+    there = ON_A_GPU if device == "cuda" else ON_A_CPU
     options = (*there, *RUN, f"strategy={strategy}")
     begin = start_anew if device == "cuda" else start
     for steps, more in ((1, ()), (2, ("ckpt_path=last",))):

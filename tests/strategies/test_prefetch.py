@@ -40,7 +40,7 @@ def compare(rank, name):
     torch.testing.assert_close(prefetched, trained_weights(name, 0), rtol=0, atol=0)
 
 
-@pytest.mark.sweep("pilots_and_reference")
+@pytest.mark.sweep("step_kl")
 @pytest.mark.parametrize("name", RUNS)
 def test_prefetching_changes_no_weight(name):
     forked.on_ranks(compare, (name,), 1)
