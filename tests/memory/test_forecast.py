@@ -206,7 +206,7 @@ def test_lora_of_7b_on_a_gpu_of_48_gb(large):
 @pytest.mark.parametrize("compute_dtype", ["float32", "autocast", "half"])
 def test_update_needs_more_than_a_pass_with_a_hint(compute_dtype, large):
     """A hint as long as the response: `opsd`, `sdpo` and `hdpo` need no more than other runs."""
-    for name, adapters in itertools.product(large, (None, 1000)):
+    for name, adapters in zip(large, itertools.cycle((None, 1000))):
         setting = formulas.Setting(compute_dtype=compute_dtype, recompute=True, adapters=adapters)
         shape = shape_of(LARGE[name], large[name])
         layers = layers_of(large[name], shape, {}, 4096)

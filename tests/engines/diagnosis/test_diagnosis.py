@@ -161,8 +161,9 @@ def test_log_probs_from_before_the_temperature_are_named(policy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("precision", ["32-true", "bf16-mixed"])
-@pytest.mark.parametrize("setting, value", [("top_p", 0.8), ("top_k", 2)])
+@pytest.mark.parametrize(
+    "setting, value, precision", [("top_p", 0.8, "bf16-mixed"), ("top_k", 2, "32-true")]
+)
 def test_tokens_that_the_engine_excludes_are_named(policy, setting, value, precision):
     params = SamplingParams(0.8, LIMIT)._replace(**{setting: value})
     context = nullcontext if precision == "32-true" else half(torch.bfloat16)

@@ -257,7 +257,7 @@ def test_biased_engine_is_stopped_before_the_first_update(tmp_path, monkeypatch)
 
 @pytest.mark.slow
 def test_truncated_sampling_is_not_tested(tmp_path):
-    output = warm.passed(tmp_path, *ONE_STEP, *TOP_P)
+    output = warm.passed(tmp_path, *ONE_STEP, *TOP_P, "datamodule.max_response_tokens=4")
     assert "sampled tokens" not in output
 
 

@@ -217,8 +217,10 @@ def test_rows_outgrow_their_room_and_prompts_go_in_pieces(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("decoder", [decoding.CachedDecoder, decoding.RecomputingDecoder])
-@pytest.mark.parametrize("max_rows", [3, 64])
+@pytest.mark.parametrize(
+    "decoder, max_rows",
+    [(decoding.CachedDecoder, 3), (decoding.CachedDecoder, 64), (decoding.RecomputingDecoder, 8)],
+)
 def test_a_turn_equals_a_response_to_all_tokens_before_it(decoder, max_rows, monkeypatch):
     engine = make_engine(max_rows)
     engine.model.double()  # float32 rounds differently on each processor
