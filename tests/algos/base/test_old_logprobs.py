@@ -18,6 +18,8 @@ from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.zoo import build, prepared
 
+RUN = (*warm.TOY, "callbacks.validation=null")
+
 
 def a_microbatch(name: str, **options: object) -> tuple[object, RolloutBatch, torch.Tensor]:
     """The algorithm, a microbatch whose engine is 0.4 nats off here and there, and log-probs."""
@@ -85,10 +87,10 @@ def test_no_pass_is_made_for_old_log_probs_after_the_first_step(monkeypatch):
 @pytest.mark.sweep("extra0")
 @pytest.mark.parametrize("extra", [(), ("algo.tis_cap=2.0", "algo.tokens_per_microbatch=600")])
 def test_first_update_takes_old_logprobs_from_its_training_pass(extra, tmp_path, monkeypatch):
-    options = ("algo.old_logprobs=trainer", "algo.updates=4", *extra)
-    warm.passed(tmp_path / "new", *options)
+    options = (*RUN, "algo.old_logprobs=trainer", "algo.updates=4", *extra)
+    warm.passed(tmp_path / "new", *options, small=False)
     monkeypatch.setattr(LogprobPasses, "unscored_updates", lambda self, first: 0)
-    warm.passed(tmp_path / "all", *options)
+    warm.passed(tmp_path / "all", *options, small=False)
     metrics, costs = (
         [pandas.read_csv(tmp_path / run / f"{table}.csv") for run in ("new", "all")]
         for table in ("metrics", "ledger")
@@ -114,7 +116,7 @@ def test_credit_takes_the_kl_at_sampling_time_from_the_engine():
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [["algo.old_logprobs=engine", "algo.tis_cap=2.0"], []])
 def test_engine_logprobs_save_the_scoring_pass(options, tmp_path):
-    warm.passed(tmp_path, *options)
+    warm.passed(tmp_path, *RUN, *options, small=False)
     costs = list(csv.DictReader((tmp_path / "ledger.csv").open()))
     assert len({row["forward/scoring"] for row in costs[-2:]}) == 1, "only the first step is scored"
     rows = list(csv.DictReader((tmp_path / "metrics.csv").open()))

@@ -320,6 +320,7 @@ def test_each_prompt_has_the_teacher_of_its_column():
 
 
 OPD = ("algo=opd", "datamodule.responses_per_step=8", "limits.max_responses=8", "algo.updates=1")
+OPD += ("datamodule.max_response_tokens=4", "callbacks.validation=null")
 
 
 @pytest.mark.slow  # two runs

@@ -32,7 +32,7 @@ SHORT = (
     *(setting for setting in warm.SMALL if not setting.startswith(("reward.", "algo."))),
     f"reward={__name__}.always_correct",
     *("datamodule.max_response_tokens=4", "datamodule.responses_per_step=8", "lr=1e-4"),
-    "limits.max_responses=16",
+    *("limits.max_responses=16", "callbacks.validation=null"),
 )
 
 

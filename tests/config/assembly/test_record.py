@@ -104,7 +104,9 @@ def test_recorded_node_builds_the_same_algorithm(cls):
 
 @pytest.mark.slow
 def test_config_file_and_checkpoint_hold_the_record(tmp_path):
-    output = warm.passed(tmp_path, f"algo={__name__}.Penalized")
+    output = warm.passed(
+        tmp_path, *warm.TOY, f"algo={__name__}.Penalized", "limits.max_responses=16", small=False
+    )
     config = yaml.safe_load((tmp_path / "config.yaml").read_text())
     state = torch.load(tmp_path / "checkpoints" / "last.ckpt")
     assert config["algo"]["strength"] == state["hyper_parameters"]["strength"] == 0.25

@@ -244,7 +244,7 @@ def by_seconds(tmp_path_factory) -> Path:
     """A run of two rollout steps whose checkpoints no count of steps asks for."""
     folder = tmp_path_factory.mktemp("run")
     seldom = ("callbacks.checkpoint.every=null", "callbacks.checkpoint.every_seconds=9999.0")
-    warm.passed(folder, *seldom, "val_every=1")
+    warm.passed(folder, *warm.TOY, *seldom, "val_every=1", small=False)
     return folder
 
 
@@ -263,11 +263,15 @@ def test_best_checkpoint_has_weights_only(by_seconds: Path):
 @pytest.mark.slow
 def test_weights_alone_begin_other_runs_and_are_no_exact_resume(by_seconds: Path, tmp_path: Path):
     best = by_seconds / "checkpoints" / "best.ckpt"
-    said = warm.refused(tmp_path / "a", f"ckpt_path={best}", "limits.max_responses=64")
+    said = warm.refused(
+        tmp_path / "a", *warm.TOY, f"ckpt_path={best}", "limits.max_responses=64", small=False
+    )
     assert "holds weights alone" in said and "resume=weights" in said
-    warm.passed(tmp_path / "b", f"init_from={best}", "limits.max_responses=16")
+    warm.passed(
+        tmp_path / "b", *warm.TOY, f"init_from={best}", "limits.max_responses=16", small=False
+    )
     resumed = (f"ckpt_path={best}", "resume=weights", "limits.max_responses=64")
-    warm.passed(tmp_path / "c", *resumed)
+    warm.passed(tmp_path / "c", *warm.TOY, *resumed, small=False)
     rows = read_rows(tmp_path / "c" / "metrics.csv")
     assert len(rows) > 2
     for row in rows[1:]:  # the warm-up of 8 updates continues
