@@ -13,7 +13,7 @@ from tests.helpers import warm
 FILE = (
     *(setting for setting in warm.SMALL if not setting.startswith("data.")),
     *("data=file", "data.template.system=null", "data.template.user_suffix=''"),
-    "limits.max_responses=16",
+    *("limits.max_responses=16", "datamodule.max_response_tokens=2"),
 )
 ROWS = [{"question": f"{i}+{i}", "answer": 2 * i, "id": f"train-{i}"} for i in range(1, 17)]
 

@@ -152,23 +152,21 @@ SWITCHES = {  # how public templates read a switch: (end of the prompt if off, i
 
 
 @pytest.mark.parametrize("kind", SWITCHES)
-@pytest.mark.parametrize("off", ["no", "off", "False", 0, False])
-def test_switch_is_off_however_it_is_spelled(
-    tokenizer: PreTrainedTokenizerBase, kind: str, off: Any
-) -> None:
+def test_switch_is_off_however_it_is_spelled(tokenizer: PreTrainedTokenizerBase, kind: str) -> None:
     source, if_off, _ = SWITCHES[kind]
     tokenizer.chat_template += source
-    assert render(tokenizer, arguments={"x": off}) == START + if_off
+    for off in ("no", "off", "False", 0, False):
+        assert render(tokenizer, arguments={"x": off}) == START + if_off, off
 
 
 @pytest.mark.parametrize("kind", SWITCHES)
-@pytest.mark.parametrize("on", ["yes", "on", "true", 1, True])
 def test_switch_is_on_however_it_is_spelled(
-    tokenizer: PreTrainedTokenizerBase, kind: str, on: Any, caplog: pytest.LogCaptureFixture
+    tokenizer: PreTrainedTokenizerBase, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     source, _, if_on = SWITCHES[kind]
     tokenizer.chat_template += source
-    assert render(tokenizer, arguments={"x": on}) == START + if_on
+    for on in ("yes", "on", "true", 1, True):
+        assert render(tokenizer, arguments={"x": on}) == START + if_on, on
     assert caplog.text == ""  # the default, said aloud, is no mistake
 
 

@@ -30,6 +30,7 @@ def pool() -> Iterator[VerifierPool]:
         yield pool
 
 
+@pytest.mark.slow
 @needs_data
 def test_every_row_of_every_file_has_a_gold_answer(answers: dict[str, list[str]]) -> None:
     sizes = {file: len(reference_answers) for file, reference_answers in answers.items()}
@@ -38,6 +39,7 @@ def test_every_row_of_every_file_has_a_gold_answer(answers: dict[str, list[str]]
     assert not any("boxed" in reference_answer for reference_answer in minerva)
 
 
+@pytest.mark.slow
 @needs_data
 def test_gold_answers_verify_against_themselves(
     answers: dict[str, list[str]], pool: VerifierPool

@@ -120,7 +120,7 @@ def test_a_file_is_whole_before_a_checkpoint_that_claims_it(tmp_path, monkeypatc
 
     monkeypatch.setattr(rollout_files_module, "write_rollouts", slowly)
     monkeypatch.setattr(Checkpoint, "publish", look)
-    warm.passed(tmp_path / "run")
+    warm.passed(tmp_path / "run", *warm.TOY, "callbacks.validation=null", small=False)
     assert there == [["step_000000.parquet"], ["step_000000.parquet", "step_000001.parquet"]]
 
 

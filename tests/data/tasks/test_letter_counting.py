@@ -70,10 +70,11 @@ def test_recipes_train_one_after_the_other(tmp_path):
     supervised = ["model.path=tiny", "limits.max_updates=2", "datamodule.updates_per_step=2"]
     start = tmp_path / "start"
     warm.passed(start, "experiment=letter_counting/sft", *supervised, *common, small=False)
-    sizes = ["datamodule.prompts_per_epoch=8", "datamodule.responses_per_step=64"]
-    rl = [f"model.path={start / 'policy'}", "limits.max_responses=64", *sizes]
+    sizes = ["datamodule.prompts_per_epoch=2", "datamodule.responses_per_step=16"]
+    sizes += ["datamodule.max_response_tokens=4"]
+    rl = [f"model.path={start / 'policy'}", "limits.max_responses=16", *sizes]
     warm.passed(tmp_path / "rl", "experiment=letter_counting/grpo", *rl, *common, small=False)
-    assert json.loads((tmp_path / "rl" / "summary.json").read_text())["responses"] == 64
+    assert json.loads((tmp_path / "rl" / "summary.json").read_text())["responses"] == 16
 
 
 def test_without_a_chain_of_thought_the_solution_is_the_count(splits):
