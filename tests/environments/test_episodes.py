@@ -436,7 +436,7 @@ def real_rollouts(max_rows: int, monkeypatch: pytest.MonkeyPatch) -> Rollouts:
     monkeypatch.setattr("rlzoo.environments.chat.ToolFormat.parse", TwoTurns.parse)
     engine = TransformersEngine(lambda: load_policy("tiny"), [STOP], 1, max_rows)
     engine.load_weights(load_policy("tiny").named_parameters(), version=0)
-    return generate(engine, environment, count=6, limit=200)
+    return generate(engine, environment, count=3, limit=200)
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def test_run_warns_of_a_suite_that_it_trains_on(split, is_trained_on, caplog):
 
 @pytest.mark.slow
 def test_evaluation_warns_of_questions_in_the_rollouts(tmp_path, caplog):
-    run = number_run.train(tmp_path / "run")
+    run = number_run.train(tmp_path / "run", max_responses=32, max_response_tokens=2, val_every=0)
     trained = pq.read_table(run / "rollouts" / "step_000001.parquet")["question"][0].as_py()
     (run / "rollouts" / "step_000000.parquet").write_text("damaged")
     rows = [{"question": question, "answer": "1"} for question in (trained, "1 + 0", "0 + 1")]

@@ -47,13 +47,6 @@ def test_first_screen_has_two_tables_and_a_line_of_checks(tmp_path):
         assert detail in log and detail not in output
 
 
-def test_tight_memory_is_on_the_terminal_too(tmp_path, monkeypatch):
-    monkeypatch.setattr("rlzoo.loop.launch.overview.TIGHT_SHARE", 1e-6)
-    output = warm.passed(tmp_path, "limits.max_responses=16")
-    for line in MEMORY_LINES:
-        assert output.count(line) == (tmp_path / "log.txt").read_text().count(line) == 1
-
-
 def log_from_everywhere(completions, **_):
     """A reward that logs as matplotlib does when it first lists the fonts, and as a user does."""
     library = logging.getLogger("matplotlib.font_manager")
@@ -64,9 +57,25 @@ def log_from_everywhere(completions, **_):
     return [float(len(text) % 2) for text in completions]
 
 
-def test_notes_of_libraries_are_only_in_the_log(tmp_path):
-    small = [setting for setting in warm.SMALL if not setting.startswith("reward.")]
-    output = warm.passed(tmp_path, *small, f"reward={__name__}.log_from_everywhere", small=False)
+@pytest.fixture(scope="module")
+def noisy_run(tmp_path_factory):
+    """The output and the log of a run whose memory is tight, and whose reward logs."""
+    run_dir = tmp_path_factory.mktemp("noisy")
+    options = (f"reward={__name__}.log_from_everywhere", "limits.max_responses=16")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("rlzoo.loop.launch.overview.TIGHT_SHARE", 1e-6)
+        output = warm.passed(run_dir, *warm.TOY, *options, small=False)
+    return output, (run_dir / "log.txt").read_text()
+
+
+def test_tight_memory_is_on_the_terminal_too(noisy_run):
+    output, log = noisy_run
+    for line in MEMORY_LINES:
+        assert output.count(line) == log.count(line) == 1
+
+
+def test_notes_of_libraries_are_only_in_the_log(noisy_run):
+    output, log = noisy_run
     assert "library's alarm" in output and "user's note" in output
     assert "library's note" not in output
-    assert "library's note" in (tmp_path / "log.txt").read_text()
+    assert "library's note" in log

@@ -131,6 +131,7 @@ WATCHED = f"+callbacks.mine._target_={__name__}.PrintsStatus"
     ],
 )
 def test_run_shows_step_of_steps_and_time_left(overrides, total, tmp_path):
+    overrides += ("datamodule.max_response_tokens=4",)
     output = warm.passed(tmp_path, WATCHED, *overrides)
     lines = re.findall(r"^ +(\d+) +(\d+) .*?( s| min)?$", output, re.M)
     shown = [(int(step), int(of), bool(left)) for step, of, left in lines]

@@ -120,7 +120,7 @@ def test_damaged_files_are_left_out_and_named(runs, tmp_path, pattern, kind):
 
 @pytest.mark.slow
 def test_reward_without_verdicts_is_reported_as_number(tmp_path):
-    run = number_run.train(tmp_path / "run", kl_coef=0.05)
+    run = number_run.train(tmp_path / "run", kl_coef=0.05, max_response_tokens=4)
     command.main([str(run)])
     data = page_data(run / "report.html")
     assert data["panels"][0]["title"] == "Reward"
