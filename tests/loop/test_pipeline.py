@@ -15,13 +15,10 @@ from rlzoo.engines.servers.process import EngineProcess
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.models.policy import load_policy
 from tests.helpers import forked, warm
-from tests.loop.whole_runs import SHORT_RESPONSES
 
 EPOCHS = (  # two epochs of three rollout steps
     "datamodule.prompts_per_epoch=12",
     "limits.max_responses=96",
-    "callbacks.export=null",
-    *SHORT_RESPONSES,
 )
 GAP = "algo.max_logprob_gap=1e-3"  # less than the policy moves in a step
 AHEAD = ("pipeline=one_step", "algo.tis_cap=2.0", "engine=transformers", GAP, *EPOCHS)
