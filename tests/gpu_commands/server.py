@@ -19,16 +19,11 @@ import sys
 from pathlib import Path
 
 from rlzoo_bench.families._torchvision import enable_torchvision
+from tests.simulated_gpu.forks import serve_with_vllm
 from tests.simulated_gpu.patches import constant
 
 MAX_REQUEST_BYTES = 2**17
 POLL_SECONDS = 0.1
-VLLM_MODULES = (
-    "vllm.entrypoints.llm",
-    "vllm.v1.worker.gpu_worker",
-    "vllm.v1.worker.gpu.model_runner",
-    "vllm.model_executor.models.qwen2",
-)
 
 
 class Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
@@ -93,22 +88,10 @@ def main() -> None:
     enable_torchvision()  # before transformers is imported
     from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 
-    from rlzoo.engines.vllm.base import import_vllm, isolated
-    from rlzoo.memory import forecast
-    from rlzoo.models.cpu import keep_freed_memory
     from tests.helpers import forked
 
-    log = Path(os.environ["HF_HOME"], "vllm.log")
-    with isolated(log):
-        import_vllm(log)
-        for name in VLLM_MODULES:
-            importlib.import_module(name)
-    keep_freed_memory()  # as CUDA's allocator does
-    gc.unfreeze = constant()  # after it, each of vLLM's collections would take a second
     dynamic_rendezvous.get_method_name = constant("")  # it searches all modules for each log line
-    # Larger microbatches are not faster on this GPU, so a run rehearses just its longest sequence.
-    forecast.MAX_TOKENS["cuda"] = forecast.TOKENS_STEP
-    forked.serve_from_here()
+    serve_with_vllm()
     forked.SERVER.Process(target=listen).start()
 
 

@@ -1,10 +1,12 @@
-"""Commands on the simulated GPUs. Each is a real process, since its exit is tested too."""
+"""Commands on the simulated GPUs. A real process has its exit tested too."""
 
 import contextlib
 import os
+import shlex
 import signal
 import subprocess
 import sys
+from collections.abc import Sequence
 
 import pytest
 import torch
@@ -35,6 +37,11 @@ def run_module(module: str, *arguments: object, gpus: int = NUM_GPUS) -> None:
     print(output)
     assert process.returncode == 0, output
     assert_ended_cleanly(output)
+
+
+def run_forked(*commands: Sequence[str], gpus: int = NUM_GPUS) -> None:
+    """As `run_module` for each command in turn, but they and their ranks share the imports."""
+    run_module("tests.simulated_gpu.forks", *map(shlex.join, commands), gpus=gpus)
 
 
 def assert_ended_cleanly(output: str) -> None:

@@ -1,5 +1,6 @@
 """Limits for the bytes that elementwise kernels move in an update."""
 
+import functools
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ LAYER_FORWARD, LAYER_BACKWARD = 125, 230  # per token, layer and element of the 
 LOGIT = 56  # per token and element of the vocabulary, forward and backward, at any temperature
 
 
+@functools.cache
 def traffic(layers: int, vocabulary: int, tokens: int) -> torch.Tensor:
     """[2] bytes of a forward and a backward pass over two responses."""
     config = Qwen2Config(

@@ -24,6 +24,7 @@ from tests.simulated_gpu.short_runs import QUICK, short_rows, train
 from tests.simulated_gpu.waits import counting_waits
 
 ALWAYS_TRAINS = ("algo=reinforce", "algo.rejected=zero")  # also where no response is correct
+EXACT = ("trainer.precision=32-true", *ALWAYS_TRAINS)
 AHEAD = ("datamodule.prompts_per_epoch=8", "limits.max_responses=16")  # a step is drawn ahead
 EVALUATION = (
     *ASKED,
@@ -68,7 +69,7 @@ def train_briefly(run_dir: Path, *overrides: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("grpo", "ppo")
+@pytest.mark.sweep("grpo")  # In CI, test_offload.py and test_out_of_memory.py train PPO.
 @pytest.mark.parametrize("algorithm", zoo.NAMES)
 def test_every_algorithm_trains(algorithm, tmp_path):
     teacher = ["algo.teacher=tiny"] if algorithm == "opd" else []
@@ -107,7 +108,8 @@ def test_supervised_training_works(tmp_path):
 
 
 def train_supervised(folder: Path) -> None:
-    warm.passed(folder, "trainer=gpu", *SUPERVISED, "limits.max_updates=2", small=False)
+    with short_rows():
+        warm.passed(folder, "trainer=gpu", *SUPERVISED, "limits.max_updates=2", small=False)
 
 
 @pytest.mark.slow
@@ -139,14 +141,25 @@ def replay_and_resume(folder: Path) -> None:
     train(folder / "replay", *ALWAYS_TRAINS, sleeps, *replayed)
 
 
+def train_exactly(run_dir: Path, *overrides: str) -> None:
+    with short_rows():
+        train(run_dir, *EXACT, *overrides)
+
+
+@pytest.fixture(scope="module")
+def run_on_one_gpu(tmp_path_factory):
+    run_dir = tmp_path_factory.mktemp("one_gpu") / "run"
+    run_on_simulated_gpu(train_exactly, run_dir)
+    return run_dir
+
+
 @pytest.mark.slow
-def test_a_checkpoint_is_exported_and_evaluated(tmp_path):
-    run_on_simulated_gpu(export_and_evaluate, tmp_path)
+def test_a_checkpoint_is_exported_and_evaluated(run_on_one_gpu, tmp_path):
+    run_on_simulated_gpu(export_and_evaluate, run_on_one_gpu, tmp_path)
 
 
-def export_and_evaluate(folder: Path) -> None:
-    train(folder / "run", *QUICK)
-    command = ["rlzoo.export", f"{folder}/run/checkpoints/last.ckpt", f"{folder}/policy"]
+def export_and_evaluate(run_dir: Path, folder: Path) -> None:
+    command = ["rlzoo.export", f"{run_dir}/checkpoints/last.ckpt", f"{folder}/policy"]
     with mock.patch.object(sys, "argv", command):
         rlzoo.export.__main__.main()
     evaluate(*EVALUATION, f"model={folder}/policy", f"run_dir={folder}/evaluation")
@@ -155,19 +168,16 @@ def export_and_evaluate(folder: Path) -> None:
 # --- several GPUs ---------------------------------------------------------------------------------
 
 
-EXACT = ("trainer.precision=32-true", *ALWAYS_TRAINS)
-
-
 @pytest.mark.slow
-def test_two_gpus_train_the_policy_of_one_and_evaluate_it(tmp_path):
-    run_on_simulated_gpu(train, tmp_path / "one", *EXACT)
+def test_two_gpus_train_the_policy_of_one_and_evaluate_it(run_on_one_gpu, tmp_path):
     run_on_simulated_gpu(train_and_evaluate_on_a_rank, forked.free_port(), tmp_path, ranks=2)
-    one, two = (load_file(tmp_path / name / "policy/model.safetensors") for name in ("one", "two"))
+    runs = (run_on_one_gpu, tmp_path / "two")
+    one, two = (load_file(run_dir / "policy/model.safetensors") for run_dir in runs)
     for name, weight in one.items():
         torch.testing.assert_close(two[name], weight, rtol=1e-5, atol=1e-6, msg=name)
 
 
 def train_and_evaluate_on_a_rank(rank: int, port: int, folder: Path) -> None:
     os.environ |= variables_of_rank(rank, port)
-    train(folder / "two", *EXACT, "trainer.devices=2")
+    train_exactly(folder / "two", "trainer.devices=2")
     evaluate(*EVALUATION, "trainer.devices=2", "model=tiny", f"run_dir={folder}/evaluation")

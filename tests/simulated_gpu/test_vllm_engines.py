@@ -14,7 +14,7 @@ def run_program(*arguments):
 
 @pytest.mark.parametrize("count", [3, pytest.param(10, marks=pytest.mark.heavy)])
 def test_engines_follow_each_other_on_any_gpu(count, tmp_path):
-    run_program("engines_in_turn", tmp_path, count)
+    run_program("engines_with_frozen_imports" if count == 3 else "engines_in_turn", tmp_path, count)
 
 
 @pytest.mark.heavy

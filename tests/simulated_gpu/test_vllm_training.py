@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 from rlzoo.models.checkpoints import full_weights
 from tests.helpers import warm
 from tests.helpers.toy_runs import LAST, copy_of_tiny
-from tests.simulated_gpu.commands import run_module
+from tests.simulated_gpu.commands import run_forked, run_module
 from tests.simulated_gpu.short_runs import SMALL_VLLM
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm]
@@ -64,6 +64,7 @@ CASES = {  # the settings that the replay shares, and those for the GPUs
     "tensor_parallel": ([], [*ZERO2, "engine.tensor_parallel=2"]),
     "servers": ([], ["strategy=deepspeed_zero2", *SERVERS]),
 }
+REAL_PROCESSES = ("ddp", "tensor_parallel", "servers")  # The other cases run in forks.
 HEAVY = pytest.mark.heavy
 MARKS = {"grpo": [pytest.mark.newest_vllm], "servers": [HEAVY, pytest.mark.newest_vllm]}
 TOLERANCE = 8 * torch.finfo(torch.bfloat16).eps  # relative; the layers' rounding errors add up
@@ -102,8 +103,13 @@ def test_resumed_run_makes_the_update_of_a_replay_on_the_cpu(case, tmp_path):
     shared = [*TRAINING, *shared, f"model.path={tmp_path / 'start'}"]
     run = tmp_path / "run"
     command = ("rlzoo.run", f"run_dir={run}", *shared, *TWO_RANKS, *on_gpus)
-    run_module(*command, f"limits.max_updates={STEPS - 1}", gpus=4)
-    run_module(*command, f"limits.max_updates={STEPS}", "ckpt_path=last", gpus=4)
+    first = (*command, f"limits.max_updates={STEPS - 1}")
+    resumed = (*command, f"limits.max_updates={STEPS}", "ckpt_path=last")
+    if case in REAL_PROCESSES:
+        run_module(*first, gpus=4)
+        run_module(*resumed, gpus=4)
+    else:
+        run_forked(first, resumed, gpus=4)
     assert len(group_sizes(run)) == STEPS
     assert any(len(set(sizes)) > 1 for sizes in group_sizes(run))
     assert max(logged(run, "logprob_gap/mean")) < 0.02

@@ -23,6 +23,7 @@ from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.utils.ranks import exchange_timeout
 from tests.helpers.toy_runs import LAST, train, varied
+from tests.simulated_gpu.forks import freeze_imports
 
 ENGINE = {"max_num_seqs": 4, "kv_cache_gb": 0.02, "options": {"max_num_batched_tokens": 256}}
 ENGINE_SETTINGS = {f"engine.{name}": value for name, value in ENGINE.items()}
@@ -76,6 +77,12 @@ def engines_in_turn(folder, count, model="tiny", max_gap=1e-5):
     assert vllm_bytes(asleep=False) < model_bytes / 2
     assert used[-1] - used[1] < model_bytes
     assert os.environ["VLLM_CACHE_ROOT"] == str(folder)
+
+
+def engines_with_frozen_imports(folder, count):
+    """It is quicker, but cannot show whether an engine thaws the objects that vLLM has frozen."""
+    freeze_imports()
+    engines_in_turn(folder, count)
 
 
 def engine_after_failures(folder):
