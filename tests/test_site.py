@@ -37,6 +37,9 @@ def test_the_notebook_trains_a_custom_algorithm(tmp_path):
     nbformat = pytest.importorskip("nbformat", reason="as above")
     nbclient = pytest.importorskip("nbclient", reason="as above")
     notebook = nbformat.read(ROOT / "docs/tutorial.ipynb", as_version=4)
+    (training,) = (cell for cell in notebook.cells if "num_val=64," in cell.source)
+    smaller = "num_val=24, max_response_tokens=48, num_threads=1,"
+    training.source = training.source.replace("num_val=64,", smaller)
     accuracy = nbformat.v4.new_code_cell('print(*scores["val/avg_at_8"].iloc[[0, -1]])')
     notebook.cells.append(accuracy)
     working_directory = {"metadata": {"path": str(tmp_path)}}

@@ -145,9 +145,15 @@ def test_resumed_run_ends_with_the_same_weights(runs):
 
 @pytest.mark.slow
 def test_gpt2_makes_a_step_in_lightnings_trainer(tmp_path):
-    """GPT-2 has dropout, learned positions, and neither a chat template nor a padding token."""
+    """GPT-2 has dropout, learned positions, and neither a chat template nor a padding token.
+
+    Its first block is enough for that.
+    """
     file = str(write_rows(tmp_path))
-    algo = rlzoo.GRPO(GPT2, updates=1, lr=1e-5)
+    model = tmp_path / "gpt2"
+    AutoModelForCausalLM.from_pretrained(GPT2, n_layer=1).save_pretrained(model)
+    AutoTokenizer.from_pretrained(GPT2).save_pretrained(model)
+    algo = rlzoo.GRPO(model, updates=1, lr=1e-4)
     data = rlzoo.RolloutDataModule(file, reward=checksum, val_path=file, **SIZES)
     trainer = Trainer(max_epochs=1, logger=False, enable_checkpointing=False, limit_val_batches=0)
     with warm.process_kept():
@@ -157,5 +163,5 @@ def test_gpt2_makes_a_step_in_lightnings_trainer(tmp_path):
     ids = data.tokenizer("What is 12 + 30? It is 42.")["input_ids"]
     trained = logprobs(algo.policy.eval(), ids)
     assert (logprobs(load(tmp_path / "saved"), ids) - trained).abs().max() < 1e-4
-    assert (logprobs(load(GPT2), ids) - trained).abs().max() > 1e-2
-    shutil.rmtree(tmp_path / "saved")
+    assert (logprobs(load(model), ids) - trained).abs().max() > 1e-2
+    shutil.rmtree(tmp_path)

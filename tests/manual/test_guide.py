@@ -13,6 +13,7 @@ import rlzoo
 from tests.helpers.doc_pages import GUIDE, ROOT
 from tests.helpers.forked_popen import ForkedPopen
 from tests.helpers.manual import Reader, follow_page, read_blocks
+from tests.manual.short_runs import TRAINING_ONLY, in_runs
 
 MAKEFILE = (ROOT / "Makefile").read_text()
 FIRST_RUN = "run algo=grpo sampler=gvm"
@@ -22,25 +23,21 @@ SHORT_RUN = (
     "datamodule.prompts_per_epoch=4 datamodule.responses_per_prompt=4"
     " datamodule.responses_per_step=16 datamodule.val_responses=1"
     " datamodule.max_prompt_tokens=128 datamodule.max_response_tokens=32"
-    " limits.max_responses=16 report=false"
+    " limits.max_responses=16 report=false logger=csv"
 )
+SIZES = {"responses_per_step": 32, "max_response_tokens": 32, "val_responses": 1}
+ONE_STEP = SIZES | {"max_responses": 32, "report": False, "logger": "csv"}
 STAND_INS = {
     "make run": f"rlzoo {FIRST_RUN} run_dir=outputs/DATE/TIME {SHORT_RUN}",
-    "max_responses: 1024": "max_responses: 32\nresponses_per_step: 32\nreport: false",
+    "max_responses: 1024": "\n".join(f"{key}: {value}" for key, value in ONE_STEP.items()),
     "run_dir=outputs/nll": "run_dir=outputs/nll report=true",  # figures take longer than the run
-    "max_responses=1024": "max_responses=32, responses_per_step=32, report=False",
-    'reward="math")': 'reward="math", responses_per_step=32)',
+    "max_responses=1024": f"**{ONE_STEP}",
+    'reward="math")': f'reward="math", **{SIZES})',
     "[:100]": "[:10]",
     "[100:]": "[100:200]",  # of which 8 are validated
+    **in_runs(["gspo", "auto", "uniform"], *TRAINING_ONLY),
     "--seeds 3": "--seeds 1 --jobs 1",
 }
-
-
-class StudyPopen(ForkedPopen):
-    """Forks the processes of the study, except the run that has to find the reader's module."""
-
-    def can_fork(self, command: list[str]) -> bool:
-        return super().can_fork(command) and "algo=mine.WithNLL" not in command
 
 
 def test_make_has_the_targets_of_the_manual():
@@ -74,7 +71,7 @@ def test_run_for_a_gpu_fits(tmp_path):
 @pytest.mark.slow
 def test_the_guide_ends_with_a_compared_subclass(tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
-    monkeypatch.setattr(subprocess, "Popen", StudyPopen)
+    monkeypatch.setattr(subprocess, "Popen", ForkedPopen)
     reader = follow_page(GUIDE, tmp_path, replace=STAND_INS, tested_elsewhere=READ_GPU_RUN)
 
     assert "prompts that teach" in reader.output_of("trial=true")
