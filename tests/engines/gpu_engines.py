@@ -10,6 +10,7 @@ one_gpu = [
     pytest.mark.gpu,
     pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device"),
 ]
+INSPECTION = "vllm.model_executor.models.registry._run_in_subprocess"
 SHARE = 0.2  # of a GPU's memory
 
 

@@ -15,6 +15,7 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
+from tests.engines import interruptions
 from tests.engines.conversations import converse
 from tests.engines.servers.running_servers import (
     NCCL,
@@ -41,11 +42,12 @@ def policy_path() -> str:
 @pytest.fixture(scope="module")
 def replicas(policy_path, tmp_path_factory):
     """{address: process}, both answering, both with a key; only the first was started for the nccl
-    transfer."""
+    transfer, and the second has room for few responses."""
+    options = [(*OPTIONS, *NCCL), (*OPTIONS, "--max-num-seqs", str(interruptions.MAX_ROWS))]
     folder = tmp_path_factory.mktemp("servers")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("VLLM_API_KEY", "a key")  # of the servers, and of the engines in these tests
-        with served(policy_path, folder, [(*OPTIONS, *NCCL), OPTIONS], **QUICK_START) as found:
+        with served(policy_path, folder, options, **QUICK_START) as found:
             yield found
 
 
@@ -117,6 +119,21 @@ def test_stop_strings_end_responses_and_abort_requests(replicas, policy_path):
     engine.generate(requests(1, 8), SamplingParams(1.0, 100, stop=stop), 0)
     engine.load_weights(policy.named_parameters(), 1)  # needs an unused cache
     assert generated_tokens(address) - before < 8 * 100 / 2
+    engine.close()
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        interruptions.check_each_part_has_the_logprobs_of_its_weights,
+        interruptions.check_cut_responses_begin_as_uncut_ones_with_stop_strings,
+        interruptions.check_interrupted_engine_leaves_nothing_running,
+    ],
+)
+def test_server_can_be_interrupted(check, replicas, policy_path):
+    engine = make(policy_path, [list(replicas)[1]], concurrency=interruptions.MAX_ROWS + 2)
+    engine.wake()
+    check(engine, interruptions.make_policies())
     engine.close()
 
 

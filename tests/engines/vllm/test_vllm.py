@@ -34,7 +34,7 @@ from tests.engines.vllm.vllm_policies import (
     requests,
 )
 
-pytestmark = pytest.mark.vllm
+pytestmark = [pytest.mark.vllm, pytest.mark.usefixtures("frozen_imports")]
 on_a_cpu = pytest.mark.skipif(CUDA, reason="of vLLM's CPU kernels, or equal to the bit there alone")
 
 
@@ -175,6 +175,12 @@ def test_every_response_is_told_once_as_it_is_returned(engine):
     )
     assert len(told) == 9 and list(told) != sorted(told)  # as they finish
     assert all(told[i, k] is r for i, group in enumerate(drawn) for k, r in enumerate(group))
+
+
+@pytest.mark.skipif(CUDA, reason="of a machine without a GPU")
+def test_without_a_gpu_an_engine_never_sleeps(engine):
+    engine.sleep()
+    assert engine.version == 5 and agree(gaps(make_policy(3), engine, 5))
 
 
 def test_weights_of_another_version_are_refused(engine):

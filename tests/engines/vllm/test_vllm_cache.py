@@ -17,8 +17,9 @@ from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._vllm_models import save_model
+from tests.engines.gpu_engines import INSPECTION
 
-pytestmark = [pytest.mark.slow, pytest.mark.vllm]
+pytestmark = [pytest.mark.slow, pytest.mark.vllm, pytest.mark.usefixtures("frozen_imports")]
 
 SIZES = [1, 2, 4, *range(8, 513, 8)]  # of vLLM's CUDA graphs
 
@@ -89,6 +90,8 @@ def test_engine_follows_its_cache_unless_the_user_has_set_the_limit(tmp_path, mo
         original(runner, *args, **kwargs)
 
     monkeypatch.setattr(GPUModelRunner, "_check_and_update_cudagraph_mode", check_twice)
+    # vLLM would start a process for a model class that it has not met on this machine.
+    monkeypatch.setattr(INSPECTION, lambda function: function())
     path = save_model("falcon_h1", tmp_path / "model")
 
     def make_engine(**settings):

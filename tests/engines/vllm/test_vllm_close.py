@@ -8,6 +8,7 @@ from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.errors import UserError
 
 
+@pytest.mark.usefixtures("frozen_imports")
 def test_engine_without_memory_to_wake_is_not_shut_down(caplog):
     engine = VLLMEngine("tiny", [0], max_prompt_tokens=8, max_response_tokens=8)
     engine.cuda = False  # on a GPU, the next real engine would try to end this mock

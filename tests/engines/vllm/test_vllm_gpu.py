@@ -1,11 +1,11 @@
 """What vLLM does on GPUs alone: memory given back and taken again, engines over two GPUs, weights
-by nccl. Each engine has a process of its own. On a CPU the first test runs without a sleep.
+by nccl. Each engine has a process of its own.
 
 They compute in bfloat16: a mean gap of up to GAP nats is rounding, stale weights are far over it.
 """
 
 import os
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -20,7 +20,6 @@ from tests.engines.servers.running_servers import NCCL, drawn_tokens, make, serv
 from tests.engines.servers.running_servers import requests as server_requests
 from tests.engines.vllm.vllm_policies import GAP, PARAMS, gaps, make_policy, requests
 from tests.helpers import warm
-from tests.helpers.forked import forks_for_spawn
 
 pytestmark = pytest.mark.vllm
 two_gpus = pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
@@ -28,9 +27,7 @@ TINY = str(Path(__file__).parents[3] / "rlzoo" / "models" / "tiny")
 
 
 def memory_used() -> float:
-    """Share of the GPU's memory, in [0, 1]; 0 without one."""
-    if not torch.cuda.is_available():
-        return 0.0
+    """Share of the GPU's memory, in [0, 1]."""
     free, total = torch.cuda.mem_get_info()
     return 1 - free / total
 
@@ -63,8 +60,7 @@ def sleep_and_wake(rank: int, folder: str, level: int, eager: bool) -> None:
 def after_sleeps(folder: Path, level: int, eager: bool) -> dict[str, list[float]]:
     make_policy().save_pretrained(folder)
     arguments = (str(folder), level, eager)
-    with nullcontext() if torch.cuda.is_available() else forks_for_spawn():
-        mp.start_processes(sleep_and_wake, arguments, nprocs=1, start_method="spawn")
+    mp.start_processes(sleep_and_wake, arguments, nprocs=1, start_method="spawn")
     found = torch.load(folder / "found.pt", weights_only=True)
     assert len(found["gaps"]) == 4 and max(found["gaps"]) < GAP
     return found
@@ -94,12 +90,6 @@ def test_engine_uses_its_memory_share_and_frees_it_in_sleep(
         assert found["versions"] == 3 * [-1] and max(asleep) < 0.5 * SHARE
         assert max(asleep) - min(asleep) < 0.05 * SHARE  # no sleep keeps more than the one before
         assert max(found["loading"]) < 0.5 * SHARE  # tag "weights" first, "kv_cache" once loaded
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(torch.cuda.is_available(), reason="of a machine without a GPU")
-def test_without_a_gpu_an_engine_never_sleeps(tmp_path):
-    assert after_sleeps(tmp_path, level=2, eager=False)["versions"] == [1, 4, 5]
 
 
 def draw_on_a_pair(rank: int, folder: str) -> None:

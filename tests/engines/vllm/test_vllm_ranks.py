@@ -42,7 +42,7 @@ def draw_on_a_rank(rank: int, folder: str, tensor_parallel: int) -> None:
     dist.destroy_process_group()
 
 
-@pytest.mark.sweep("1")
+@pytest.mark.heavy  # CI has two ranks with an engine each on simulated GPUs.
 @pytest.mark.parametrize("tensor_parallel", [1, 2])
 def test_two_ranks_with_an_engine_each_or_one_together(tmp_path: Path, tensor_parallel: int):
     make_policy().save_pretrained(tmp_path)

@@ -18,13 +18,12 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._vllm_models import perturb, save_model
-from tests.engines.gpu_engines import make_engine
+from tests.engines.gpu_engines import INSPECTION, make_engine
 from tests.engines.vllm.vllm_policies import CUDA, GAP
 
-pytestmark = [pytest.mark.vllm, pytest.mark.slow]
+pytestmark = [pytest.mark.vllm, pytest.mark.slow, pytest.mark.usefixtures("frozen_imports")]
 pytest.importorskip("vllm")
 
-INSPECTION = "vllm.model_executor.models.registry._run_in_subprocess"
 SEQUENCES = [[*range(5, 25)], [3, 4, 5]]
 
 
