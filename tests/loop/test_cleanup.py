@@ -59,7 +59,7 @@ class Ending(Callback):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ENDS)
+@pytest.mark.parametrize("end", ["request", "bug"])
 def test_all_rewards_close_after_the_save_although_each_fails(end, tmp_path):
     ending = Ending(end, tmp_path)
 

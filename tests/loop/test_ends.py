@@ -118,6 +118,9 @@ def test_ended_replay_continues_only_with_more_rollouts(one_step, tmp_path):
     (folder / "notes.parquet").write_text("of someone else's")
     run_dir, replay = tmp_path / "run", f"replay={folder}"
     warm.passed(run_dir, replay)
+    summary = json.loads((run_dir / "summary.json").read_text())
+    assert (summary["responses"], summary["ledger"]["responses/replay"]) == (0, 16)
+    assert "the end of replay" in summary["stopped_by"]
     before = contents(run_dir)
     assert "the end of replay=" in warm.passed(run_dir, replay, "ckpt_path=auto")
     assert contents(run_dir) == before

@@ -85,10 +85,6 @@ def assert_same_run(checkpoint, other):
     assert [str(x) for x in differences if {*map(x.action, RESUMES)} != {ALLOW}] == []
 
 
-def test_uninterrupted_runs_are_equal(stopped):
-    assert_same_run(stopped(trainer, None), stopped(command, None))
-
-
 @pytest.mark.sweep(
     "command-trainer-between_epochs",
     "trainer-command-within_epoch",

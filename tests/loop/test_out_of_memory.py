@@ -118,13 +118,13 @@ def test_step_kl_survives_a_reduction(failing_pass, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("phase", ["training", "validating"])
-def test_supervised_training_repeats_its_passes(phase, tmp_path):
+def test_supervised_training_repeats_its_passes(tmp_path):
     options = (*SUPERVISED, *SGD, "algo.scheduler=null", "limits.max_updates=2")
-    warm.passed(tmp_path / "repeated", *options, *planted(phase, [1]), small=False)
-    assert saved_reductions(tmp_path / "repeated")
     warm.passed(tmp_path / "plain", *options, small=False)
-    assert_close_runs(tmp_path / "repeated", tmp_path / "plain", initial_weights())
+    for phase in ("training", "validating"):
+        warm.passed(tmp_path / phase, *options, *planted(phase, [1]), small=False)
+        assert saved_reductions(tmp_path / phase)
+        assert_close_runs(tmp_path / phase, tmp_path / "plain", initial_weights())
 
 
 @pytest.mark.slow

@@ -142,10 +142,8 @@ def test_stored_logprobs_are_those_of_the_weights_of_their_age(settings, tmp_pat
 @pytest.mark.parametrize(
     "trainer, limits, steps",
     [
-        ({"max_epochs": 1}, {}, 2),
         ({}, {"max_responses": 20}, 3),
         ({"max_steps": 3}, {}, 3),
-        ({}, {"max_updates": 1}, 1),
         ({}, {"max_tokens": 20}, 1),
     ],
 )

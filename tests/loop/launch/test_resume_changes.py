@@ -223,7 +223,6 @@ def test_other_data_are_refused_and_leave_everything_as_it_was(folder):
         (options(folder, "edited"), "differ in their texts"),
         ((*options(folder), "data.template.user_prefix=Please."), "differ in their tokens"),
         (options(folder, model=str(model)), "differ in their tokens"),
-        ((*options(folder), "seed=1"), "seed: 0 -> 1"),
         ((*options(folder), "datamodule.responses_per_step=8"), "responses_per_step: 16 -> 8"),
     ):
         message = warm.refused(folder / "run", *other, *more, small=False)

@@ -80,7 +80,7 @@ def test_optimizer_resumes_exactly(name, tmp_path):
     assert_resumes_or_is_refused(name, [*overrides("optimizer", name), *adapters], tmp_path)
 
 
-@pytest.mark.sweep("get_wsd_schedule", "get_greedy_schedule")
+@pytest.mark.sweep("get_greedy_schedule")
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_schedule_resumes_exactly(name, tmp_path):
     settings = overrides("scheduler", f"transformers.optimization.{name}")

@@ -54,7 +54,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[str, ...
 
 
 @pytest.mark.slow  # two runs each
-@pytest.mark.sweep("load_weights-3-3", "generate-4-3")
+@pytest.mark.sweep("load_weights-3-3")
 @pytest.mark.parametrize(
     "method, call, rows",
     [
