@@ -24,7 +24,7 @@ from tests.lightning_table.programs import (
     weights,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_responses")]
 
 
 class StopAtOnce(Callback):

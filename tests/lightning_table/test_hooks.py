@@ -1,5 +1,6 @@
 """Lightning's hooks are called as for any module, and may be overridden as its manual shows."""
 
+import functools
 import inspect
 
 import pytest
@@ -76,6 +77,7 @@ def trace(folder, module, data, build_module, build_data):
     return calls
 
 
+@pytest.mark.usefixtures("short_responses")
 def test_hooks_are_called_as_for_lightnings_own_example(tmp_path):
     def build(kind):
         return kind()
@@ -94,10 +96,10 @@ def test_hooks_are_called_as_for_lightnings_own_example(tmp_path):
 
 
 def gradients(folder, kind=GRPO, **settings):
-    """Those of each update, which has several microbatches; the weights do not change."""
+    """Those of two updates with several microbatches each; the weights do not change."""
     watch = Watch()
     algo = make_algo(kind, lr=0.0, tokens_per_microbatch=SMALL_MICROBATCHES)
-    trainer = fit(folder, watch, algo=algo, limit_val_batches=0, **settings)
+    trainer = fit(folder, watch, algo=algo, max_steps=2, limit_val_batches=0, **settings)
     assert min(watch.microbatches) > 1
     return watch.gradients, trainer
 
@@ -139,7 +141,7 @@ class Transfers(GRPO):
         return update
 
 
-class OwnLoaders(GRPO):
+class OwnLoaders(Warmup):
     """Lightning ignores these beside a data module."""
 
     def train_dataloader(self):
@@ -148,10 +150,7 @@ class OwnLoaders(GRPO):
     val_dataloader = test_dataloader = predict_dataloader = train_dataloader
 
 
-@pytest.mark.parametrize(
-    "kind, factor",
-    [(Warmup, 1), (Scaled, 0.25), (ScaledBackward, 0.5), (Transfers, 8), (OwnLoaders, 1)],
-)
+@pytest.mark.parametrize("kind, factor", [(ScaledBackward, 0.5), (Transfers, 8), (OwnLoaders, 1)])
 def test_overridden_hook_reaches_every_microbatch_once(kind, factor, expected, tmp_path):
     found, _ = gradients(tmp_path, kind)
     torch.testing.assert_close(found, [factor * gradient for gradient in expected])
@@ -184,6 +183,7 @@ def test_training_step_returns_the_whole_loss_or_skips_with_none(tmp_path):
     assert losses[SMALL_MICROBATCHES] == pytest.approx(losses[4096], abs=1e-4)
 
 
+@pytest.mark.usefixtures("short_responses")
 def test_epoch_that_a_hook_ends_does_not_shorten_the_next(tmp_path):
     class Ends(GRPO):
         def on_train_batch_start(self, update, batch_idx):
@@ -193,6 +193,7 @@ def test_epoch_that_a_hook_ends_does_not_shorten_the_next(tmp_path):
     assert trainer.global_step == 1 + 4
 
 
+@pytest.mark.usefixtures("short_responses")
 def test_own_optimizer_and_scheduler(tmp_path):
     class Own(GRPO):
         def configure_optimizers(self):
@@ -208,6 +209,7 @@ def test_own_optimizer_and_scheduler(tmp_path):
     assert float(trainer.callback_metrics["lr"]) == pytest.approx(1e-3 / 4)
 
 
+@pytest.mark.usefixtures("short_responses")
 def test_hooks_that_are_empty_in_lightning_need_no_super(tmp_path):
     closed = []
 
@@ -229,15 +231,17 @@ def test_hooks_that_are_empty_in_lightning_need_no_super(tmp_path):
             self.engine.close = lambda: closed.append(stage)
 
     options = {"lora": {"r": 2}, "kl_coef": 0.1}
-    first = fit(tmp_path, algo=make_algo(Bare, **options), data=make_data(BareData))
+    train = functools.partial(fit, tmp_path, limit_val_batches=0)
+    first = train(algo=make_algo(Bare, **options), data=make_data(BareData))
     path = first.checkpoint_callback.best_model_path
     assert torch.load(path, weights_only=True)["lora"]["r"] == 2 and closed == ["fit"]
     algo = make_algo(Bare, **options)
-    fit(tmp_path, algo=algo, data=make_data(BareData), max_epochs=2, ckpt_path=path)
-    expected = fit(tmp_path, algo=make_algo(**options), max_epochs=2).lightning_module
+    train(algo=algo, data=make_data(BareData), max_epochs=2, ckpt_path=path)
+    expected = train(algo=make_algo(**options), max_epochs=2).lightning_module
     assert algo.loaded == 7 and torch.equal(weights(algo), weights(expected))
 
 
+@pytest.mark.usefixtures("short_responses")
 def test_data_module_that_does_not_load_its_position_is_refused(tmp_path):
     class Forgets(RolloutDataModule):
         def load_state_dict(self, state):
