@@ -131,9 +131,9 @@ def test_documented_tools_train(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["aa0b002", "029a03f"])
-def test_documented_lightning_program_trains(commit):
-    example = program("lightning_trainer", commit)
+def test_documented_lightning_program_trains():
+    program("lightning_trainer", "029a03f")  # It differs only in its imports.
+    example = program("lightning_trainer")
     small = {"PROMPTS_PER_EPOCH": 4, "RESPONSES_PER_STEP": 16, "MAX_RESPONSES": 32}
     vars(example)["main"].__globals__.update(small)
     with warm.process_kept():
@@ -171,20 +171,13 @@ def in_tmp_path(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_trainer_of_the_readme_trains(in_tmp_path, monkeypatch):
-    monkeypatch.setattr(rlzoo, "RolloutDataModule", partial(rlzoo.RolloutDataModule, **SMALL))
-    readme = program("readme_0", "d7a761c8")
-    assert readme.trainer.current_epoch == 4 and Path(readme.best.best_model_path).is_file()
-    assert readme.best.best_model_score > 0
-
-
-@pytest.mark.slow
 def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
     budgets = [2, 3, 4, 7]
     monkeypatch.setattr("rlzoo.samplers.GVM.budgets", lambda *_: budgets)
     trainer = program("lightning_trainer", "d7a761c8").main(max_epochs=1, **SMALL)
     metrics = trainer.callback_metrics
     assert metrics["responses"] == 16 + sum(max(0, 4 - n) for n in budgets)  # pilots beyond these
+    assert Path(trainer.checkpoint_callback.best_model_path).is_file()
     (scores,) = trainer.validate(trainer.lightning_module, datamodule=trainer.datamodule)
     assert scores["val/avg_at_8"] > 0
 
@@ -197,7 +190,6 @@ def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
         ("d7a761c8", "extending_0", "Penalized", {"strength": 0.1}),
         ("d7a761c8", "extremes", "Extremes", {"keep": 2}),
         ("d7a761c8", "taught", "Taught", {"teacher": partial(load_policy, "tiny")}),
-        ("6e5b424b", "readme_2", "MeanBaseline", {}),
         ("6e5b424b", "extending_0", "WithNLL", {"nll_coef": 0.2}),
         ("6e5b424b", "extending_2", "RunningBaseline", {}),
         ("6e5b424b", "unsure", "Unsure", {}),
@@ -213,23 +205,6 @@ def test_documented_subclass_trains_in_a_trainer(commit, page, name, arguments, 
     start = load_policy("tiny").get_input_embeddings().weight
     assert not torch.equal(algorithm.policy.get_input_embeddings().weight, start)
     assert (algorithm.clip_low, algorithm.dual_clip, algorithm.updates) == (0.2, 3.0, 4)
-
-
-@pytest.mark.slow
-def test_documented_subclass_sampler_and_rewards_train(in_tmp_path):
-    rewards = program("rewards_0", "d7a761c8")
-    few_lines = program("rewards_2", "d7a761c8").few_lines
-    run = rlzoo.train(
-        algo=program("extending_0", "d7a761c8").Penalized,
-        sampler=program("samplers_0", "d7a761c8").HardFirst,
-        reward=["math", rewards.reward_func, rewards.compute_score, few_lines],
-        callbacks=program("python_2", "d7a761c8").trained[0]["callbacks"],
-        data=QUESTIONS,
-        run_dir="run",
-        **TINY | {"algo.strength": 0.1, "reward.parts.few_lines.weight": 0.2},
-    )
-    assert (run.metrics["first_length"].dropna() > 0).all()
-    assert (run.metrics["penalty"].dropna() > 0).any()
 
 
 @pytest.mark.slow

@@ -188,8 +188,9 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
         assert not {*pq.read_schema(then).names} - {*pq.read_schema(now).names}
 
 
+# The files of formats 5, 7 and 8 have no key or class that these lack.
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [f"format_{number}" for number in (1, 4, 5, 6, 7, 8, 10)])
+@pytest.mark.parametrize("version", [f"format_{number}" for number in (1, 4, 6, 10)])
 def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
     stored = FIXTURES / version  # the config.yaml of format 4 names modules of rlzoo.extras
     with warm.process_kept():
