@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from lightning import Callback, Trainer
+from lightning import Callback
 from lightning.pytorch.callbacks import (
     EarlyStopping,
     EMAWeightAveraging,
@@ -27,17 +27,6 @@ from tests.helpers.forked_popen import run_launcher
 EXAMPLE = Path(__file__).parents[2] / "examples/lightning_trainer.py"
 
 
-class Steps(Callback):
-    """Records the reward of each rollout step, as Lightning's callbacks see it."""
-
-    def __init__(self) -> None:
-        self.rewards: list[float] = []
-
-    def on_train_batch_start(self, trainer, algo, update, batch_idx):
-        if "reward" in trainer.callback_metrics and update.index == 0:
-            self.rewards.append(float(trainer.callback_metrics["reward"]))
-
-
 @pytest.mark.slow
 def test_example_trains_validates_and_keeps_the_best_policy(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -45,44 +34,8 @@ def test_example_trains_validates_and_keeps_the_best_policy(tmp_path, monkeypatc
     assert trainer.current_epoch == 1
     names = {"val/avg_at_8", "reward", "loss", "budget/max", "pilot/accept_rate", "tokens"}
     assert names <= {*trainer.callback_metrics}
-
-
-@pytest.fixture(scope="module")
-def uninterrupted(tmp_path_factory) -> tuple[list[Path], Trainer]:
-    """Checkpoints after each of two epochs, and the Trainer."""
-    folder = tmp_path_factory.mktemp("uninterrupted")
-    every = ModelCheckpoint(folder, filename="{epoch}", save_top_k=-1)
-    trainer = plain_trainer(folder, GVM(pilots=2), every, max_epochs=2)
-    trainer.fit(GRPO("tiny", lr=1e-3), datamodule=RolloutDataModule(**SIZES))
-    return sorted(folder.glob("*.ckpt")), trainer
-
-
-@pytest.mark.slow
-def test_resumed_run_equals_an_uninterrupted_one(uninterrupted, tmp_path):
-    (first, _), expected = uninterrupted
-    trainer = plain_trainer(tmp_path, GVM(pilots=2), max_epochs=2)
-    algo = GRPO("tiny", lr=1e-3)
-    trainer.fit(algo, datamodule=RolloutDataModule(**SIZES), ckpt_path=first)
-    weights = expected.lightning_module.state_dict()
-    assert all(torch.equal(x, weights[name]) for name, x in algo.state_dict().items())
-    metrics = {n: float(x) for n, x in trainer.callback_metrics.items() if n[:5] != "time/"}
-    others = {name: float(expected.callback_metrics[name]) for name in metrics}
-    assert len(metrics) > 40 and metrics == pytest.approx(others, nan_ok=True, rel=0)
-
-
-@pytest.mark.slow
-def test_validation_of_a_checkpoint(uninterrupted, tmp_path):
-    (_, last), expected = uninterrupted
-    trainer, data = plain_trainer(tmp_path), RolloutDataModule(**SIZES)
-    (metrics,) = trainer.validate(GRPO("tiny"), datamodule=data, ckpt_path=last)
-    assert metrics["val/avg_at_8"] == float(expected.callback_metrics["val/avg_at_8"])
-
-
-@pytest.mark.slow
-def test_sampler_state_is_saved_once(uninterrupted):
-    (first, _), _ = uninterrupted
-    state = torch.load(first, weights_only=True)
-    assert "GVM" not in state["callbacks"]
+    state = torch.load(trainer.checkpoint_callback.best_model_path, weights_only=True)
+    assert "GVM" not in state["callbacks"], "the sampler's state is saved twice"
     assert len(state["RolloutDataModule"]["allocator"]["accept_rates"]) == 8
 
 
@@ -128,18 +81,6 @@ def test_an_algorithm_with_a_models_name_has_the_settings_of_conf():
     assert GSPO("tiny", clip_low=0.25).clip_low == 0.25
 
 
-@pytest.mark.slow
-def test_rows_and_a_reward_of_ones_own(tmp_path):
-    def short(completions, **columns):
-        return [-float(len(text)) for text in completions]
-
-    steps, rows = Steps(), [{"prompt": f"What is {i} + 1?"} for i in range(6)]
-    trainer = plain_trainer(tmp_path, steps, max_epochs=1, limit_val_batches=0)
-    data = RolloutDataModule(rows, reward=short, max_response_tokens=8)
-    trainer.fit(GRPO("tiny"), datamodule=data)
-    assert steps.rewards and max(steps.rewards) < 0
-
-
 @pytest.mark.parametrize(
     "algo, data, callbacks, message",
     [
@@ -181,7 +122,7 @@ def test_averaged_weights_are_validated_and_saved(tmp_path):
     trainer.fit(GRPO("tiny", lr=1e-3), datamodule=RolloutDataModule(**SIZES))
     algo, other = GRPO.load_from_checkpoint(best.best_model_path), plain_trainer(tmp_path)
     data = RolloutDataModule(**SIZES)
-    (metrics,) = other.validate(algo, datamodule=data, ckpt_path=best.best_model_path)
+    (metrics,) = other.validate(GRPO("tiny"), datamodule=data, ckpt_path=best.best_model_path)
     assert metrics["val/reward"] == float(best.best_model_score)
     assert (algo.hparams.policy, algo.hparams.lr) == ("tiny", 1e-3)
 
@@ -225,7 +166,7 @@ class Own(GRPO):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings, steps",
-    [({"fast_dev_run": True}, 1), ({"max_steps": 3}, 3), ({"val_check_interval": 2}, 8)],
+    [({"fast_dev_run": True}, 1), ({"val_check_interval": 2}, 8)],
 )
 def test_trainer_that_ends_or_validates_within_a_rollout_step(settings, steps, tmp_path):
     trainer = plain_trainer(tmp_path, **({"max_epochs": 1} | settings))

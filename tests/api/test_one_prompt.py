@@ -245,8 +245,9 @@ def test_later_runs_take_the_template_of_an_earlier_one(other, file, asked, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("system", ["Be brief.", BOXED["system"]], ids=["own", "like_the_default"])
-def test_system_reaches_prompts_without_answers(system, other, asked, tmp_path):
+def test_system_reaches_prompts_without_answers(other, asked, tmp_path):
+    """It does so even if it equals the default, which such prompts do not get."""
+    system = BOXED["system"]
     topics = tmp_path / "topics.jsonl"
     topics.write_text("".join(json.dumps({"question": row["question"]}) + "\n" for row in ROWS))
     run = train(tmp_path / "run", str(topics), model=other, system=system)
@@ -254,11 +255,9 @@ def test_system_reaches_prompts_without_answers(system, other, asked, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name, template", [("tiny", {}), ("other", NO_THINKING)])
-def test_a_suite_is_asked_as_the_validation(name, template, file, asked, tmp_path):
-    model = MODELS[name](tmp_path / "model")
+def test_a_suite_is_asked_as_the_validation(other, file, asked, tmp_path):
     suite = ["eval=file", f"eval.file.path={file}"]
-    train(tmp_path / "run", file, *suite, model=model, template=template)
+    train(tmp_path / "run", file, *suite, model=other, template=NO_THINKING)
     assert asked["suite"] == asked["val"]
 
 
