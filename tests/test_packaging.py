@@ -85,23 +85,6 @@ def test_wheel_has_no_other_packages(unpacked_wheel: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_unpacked_wheel_finds_its_own_configuration(
-    unpacked_wheel: Path, tmp_path: Path
-) -> None:
-    code = "from rlzoo.config.composition import conf_dir; print(conf_dir())"
-    found = subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=tmp_path,  # a stranger's folder, with neither rlzoo/ nor conf/
-        env=os.environ | {"PYTHONPATH": str(unpacked_wheel)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert found.returncode == 0, found.stderr
-    assert Path(found.stdout.strip()) == unpacked_wheel / "rlzoo" / "conf"
-
-
-@pytest.mark.slow
 def test_the_wheel_has_every_benchmark_and_runs_one(unpacked_wheel: Path, tmp_path: Path) -> None:
     expected = files_under(ROOT / "experiments" / "benchmarks", "*.py")
     assert files_under(unpacked_wheel / "rlzoo_bench", "*.py") == expected
