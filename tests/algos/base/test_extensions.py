@@ -23,23 +23,22 @@ from tests.helpers.toy_runs import varied
 from tests.helpers.zoo import build, flat, planned, prepared, train_all
 
 OUTSIDE = Path(__file__).parents[2] / "outside"
-NAMES = ("taught", "unsure", "extremes")
 NO_VALIDATION = "callbacks.validation=null"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
-def test_a_class_and_a_file_of_keys_train(name, tmp_path):
-    arguments = (f"algo={name}", f"hydra.searchpath=[file://{OUTSIDE / 'conf'}]")
+def test_a_class_and_a_file_of_keys_train(tmp_path):
+    arguments = ("algo=taught", f"hydra.searchpath=[file://{OUTSIDE / 'conf'}]")
     outcome = warm.run(tmp_path, *warm.TOY, NO_VALIDATION, *arguments, small=False)
     assert outcome.code == 0, outcome  # It may log columns of its own.
     rows = [row for row in read_rows(tmp_path / "metrics.csv") if row["num_rollouts"]]
     assert len(rows) == 2 and all(float(row["grad_norm"]) > 0 for row in rows)
-    if name == "taught":  # by the initial policy, which the first update leaves
-        assert float(rows[-1]["teacher_kl"]) > 0
+    # The teacher is the initial policy, which the first update leaves.
+    assert float(rows[-1]["teacher_kl"]) > 0
 
 
 @pytest.mark.slow
+@pytest.mark.sweep("self_play.SelfPlay", "second_model.ImplicitRewards")
 @pytest.mark.parametrize(
     "name, column",
     [

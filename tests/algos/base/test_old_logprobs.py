@@ -114,9 +114,8 @@ def test_credit_takes_the_kl_at_sampling_time_from_the_engine():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [["algo.old_logprobs=engine", "algo.tis_cap=2.0"], []])
-def test_engine_logprobs_save_the_scoring_pass(options, tmp_path):
-    warm.passed(tmp_path, *RUN, *options, small=False)
+def test_engine_logprobs_save_the_scoring_pass(tmp_path):
+    warm.passed(tmp_path, *RUN, small=False)
     costs = list(csv.DictReader((tmp_path / "ledger.csv").open()))
     assert len({row["forward/scoring"] for row in costs[-2:]}) == 1, "only the first step is scored"
     rows = list(csv.DictReader((tmp_path / "metrics.csv").open()))

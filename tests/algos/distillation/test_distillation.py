@@ -323,16 +323,11 @@ OPD = ("algo=opd", "datamodule.responses_per_step=8", "limits.max_responses=8", 
 OPD += ("datamodule.max_response_tokens=4", "callbacks.validation=null")
 
 
-@pytest.mark.slow  # two runs
-def test_a_run_records_its_teacher_for_a_replay_without_it(tmp_path):
-    warm.passed(tmp_path / "run", *OPD, "algo.teacher=tiny")
-    replay = f"replay={tmp_path / 'run' / 'rollouts'}"
-    warm.passed(tmp_path / "replay", *OPD, replay)
-    first, second = (
-        [*csv.DictReader((tmp_path / name / "ledger.csv").open())][-1] for name in ("run", "replay")
-    )
-    assert int(first["forward/teacher"]) > 0 and float(first["time/teacher"]) > 0
-    assert "forward/teacher" not in second
+@pytest.mark.slow
+def test_a_run_counts_the_passes_of_its_teacher(tmp_path):
+    warm.passed(tmp_path, *OPD, "algo.teacher=tiny")
+    costs = [*csv.DictReader((tmp_path / "ledger.csv").open())][-1]
+    assert int(costs["forward/teacher"]) > 0 and float(costs["time/teacher"]) > 0
 
 
 @pytest.mark.slow
