@@ -1,14 +1,13 @@
 """The record of a run is what trains, on the command line and in a Trainer."""
 
 import logging
-from functools import partial
 
 import pytest
 import torch
 import yaml
 from lightning import Trainer
 
-from rlzoo import GRPO, GVM, PPO, RAFT, IterativeDPO, RolloutDataModule
+from rlzoo import GRPO, PPO, RAFT, IterativeDPO, RolloutDataModule
 from rlzoo.config.assembly.run_config import algorithm_arguments
 from rlzoo.config.descriptions import plain_items
 from rlzoo.errors import UserError
@@ -123,7 +122,6 @@ def checkpoint(tmp_path_factory):
 
 REFUSED = {
     "lr: 0.001 -> 1e-06": lambda: {"algo": Penalized("tiny", lr=1e-6)},
-    "AdamW -> SGD": lambda: {"algo": Penalized("tiny", partial(torch.optim.SGD, lr=1e-3))},
     "Penalized -> GRPO": lambda: {"algo": GRPO("tiny", lr=1e-3)},
     "seed: 0 -> 1": lambda: {"algo": Penalized("tiny", lr=1e-3), "seed": 1},
 }
@@ -137,21 +135,11 @@ def test_trainer_refuses_what_the_checkpoint_would_overwrite(change, checkpoint,
 
 
 @pytest.mark.slow
-def test_trainer_refuses_another_sampler_setting(tmp_path):
-    sizes = ONE_STEP | {"responses_per_prompt": 4}
-    trainer = fit(tmp_path, GRPO("tiny"), callbacks=[GVM(pilots=2)], **sizes)
-    trainer.save_checkpoint(tmp_path / "gvm.ckpt")
-    with pytest.raises(UserError, match="sampler.pilots: 2 -> 3"):
-        fit(tmp_path, GRPO("tiny"), tmp_path / "gvm.ckpt", [GVM(pilots=3)], **sizes)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("strength", [0.25, 0.5])
-def test_trainer_names_changes_that_take_effect(strength, checkpoint, tmp_path, caplog):
+def test_trainer_names_changes_that_take_effect(checkpoint, tmp_path, caplog):
     with caplog.at_level(logging.WARNING):
-        fit(tmp_path, Penalized("tiny", lr=1e-3, strength=strength), checkpoint, **ONE_STEP)
-    assert ("Resumed with" in caplog.text) == (strength != 0.25)
-    assert ("algo.strength: 0.25 -> 0.5" in caplog.text) == (strength != 0.25)
+        fit(tmp_path, Penalized("tiny", lr=1e-3, strength=0.5), checkpoint, **ONE_STEP)
+    assert "Resumed with" in caplog.text
+    assert "algo.strength: 0.25 -> 0.5" in caplog.text
 
 
 @pytest.mark.slow

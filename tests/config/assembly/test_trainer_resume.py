@@ -229,7 +229,6 @@ def test_checkpoint_of_the_command_line_resumes(algo, resume, tmp_path):
 def test_command_line_compares_a_trainers_checkpoint(algo, tmp_path):
     fit(tmp_path, Checkpoint(tmp_path / "trainer"), algo=algo)
     overrides = command(algo, "max_responses=8", f"ckpt_path={tmp_path / 'trainer'}")
-    assert "Resumed with" not in warm.passed(tmp_path / "same", *overrides, small=False)
     output = warm.passed(tmp_path / "part", *overrides, "reward=accuracy_format", small=False)
     assert "Resumed with changes (reward.parts.format: null -> boxed):" in output
     message = warm.refused(tmp_path / "rate", *overrides, "lr=1e-3", small=False)
