@@ -45,6 +45,7 @@ def test_only_the_leading_number_counts():
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 @torch.no_grad()
 def test_probability_of_the_answer_is_that_of_the_plain_forward():
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
