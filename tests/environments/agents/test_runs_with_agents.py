@@ -103,6 +103,7 @@ def test_two_ranks_generate_the_episodes_of_one(whole, tmp_path):
     pd.testing.assert_frame_equal(*first_steps)
 
 
+@pytest.mark.heavy
 def test_calls_reach_an_engine_in_another_process_while_the_policy_trains(tmp_path):
     options = ("pipeline=one_step", "algo.tis_cap=2.0", "engine=transformers_process")
     with forked.forks_for_spawn():
