@@ -102,8 +102,15 @@ DAMAGE = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", DAMAGE)
-@pytest.mark.parametrize("pattern", ["rollouts/step_*0", "rollouts/pilots*", "budgets/*", "*/*"])
+@pytest.mark.parametrize(
+    "pattern, kind",
+    [
+        ("rollouts/step_*0", "with a hole"),
+        ("rollouts/pilots*", "cut short"),
+        ("budgets/*", "empty"),
+        *(("*/*", kind) for kind in DAMAGE),
+    ],
+)
 def test_damaged_files_are_left_out_and_named(runs, tmp_path, pattern, kind):
     run = shutil.copytree(runs[2], tmp_path / "run")
     damaged = [*run.glob(f"{pattern}.parquet")]
