@@ -47,14 +47,12 @@ def test_report_has_questions_of_prompts_without_response(gvm_run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("sampler", "count"), [("uniform", 0), ("two_rounds", 2)])
-def test_only_unequal_budgets_are_printed(tmp_path, sampler, count):
+def test_unequal_budgets_without_pilots_are_printed(tmp_path):
     two_rounds = (*warm.SMALL, "sampler.first=2", "datamodule.responses_per_prompt=8")
     two_rounds += ("datamodule.responses_per_step=64", "limits.max_responses=128")
-    sizes = two_rounds if count else warm.TOY
-    output = warm.passed(tmp_path, *sizes, f"sampler={sampler}", NO_VALIDATION, small=False)
-    assert (tmp_path / "log.txt").read_text().count(": budgets ") == count
-    assert ("length budgets" in output) == (count > 0)
+    output = warm.passed(tmp_path, *two_rounds, "sampler=two_rounds", NO_VALIDATION, small=False)
+    assert (tmp_path / "log.txt").read_text().count(": budgets ") == 2
+    assert "length budgets" in output
 
 
 @pytest.mark.slow

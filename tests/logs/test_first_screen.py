@@ -74,6 +74,12 @@ def test_tight_memory_is_on_the_terminal_too(noisy_run):
         assert output.count(line) == log.count(line) == 1
 
 
+def test_uniform_budgets_are_not_printed(noisy_run):
+    output, log = noisy_run
+    assert ": budgets " not in log
+    assert "length budgets" not in output
+
+
 def test_notes_of_libraries_are_only_in_the_log(noisy_run):
     output, log = noisy_run
     assert "library's alarm" in output and "user's note" in output
