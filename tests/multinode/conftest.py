@@ -1,3 +1,4 @@
+import functools
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,19 +22,26 @@ SMALL = (
     "callbacks.export=null",
     "report=false",
 )
+TOY = (  # SMALL with fewer and shorter responses, and a reward that needs no verifier
+    *SMALL,
+    "reward=tests.simulated_gpu.short_runs.by_parity",
+    "datamodule.max_response_tokens=4",
+    "datamodule.temperature=2",
+    "datamodule.val_responses=1",
+    "datamodule.prompts_per_epoch=4",
+    "datamodule.responses_per_step=8",
+    "limits.max_responses=24",
+)
 
 
 @pytest.fixture(scope="session")
-def two_local_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
-    """The run directory of two ranks on this machine, by strategy."""
-    found: dict[str, Path] = {}
+def two_local_ranks(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
+    """The run directory of two ranks on this machine, by strategy and settings."""
 
-    def local(strategy: str) -> Path:
-        if strategy not in found:
-            run_dir = tmp_path_factory.mktemp(strategy) / "run"
-            overrides = (*SMALL, f"strategy={strategy}", "trainer.devices=2")
-            run(run_dir, *overrides)
-            found[strategy] = run_dir
-        return found[strategy]
+    @functools.cache
+    def local(strategy: str, settings: tuple[str, ...] = SMALL) -> Path:
+        run_dir = tmp_path_factory.mktemp(strategy) / "run"
+        run(run_dir, *settings, f"strategy={strategy}", "trainer.devices=2")
+        return run_dir
 
     return local

@@ -13,7 +13,7 @@ import pytest
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers.forked import free_port
 from tests.helpers.forked_popen import ForkedLauncher
-from tests.multinode.conftest import SMALL
+from tests.multinode.conftest import SMALL, TOY
 from tests.multinode.hosts import (
     LOOPBACK,
     Host,
@@ -66,15 +66,15 @@ def test_two_hosts_equal_two_local_ranks(hosts, two_local_ranks, tmp_path):
 @pytest.mark.parametrize("strategy", ["deepspeed_zero2", "deepspeed_zero3"])
 @pytest.mark.heavy
 def test_two_hosts_with_parts_of_the_optimizer_do_too(strategy, hosts, two_local_ranks, tmp_path):
-    overrides = (*SMALL, "algo=grpo", "sampler=gvm", f"strategy={strategy}")
+    overrides = (*TOY, "algo=grpo", "sampler=gvm", f"strategy={strategy}")
     finish(agents(hosts, *overrides, cwd=tmp_path, popen=ForkedLauncher))
-    assert_one_run_of_two_ranks(only_run(tmp_path), two_local_ranks(strategy))
+    assert_one_run_of_two_ranks(only_run(tmp_path), two_local_ranks(strategy, TOY))
 
 
 @pytest.mark.slow
 def test_lightnings_own_launcher_on_two_hosts_makes_that_run_too(hosts, two_local_ranks, tmp_path):
-    finish(machines(hosts, *SMALL, "strategy=ddp", "run_dir=run", cwd=tmp_path))
-    run_dir, expected = tmp_path / "run", two_local_ranks("ddp")
+    finish(machines(hosts, *TOY, "strategy=ddp", "run_dir=run", cwd=tmp_path))
+    run_dir, expected = tmp_path / "run", two_local_ranks("ddp", TOY)
     assert equal_but_time(run_dir / "metrics.csv", expected / "metrics.csv") == []
     logs = sorted(path.name for path in run_dir.glob("log*.txt"))
     assert logs == ["log.node1.rank0.txt", "log.txt"]
@@ -84,10 +84,10 @@ def test_lightnings_own_launcher_on_two_hosts_makes_that_run_too(hosts, two_loca
 @pytest.mark.heavy
 def test_the_variables_of_a_pytorchjob_make_that_run_too(two_local_ranks, tmp_path):
     shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
-    overrides = (*SMALL, "strategy=ddp", "trainer.num_nodes=2", f"run_dir={tmp_path / 'run'}")
+    overrides = (*TOY, "strategy=ddp", "trainer.num_nodes=2", f"run_dir={tmp_path / 'run'}")
     pods = [
         start_rank(overrides, tmp_path / f"terminal{rank}.txt", **shared, RANK=str(rank))
         for rank in range(2)
     ]
     finish(pods)
-    assert_one_run_of_two_ranks(tmp_path / "run", two_local_ranks("ddp"))
+    assert_one_run_of_two_ranks(tmp_path / "run", two_local_ranks("ddp", TOY))

@@ -11,9 +11,10 @@ import time
 from pathlib import Path
 
 import pytest
+from lightning import Callback
 
 from rlzoo_bench.helpers._equal import equal_but_time
-from tests.multinode.conftest import SMALL
+from tests.multinode.conftest import TOY
 from tests.multinode.hosts import PATIENCE, Program, finish, start_rank, stop
 
 ON_CPUS = ("trainer.accelerator=cpu", "trainer.precision=32-true", "trainer.deterministic=true")
@@ -68,9 +69,21 @@ def bin_dir(tmp_path: Path) -> Path:
     return folder
 
 
-def wait_until_it_draws(program: Program) -> None:
+class WaitsForFile(Callback):
+    """Keeps the run in its first rollout step until the test has sent its signal."""
+
+    def __init__(self, file: str) -> None:
+        self.file = Path(file)
+
+    def on_train_batch_end(self, trainer, *_) -> None:
+        self.file.with_suffix(f".rank{trainer.global_rank}").touch()
+        while not self.file.exists():
+            time.sleep(0.05)
+
+
+def wait_until_it_trains(program: Program, file: Path) -> None:
     deadline = time.monotonic() + PATIENCE
-    while "Engine and trainer agree" not in program.said():  # in the first rollout step
+    while not file.exists():
         assert program.process.poll() is None and time.monotonic() < deadline, program.said()
         time.sleep(0.05)
 
@@ -78,15 +91,22 @@ def wait_until_it_draws(program: Program) -> None:
 @pytest.mark.slow
 def test_job_at_its_time_limit_saves_and_is_requeued(two_local_ranks, bin_dir, tmp_path):
     job = free_job()
-    overrides = (*SMALL, "strategy=ddp", "ckpt_path=auto", "callbacks.checkpoint.asynchronous=true")
+    signalled = tmp_path / "signalled"
+    overrides = (
+        *(*TOY, "strategy=ddp", "ckpt_path=auto", "callbacks.checkpoint.asynchronous=true"),
+        f"+callbacks.waits._target_={__name__}.WaitsForFile",
+        f"+callbacks.waits.file={signalled}",
+    )
     tasks = srun(job, tmp_path, bin_dir, *overrides)
     try:
-        wait_until_it_draws(tasks[0])
+        for rank, task in enumerate(tasks):
+            wait_until_it_trains(task, signalled.with_suffix(f".rank{rank}"))
     except BaseException:
         stop(tasks)
         raise
     for task in tasks:
         os.killpg(task.process.pid, signal.SIGUSR1)
+    signalled.touch()
     outputs = finish(tasks, expected=143)
     assert "SIGUSR1: saved." in outputs[0] and "Traceback" not in "".join(outputs)
     assert (tmp_path / "scontrol.txt").read_text() == f"requeue {job}\n"
@@ -97,6 +117,7 @@ def test_job_at_its_time_limit_saves_and_is_requeued(two_local_ranks, bin_dir, t
 
     finish(srun(job, tmp_path, bin_dir, *overrides))  # as SLURM starts a requeued job
     assert os.listdir(tmp_path / "outputs") == [run_dir.name]
-    assert equal_but_time(run_dir / "metrics.csv", two_local_ranks("ddp") / "metrics.csv") == []
+    expected = two_local_ranks("ddp", TOY)
+    assert equal_but_time(run_dir / "metrics.csv", expected / "metrics.csv") == []
     assert sorted(path.name for path in run_dir.glob("log*.txt")) == ["log.rank1.txt", "log.txt"]
     assert (tmp_path / "scontrol.txt").read_text() == f"requeue {job}\n"
