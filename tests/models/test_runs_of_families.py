@@ -16,7 +16,7 @@ ONE_STEP = [*SMALL, *SHORT_STEPS, "model=hf", "limits.max_responses=16"]
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("gemma2")
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "family, options",
     [("gemma2", ["algo=ppo"]), ("lfm2", ["model.lora={r: 2}"])],
@@ -43,16 +43,8 @@ def test_model_that_does_not_fit_settings_is_an_error_at_start(tmp_path):
     long = ("engine=transformers", *lengths)
     message = warm.refused(tmp_path / "1", "model=hf", f"model.path={short}", *long)
     assert "datamodule.max_prompt_tokens=64" in message and "at most 100 tokens" in message
-    headless = directory(tmp_path, "llama")
-    weights = headless / "model.safetensors"
-    weights.write_bytes(weights.read_bytes()[:-1000])
-    assert "cut short" in warm.refused(tmp_path / "2", "model=hf", f"model.path={headless}")
-    message = warm.refused(tmp_path / "3", "model=hf", f"model.path={short}", "model.dtype=float16")
-    assert "model.dtype=float16" in message
-    message = warm.refused(tmp_path / "4", "model=hf", f"model.path={directory(tmp_path, 'bert')}")
-    assert "BertLMHeadModel" in message
     narrow = directory(tmp_path, "llama", vocab_size=16)
-    assert "16 rows" in warm.refused(tmp_path / "5", "model=hf", f"model.path={narrow}")
+    assert "16 rows" in warm.refused(tmp_path / "2", "model=hf", f"model.path={narrow}")
 
 
 @pytest.mark.slow

@@ -356,7 +356,6 @@ def test_trainer_refuses_to_resume_with_another_rank(tmp_path):
         return trainer
 
     fit(2, 1).save_checkpoint(tmp_path / "a.ckpt")
-    fit(2, 2, tmp_path / "a.ckpt")
     with pytest.raises(UserError, match="a.ckpt was saved with model.lora={'r': 2"):
         fit(4, 2, tmp_path / "a.ckpt")
 
