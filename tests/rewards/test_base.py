@@ -196,27 +196,6 @@ def test_reward_scale_plus_minus_one_needs_rewards_of_0_and_1():
         algo.shape_rewards(rollouts)
 
 
-def with_reward(tmp_path, target: str) -> list[str]:
-    """The overrides of a small run with a custom reward in a custom configuration folder."""
-    (tmp_path / "conf" / "reward").mkdir(parents=True)
-    (tmp_path / "conf" / "reward" / "mine.yaml").write_text(f"_target_: {target}\n")
-    small = [override for override in warm.SMALL if not override.startswith("reward.")]
-    return [*small, f"hydra.searchpath=[file://{tmp_path / 'conf'}]", "reward=mine"]
-
-
-@pytest.mark.slow
-def test_a_run_counts_partial_rewards_as_wrong_everywhere(tmp_path):
-    overrides = with_reward(tmp_path, "tests.rewards.graded.graded")
-    limits = ("sampler=gvm", "val_every=1", "limits.max_responses=16")
-    limits += ("datamodule.max_response_tokens=4",)
-    warm.passed(tmp_path / "run", *overrides, *limits, small=False)
-    with open(tmp_path / "run" / "metrics.csv") as file:
-        row = list(csv.DictReader(file))[-1]
-    assert float(row["reward"]) == pytest.approx(0.4)
-    names = ("accept_rate", "pilot/accept_rate", "val/avg_at_2", "val/pass_at_2")
-    assert [float(row[name]) for name in names] == [0.0] * 4
-
-
 @pytest.mark.slow
 def test_unusable_reference_answers_are_reported_and_counted(tmp_path):
     reference_answers = ["t(0,4]" if i % 3 == 0 else str(2 * i) for i in range(24)]

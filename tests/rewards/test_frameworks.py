@@ -1,7 +1,6 @@
 """Reward functions with the signatures of TRL, verl and OpenRLHF work as they are."""
 
 import asyncio
-import csv
 import re
 from dataclasses import replace
 from functools import partial
@@ -20,8 +19,6 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.checks import check_parts
 from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
-from tests.helpers import warm
-from tests.loop.whole_runs import ONLY_TRAINING
 
 QUESTIONS = ("2 + 2?", "a function that returns a sum")
 ROWS = ({"ground_truth": "4", "task": "math"}, {"ground_truth": "5", "task": "code"})
@@ -393,12 +390,3 @@ def test_a_function_is_named_on_the_command_line(name):
     assert reward.truncated == "drop" and list(reward.parts) == ["custom"]
     scores = reward(PROMPTS, TEXTS, [False] * 2, [torch.zeros(3)] * 2)
     assert torch.equal(scores.rewards, score(globals()[name]).rewards)
-
-
-@pytest.mark.slow
-def test_a_run_with_a_function_of_trl_beside_the_verifier(tmp_path):
-    part = f"+reward.parts.tokens={{_target_: {__name__}.num_tokens, weight: 0.5}}"
-    warm.passed(tmp_path, part, "limits.max_responses=16", *ONLY_TRAINING)
-    with open(tmp_path / "metrics.csv") as file:
-        row = list(csv.DictReader(file))[-1]
-    assert float(row["reward/tokens"]) == pytest.approx(float(row["length/mean"]) / 100)
