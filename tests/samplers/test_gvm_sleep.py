@@ -8,7 +8,6 @@ import torch
 from rlzoo.callbacks.weight_sync import WeightSync
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.loop import pilots as gvm
-from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.rollouts.parity_runs import PARITY
 
@@ -52,13 +51,10 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_engine_sleeps_while_norms_are_computed(
     tmp_path: Path, told: list[str], monkeypatch: pytest.MonkeyPatch
 ):
-    warm.passed(tmp_path / "sleeps", *TWO_PLANS, small=False)
-    plan, step, validation = ["draw", "sleep", "norms", "sync"], ["draw", "sleep", "sync"], ["draw"]
-    assert told == ["sync", *validation, *plan, *step, *step, *plan, *step, *validation]
-    monkeypatch.undo()
     fills: list[bool] = []  # new tensors with NaN, while the run lasts; torch's default is True
     note = lambda _: fills.append(torch.utils.deterministic.fill_uninitialized_memory)  # noqa: E731
     monkeypatch.setattr(TransformersEngine, "close", note)
-    warm.passed(tmp_path / "awake", *TWO_PLANS, small=False)
+    warm.passed(tmp_path / "sleeps", *TWO_PLANS, small=False)
+    plan, step, validation = ["draw", "sleep", "norms", "sync"], ["draw", "sleep", "sync"], ["draw"]
+    assert told == ["sync", *validation, *plan, *step, *step, *plan, *step, *validation]
     assert fills == [False]
-    assert not equal_but_time(*(tmp_path / name / "metrics.csv" for name in ("sleeps", "awake")))

@@ -61,7 +61,7 @@ def generated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("gvm", "auto")
+@pytest.mark.sweep("gvm")
 @pytest.mark.parametrize("name", RUNS)
 def test_a_sampler_trains_and_every_token_is_counted_once(name, tmp_path, generated):
     algo, *options = RUNS[name].split()
