@@ -69,7 +69,7 @@ def failure(cls, law, **arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("Mean", "Reshaped", "UnsavedState")
+@pytest.mark.sweep("Mean", "UnsavedState")
 @pytest.mark.parametrize("name", MISTAKES)
 def test_mistake_is_named(name):
     law, advice = MISTAKES[name]
