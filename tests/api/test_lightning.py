@@ -222,3 +222,19 @@ def one_process(tmp_path_factory) -> list[float]:
 )
 def test_two_processes_train_as_one(strategy, one_process, tmp_path):
     assert metrics_of(strategy, tmp_path) == pytest.approx(one_process, rel=5e-5)
+
+
+@pytest.mark.slow
+def test_resumed_run_equals_an_uninterrupted_one(tmp_path):
+    every = ModelCheckpoint(tmp_path, filename="{epoch}", save_top_k=-1)
+    expected = plain_trainer(tmp_path, GVM(pilots=2), every, max_epochs=2)
+    expected.fit(GRPO("tiny", lr=1e-3), datamodule=RolloutDataModule(**SIZES))
+    first = tmp_path / "epoch=0.ckpt"
+    trainer = plain_trainer(tmp_path, GVM(pilots=2), max_epochs=2)
+    algo = GRPO("tiny", lr=1e-3)
+    trainer.fit(algo, datamodule=RolloutDataModule(**SIZES), ckpt_path=first)
+    weights = expected.lightning_module.state_dict()
+    assert all(torch.equal(x, weights[name]) for name, x in algo.state_dict().items())
+    metrics = {n: float(x) for n, x in trainer.callback_metrics.items() if n[:5] != "time/"}
+    others = {name: float(expected.callback_metrics[name]) for name in metrics}
+    assert len(metrics) > 40 and metrics == pytest.approx(others, nan_ok=True, rel=0)

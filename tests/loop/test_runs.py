@@ -19,6 +19,7 @@ from tests.loop.whole_runs import (
     start,
     summary_of,
     wait_for,
+    weights,
 )
 
 
@@ -144,7 +145,22 @@ def test_full_disk_keeps_the_last_checkpoint(tmp_path):
         assert "The disk is full" in output and "The last checkpoint is " in output
         subprocess.run(["mount", "-o", "remount,size=64m", str(disk)], check=True)
         run(disk / "run", *options, "ckpt_path=last")
-        steps = [row["rollout_step"] for row in read_rows(disk / "run" / "metrics.csv")]
-        assert steps == ["0", "1", "2"]
+        run(tmp_path / "whole", *options)
+        assert_same_run(disk / "run", tmp_path / "whole")
     finally:
         subprocess.run(["umount", "-l", str(disk)], check=True)
+
+
+@pytest.mark.slow
+def test_killed_ppo_resumes_to_equal_actor_and_critic(tmp_path):
+    options = (*warm.TOY, *ONLY_TRAINING, "report=false", "limits.max_responses=48")
+    options += ("algo=ppo", "algo.critic_warmup=1")
+    run(tmp_path / "whole", *options)
+    killed = tmp_path / "killed"
+    process = start(killed, *options)
+    wait_for(killed / "checkpoints" / "last.ckpt", process)
+    process.send_signal(signal.SIGKILL)
+    process.communicate()
+    run(killed, *options, "ckpt_path=last")
+    assert_same_run(killed, tmp_path / "whole")
+    assert any(name.startswith("critic.") for name in weights(killed))

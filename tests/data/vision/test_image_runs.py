@@ -4,6 +4,7 @@ import csv
 import functools
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import lightning
@@ -15,6 +16,7 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 
 import rlzoo
 from rlzoo.data.vision.tower import Tower, tower_of
+from rlzoo.engines.transformers import decoding
 from rlzoo.evaluation.report.responses import ResponseReader
 from rlzoo.export import export
 from rlzoo_bench.families._tiny_image_models import noise, save_model, write_rows
@@ -176,6 +178,22 @@ def test_mark_in_a_hint_is_text(saved, rows, tmp_path, encoded):
     assert max(column(tmp_path, "logprob_gap/mean")) < 1e-4
 
 
+def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkeypatch):
+    """vllm-project/vllm#43617, planted in engine=transformers: only prompts with images differ."""
+    image_pass = decoding.image_pass
+
+    def without_deepstack(*arguments):
+        whole = image_pass(*arguments)
+        if whole is None:
+            return None
+        features = [x._replace(layers=[0 * layer for layer in x.layers]) for x in whole.features]
+        return replace(whole, features=features)
+
+    monkeypatch.setattr(decoding, "image_pass", without_deepstack)
+    arguments = (f"model={saved('qwen3_vl')}", f"data={rows}", *RUN, ONE_STEP, NO_VALIDATION)
+    assert "log-probs differ from the trainer's" in warm.refused(tmp_path, *arguments, small=False)
+
+
 def test_supervised_mixture_has_a_loadable_policy(saved, rows, tmp_path, encoded):
     overrides = [f"model={saved('llava')}", f"data=[{rows},shapes]", "algo=sft", "logger=csv"]
     overrides += [
@@ -222,8 +240,11 @@ def brightness(completions, images, **columns):
 PROGRAM_ROWS = [{"question": "What?", "image": noise(i), "answer": "1"} for i in range(12)]
 
 
-def test_subclass_trains_in_a_trainer(saved, tmp_path):
-    algo = Signs(saved("qwen3_5"), lr=1e-3, lora={"r": 2}, updates=1)
+@pytest.mark.parametrize("is_loaded", [False, True], ids=["name", "loaded"])
+def test_subclass_trains_in_a_trainer(is_loaded, saved, tmp_path):
+    path = saved("qwen3_5")
+    policy = AutoModelForImageTextToText.from_pretrained(path) if is_loaded else path
+    algo = Signs(policy, lr=1e-3, lora={"r": 2}, updates=1)
     sizes = SIZES | {"responses_per_prompt": 2}
     data = rlzoo.RolloutDataModule(PROGRAM_ROWS, reward=odd_bytes, **sizes)
     options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}

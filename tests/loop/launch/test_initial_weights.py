@@ -43,7 +43,7 @@ CASES = {
 }
 
 
-@pytest.mark.sweep("critic")
+@pytest.mark.sweep("grpo")
 @pytest.mark.parametrize("case", CASES)
 def test_resume_without_a_reference_needs_no_init_from(case, start, tmp_path):
     settings = {"init_from": str(start)} | CASES[case]
