@@ -25,9 +25,11 @@ from rlzoo.rollouts.partial import PartialRollouts
 from rlzoo.samplers import Dynamic, Uniform
 from rlzoo.samplers.base import Observation
 from rlzoo.utils.rng import uniforms
+from rlzoo_bench.runs.resume import compare
 from tests.helpers import forked, warm, zoo
 from tests.helpers.other_model import make_other_model
 from tests.helpers.recorded import judged, recorded_rollouts
+from tests.loop.whole_runs import ONLY_TRAINING
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
 TOKENS = 5  # of a segment; responses of `drawer_of` have up to 24
@@ -301,6 +303,17 @@ def test_run_compares_only_tokens_of_the_current_weights(whole):
 
 
 @pytest.mark.slow
+def test_stopped_run_resumes_equally(tmp_path, whole):
+    warm.passed(tmp_path, *RUN, "sampler=auto", "limits.max_updates=1")
+    assert metrics(tmp_path)["fate/unfinished"].iloc[-1] > 0 and len(metrics(tmp_path)) < 5
+    warm.passed(tmp_path, *RUN, "sampler=auto", "ckpt_path=last")
+    differences = compare(tmp_path, whole[0])
+    assert [x for x in differences if not x.startswith(("metrics.csv", "ledger.csv"))] == []
+    for column in ("tokens", "fate/unfinished", "plan/gain"):
+        assert metrics(tmp_path)[column].equals(metrics(whole[0])[column])
+
+
+@pytest.mark.slow
 @pytest.mark.heavy
 def test_resume_without_the_setting_ends_all_groups(tmp_path):
     warm.passed(tmp_path, *RUN, "limits.max_responses=48")
@@ -335,6 +348,19 @@ def test_other_algorithms_and_samplers_train(tmp_path, options):
     rows = metrics(tmp_path)
     assert rows["partial/max_age"].max() > 0
     assert rows.filter(like="fate/").sum(axis=1).tolist() == rows["tokens/train"].tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.vllm
+@pytest.mark.heavy
+def test_vllm_continues_responses(tmp_path):
+    options = (*warm.SMALL, *RUN, "engine=vllm", "engine.kv_cache_gb=0.25", "report=false")
+    options += ONLY_TRAINING
+    program = forked.Program("rlzoo.run", [*options, f"run_dir={tmp_path}/run"], tmp_path / "out")
+    assert program.wait(600) == 0, (tmp_path / "out").read_text()
+    rows = metrics(tmp_path / "run")
+    assert rows["decoding_steps"].iloc[-1] == 55 and rows["partial/max_age"].max() > 0
+    assert rows["length/max"].max() == 32 and rows["logprob_gap/max"].max() < 1e-3
 
 
 @pytest.mark.slow

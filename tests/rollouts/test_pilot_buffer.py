@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 import torch
 from lightning import Callback
+from lightning.pytorch.callbacks import ModelCheckpoint
 
 from rlzoo import GVM
 from rlzoo.engines.base import Response, SamplingParams
@@ -22,9 +23,9 @@ from rlzoo.types import Episode, Prompt
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
+from tests.helpers.parity_runs import PARITY
 from tests.helpers.recorded import recorded_rollouts
-from tests.lightning_table.programs import make_data
-from tests.rollouts.parity_runs import PARITY
+from tests.lightning_table.programs import fit, make_data, weights
 
 EPOCH = (*PARITY, "sampler=gvm", "datamodule.prompts_per_epoch=12")
 PIPELINE = ("pipeline=one_step", "engine=transformers_process", "algo.tis_cap=2.0")
@@ -89,6 +90,15 @@ def test_first_step_trains_on_no_pilot_of_older_weights(tmp_path):
     assert "token_ages" not in trained and trained["rollout_step"].max() == 2
     first = trained[trained["rollout_step"] == 0].groupby("prompt_id").head(2)
     assert logprobs_by_prompt(first) == logprobs_by_prompt(pilots[pilots["reused"]])
+
+
+@pytest.mark.slow
+def test_trainer_resumes_between_pilots_and_their_step(tmp_path):
+    each_step = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+    whole = fit(tmp_path, GVM(), each_step)
+    resumed = fit(tmp_path, GVM(), each_step, ckpt_path=tmp_path / "step=2.ckpt")
+    assert resumed.lightning_module.ledger.responses == 16
+    assert torch.equal(weights(whole.lightning_module), weights(resumed.lightning_module))
 
 
 class TiedEngine:
