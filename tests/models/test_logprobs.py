@@ -8,8 +8,8 @@ from rlzoo.models.logprobs import response_scores, token_scores
 from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, LogitTransform
 from rlzoo.types import collate
 from rlzoo_bench.helpers._live import Live
+from tests.helpers.covering import covering_cases
 from tests.helpers.recorded import recorded_rollouts
-from tests.models.covering import covering_cases
 
 
 def test_scores_are_those_of_a_plain_forward_pass(tiny_model):

@@ -20,6 +20,7 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers
 from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
+from tests.helpers.parity_runs import by_parity
 from tests.models.loaded_models import (
     TOKENS,
     gpt2,
@@ -44,7 +45,6 @@ from tests.models.saved_policies import (
     random_model,
     updated,
 )
-from tests.rollouts.parity_runs import by_parity
 
 QLORA = {"lora": LORA, "quantization": "nf4"}
 

@@ -20,7 +20,7 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers import warm
-from tests.models.covering import covering_cases
+from tests.helpers.covering import covering_cases
 from tests.models.loaded_models import tiny, with_trained_adapters
 from tests.models.saved_policies import (
     FEW,

@@ -11,7 +11,7 @@ from rlzoo.rewards.math.grading import copies_question, grade
 from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.math.verdicts import verdict
 from rlzoo.types import Prompt
-from tests.models.covering import covering_cases
+from tests.helpers.covering import covering_cases
 
 # question, reference answer, an answer that equals it
 COPIES = [

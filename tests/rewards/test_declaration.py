@@ -14,7 +14,7 @@ from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.weighted import ScoreTable
 from rlzoo.types import Prompt
 from tests.helpers import warm
-from tests.models.covering import covering_cases
+from tests.helpers.covering import covering_cases
 
 PROMPTS = [Prompt("p", "2 + 2?", "4")] * 3
 TEXTS = ["4", "4.3", "five"]

@@ -38,8 +38,8 @@ from rlzoo.types.fields import (
     read_declarations,
 )
 from rlzoo.types.rollout_fields import FIELDS
+from tests.helpers.parity_runs import PARITY
 from tests.loop.whole_runs import ONLY_TRAINING, run
-from tests.rollouts.parity_runs import PARITY
 
 PROMPTS = [Prompt(f"p{i}", f"{i}?", str(i), token_ids=(3, 4 + i)) for i in range(3)]
 TOKENIZER = SimpleNamespace(decode=lambda ids: " ".join(str(int(i)) for i in ids))

@@ -9,7 +9,7 @@ from rlzoo.callbacks.weight_sync import WeightSync
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.loop import pilots as gvm
 from tests.helpers import warm
-from tests.rollouts.parity_runs import PARITY
+from tests.helpers.parity_runs import PARITY
 
 TWO_PLANS = (
     *PARITY,

@@ -20,8 +20,8 @@ from rlzoo.samplers import PODS, Sampler
 from rlzoo.utils.rng import STREAMS
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm, zoo
+from tests.helpers.parity_runs import PARITY
 from tests.helpers.recorded import judged, recorded_rollouts
-from tests.rollouts.parity_runs import PARITY
 
 STEPS = ("limits.max_responses=48", "datamodule.prompts_per_epoch=4")  # three, an epoch each
 RUNS = {  # sampler: an algorithm, and what fits so small a run
