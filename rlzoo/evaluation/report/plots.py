@@ -76,7 +76,7 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
     colors = [f"C{i}" for i in range(10)]
     if has_many:
         colors = [to_hex(color) for color in colormaps["turbo"](np.linspace(0.05, 0.95, len(runs)))]
-    figure = Figure(figsize=(14, 3.1 * num_rows), layout="constrained" if has_several else "none")
+    figure = Figure(figsize=(14, 3.1 * num_rows), layout="constrained" if has_several else None)
     for position, panel in enumerate(panels, start=1):
         axes = figure.add_subplot(num_rows, 3, position)
         for i, (run, metrics) in enumerate(runs):
