@@ -169,7 +169,7 @@ def columns(path: Path) -> set[str]:
 
 @pytest.mark.usefixtures("own_warning_filters")
 @pytest.mark.filterwarnings("ignore:sampler.allocator.NAME and")
-@pytest.mark.quick("format_4")
+@pytest.mark.slow
 def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     run_dir = tmp_path / "run"
     shutil.copytree(released, run_dir, symlinks=True)

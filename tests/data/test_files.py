@@ -13,6 +13,7 @@ from rlzoo.errors import UserError
 from tests.data.file_cases import CHAT, GIVEN, PAGE, outcomes, page
 
 
+@pytest.mark.slow
 def test_every_file_gives_the_documented_prompts_or_error(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

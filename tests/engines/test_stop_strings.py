@@ -77,6 +77,7 @@ def test_search_keeps_only_the_end_of_a_long_response():
     assert len(search.tail) == len("</answer>")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "engine_class", [TransformersEngine, pytest.param(EngineProcess, marks=pytest.mark.slow)]
 )

@@ -68,6 +68,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_killed_generation_resumes_to_the_same_files(tmp_path):
     assert ask(tmp_path / "whole") == 21
     assert ask(tmp_path / "killed", draws=2) == 12

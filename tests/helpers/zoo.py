@@ -47,7 +47,9 @@ def each_kind(test: Callable[..., None]) -> Callable[..., None]:
 def options_of(name: str) -> dict:
     """The arguments of `algo=NAME`, also of tests/outside, without models and optimizer."""
     with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
-        overrides = [f"algo={name}", "run_dir=unused", f"hydra.searchpath=[file://{OUTSIDE}]"]
+        overrides = [f"algo={name}", "run_dir=unused"]
+        if (OUTSIDE / "algo" / f"{name}.yaml").is_file():  # With it, memoized.py cannot help.
+            overrides.append(f"hydra.searchpath=[file://{OUTSIDE}]")
         config = hydra.compose("train", overrides=overrides)
     algo = OmegaConf.to_container(config.algo, resolve=True)
     algo |= {"teachers": Teachers} if "teachers" in algo else {}

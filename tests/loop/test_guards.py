@@ -48,6 +48,7 @@ def test_other_precision_of_trainer_and_engine_is_reported(tmp_path):
     assert "sampling settings" not in told
 
 
+@pytest.mark.slow
 def test_nan_weights_stop_the_run_at_the_boundary(tmp_path, monkeypatch):
     step = torch.optim.AdamW.step
 

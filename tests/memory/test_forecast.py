@@ -81,6 +81,7 @@ def refusal(forecast: Forecast) -> str:
 # --- what is settled -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_microbatch_is_as_large_as_fits(large):
     gpus = ("trainer=gpu8", "strategy=deepspeed_zero2")
     forecast = foreseen(large["7B"], *gpus)

@@ -110,6 +110,7 @@ def test_offloading_for_speed_refuses_no_run(options, machine, offloads, model):
     assert (forecast.offloaded > 0) == offloads and forecasts.exceeding_phase(forecast) is None
 
 
+@pytest.mark.slow
 def test_plan_shows_the_choice_and_its_times():
     def plan_text(gpu):
         return "\n".join(plan.plan_lines(compose("model=qwen25_math_7b", *LORA, f"plan={gpu}")))

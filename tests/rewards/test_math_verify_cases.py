@@ -225,5 +225,6 @@ def test_answers_that_math_verify_accepts_are_correct(start: int):
     assert [pair for pair in pairs if verdict(*pair) is not Verdict.RIGHT] == []
 
 
+@pytest.mark.slow
 def test_answers_that_math_verify_rejects_are_wrong():
     assert [pair for pair in WRONG if verdict(*pair) is not Verdict.WRONG] == []

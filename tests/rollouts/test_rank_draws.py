@@ -144,6 +144,7 @@ def test_every_rank_returns_the_same_and_expects_the_same_length(by_size):
                     assert all(map(torch.equal, one[name], two[name]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
 def test_servers_that_fail_for_one_rank_raise_the_error_on_all(folder, size):
     for rank in range(size):

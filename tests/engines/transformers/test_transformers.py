@@ -60,6 +60,7 @@ def test_every_response_is_told_once_as_it_is_returned():
     assert all(told[i, k] is r for i, group in enumerate(drawn) for k, r in enumerate(group))
 
 
+@pytest.mark.slow
 def test_a_response_is_the_same_alone_and_among_many():
     alone = [make_engine().generate([r], PARAMS, 5)[0] for r in requests(4, 4, 4, 4)]
     together = make_engine().generate(requests(4, 4, 4, 4), PARAMS, 5)

@@ -170,6 +170,7 @@ def test_settings_in_messages_exist_in_the_printing_command():
     assert not unknown, "\n".join(map(str, unknown))
 
 
+@pytest.mark.slow
 def test_messages_name_nothing_that_only_a_checkout_has():
     checkout = re.compile(r"docs/\w+\.md|python -m rlzoo(\.run|\.tools| )")
     assert [text for module, text in sentences() if checkout.search(text)] == []
@@ -177,6 +178,7 @@ def test_messages_name_nothing_that_only_a_checkout_has():
     assert not [text for text in comments if checkout.search(text)]
 
 
+@pytest.mark.slow
 def test_options_that_messages_name_exist():
     source = "".join(file.read_text(encoding="utf-8") for file in SOURCE.rglob("*.py"))
     known = OTHER_PROGRAMS | set(re.findall(r"\badd(?:_argument)?\(\s*\"(--[\w-]+)\"", source))
