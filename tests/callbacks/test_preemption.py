@@ -169,6 +169,6 @@ def test_ctrl_c_stops_program_after_saving(handlers, tmp_path, max_responses):
 @pytest.mark.slow
 def test_ctrl_c_in_last_step_of_a_job_ends_the_sweep(handlers, tmp_path):
     sweep = ("--multirun", "seed=0,1", f"hydra.sweep.dir={tmp_path}", "limits.max_responses=16")
-    outcome = warm.run(tmp_path, *sweep, INTERRUPT, "datamodule.max_response_tokens=4")
+    outcome = warm.run(tmp_path, *sweep, INTERRUPT)
     assert outcome.code == 130, outcome.output
     assert len(list(tmp_path.glob("*/summary.json"))) == 1

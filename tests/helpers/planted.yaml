@@ -12,11 +12,11 @@
 - [a file over the size limit is no UserError, write_error, "code == errno.EFBIG", "False", tests/models/test_checkpoints.py]
 - [a program's collector is frozen, large_imports, not _is_command.get() or not gc.isenabled(), not gc.isenabled(), tests/utils/test_garbage.py]
 - [a command's exit loses what a file has buffered, flush_open_files, thing.flush(), pass, tests/utils/test_garbage.py]
-- [a command's exit leaves the user's archive open, prepare_exit, has_user_modules(), "False", tests/utils/test_garbage.py]
+- [a command's exit leaves the user's archive open, prepare_exit, "if has_user_modules():\n    gc.unfreeze()\n    return", pass, tests/utils/test_garbage.py]
 - [the default warm-up is one update longer, warmup_factor, update / num_warmup_steps, update / (num_warmup_steps + 1), tests/learning/test_schedules.py]
 - [a kept callback keeps the model, release_at_end, "cleanup.callback(unbind_logging, trainer)", pass, tests/api/test_release.py]
 - [a Trainer leaves malloc changed, release_at_end, "cleanup.enter_context(restored_malloc())", pass, tests/api/test_release.py]
-- [objects of a program are never freed, add_entry, "entry.weak_reference()", "lambda: entry", tests/api/test_release.py]
+- [objects of a program are never freed, add_entry, "_latest[path] = entry.weak_reference()", "_latest[path] = lambda: entry", tests/api/test_release.py]
 - [one refused job ends a sweep, run.run, "if not sweep:\n    raise", raise, tests/utils/test_ranks.py]
 
 # rlzoo/algos
