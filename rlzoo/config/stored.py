@@ -28,8 +28,11 @@ from rlzoo.utils.values import value_at
 log = logging.getLogger(__name__)
 
 IMPORT_PATH = re.compile(r"\w+(\.(?!__)\w+)+")  # without `package.__main__` and `function.__call__`
-# What the conf/ of released versions named as `algo.optimizer` and `algo.scheduler`
-OPTIMIZATION = re.compile(r"torch\.optim\.[A-Z]\w*|transformers\.get_\w+_schedule_with_warmup")
+# What conf/ names as `algo.optimizer` and `algo.scheduler`
+OPTIMIZATION = re.compile(
+    r"torch\.optim\.[A-Z]\w*"
+    r"|(transformers|rlzoo\.learning\.optimization)\.get_\w+_schedule_with_warmup"
+)
 
 
 @dataclass
