@@ -12,6 +12,9 @@ from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
+
+# Imported before a test patches a function that this module would then keep.
+from rlzoo.loop.launch import training  # noqa: F401
 from rlzoo.loop.supervised import SFT
 from tests.helpers import warm
 
