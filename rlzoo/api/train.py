@@ -127,7 +127,8 @@ def train(
         )
     try:
         with local.owned_by({}) as objects:
-            model = getattr(model, "policy_path", model)  # of a `TrainedRun`
+            # An earlier `TrainedRun` stands for the directory of its policy.
+            model = getattr(model, "policy_path", model)
             reward = choose_reward(reward, environment, settings)
             chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
             with search_path_of(overrides):

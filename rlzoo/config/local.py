@@ -61,7 +61,8 @@ class Entry:
         return restore
 
 
-Entries = dict[str, Entry]  # by import path
+# Maps the import path of an object to its entry.
+Entries = dict[str, Entry]
 
 # A list with the entries of the open `owned_by`, which empties it at its end. An event loop that
 # starts in the block keeps a copy of the context, and would keep the objects too.
