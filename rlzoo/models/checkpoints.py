@@ -5,8 +5,10 @@ unpickler that only allows the classes below.
 """
 
 import io
+import pathlib
 import pickle
 import re
+import sys
 import zipfile
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -22,7 +24,7 @@ from rlzoo.errors import UnreadableCheckpoint, UserError, first_line, import_opt
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
-from rlzoo.models.serialization.stand_ins import enum_member
+from rlzoo.models.serialization.stand_ins import PATH_MODULES, enum_member
 
 FORMAT = 2  # of a checkpoint with all weights
 ADAPTER_FORMAT = 3  # of one without the frozen weights; see `rlzoo.models.lora.frozen_weights`
@@ -39,7 +41,7 @@ JOIN_SHARDS = (
 )
 _DCP = "torch.distributed.checkpoint"
 FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none of it runs code
-    "pathlib": ("PosixPath",),
+    **dict.fromkeys(PATH_MODULES, ("PosixPath",)),
     "collections": ("OrderedDict",),
     "torch": ("Size",),
     "torch.serialization": ("_get_layout",),
@@ -55,6 +57,11 @@ FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none
         "_MEM_FORMAT_ENCODING",
     ),
 }
+
+# torch reads `.metadata` with plain pickle, which imports the module that Python 3.13 has named
+# for the checkpoint's path. Python 3.14 has such an alias itself.
+if sys.version_info < (3, 13):
+    sys.modules.setdefault("pathlib._local", pathlib)
 
 
 def is_sharded(strategy: object) -> bool:

@@ -380,6 +380,7 @@
 # rlzoo/models
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
+- [a path of another Python is refused, stand_ins.allowed_globals, "f'{module}.PosixPath'", "'pathlib.PosixPath'", tests/models/test_checkpoints.py]
 - ["objects in FSDP's shards are read as they are", checkpoints.check_shards, "load_safely(io.BytesIO(shard.read(storage.length)))", "None", tests/models/test_shards.py]
 - [a state that crosses rows is packed in bfloat16, checks.with_nan_first, "embeddings[:, 0] = torch.nan", pass, tests/models/test_packed.py]
 - [the checks never reach a sliding window, checks.short_window, tokens < window and is_reached, "False", tests/models/test_packed.py]

@@ -9,7 +9,8 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
+from pathlib import Path, PosixPath
+from zipfile import ZipFile
 
 import pytest
 import torch
@@ -144,6 +145,37 @@ def test_getattr_in_a_checkpoint_only_gives_members_of_enums(read, tmp_path):
     for owner, name in ((kind, "__init__"), ("text", "format")):
         with pytest.raises(pickle.UnpicklingError):
             read(Attribute(owner, name), tmp_path / "file")
+
+
+def pickled_path(module):
+    """Returns the pickle of `Path("a/b")` by a Python that has the path's class in `module`."""
+    own_name = f"{PosixPath.__module__}\nPosixPath".encode()
+    pickled = pickle.dumps(Path("a/b"), protocol=2)
+    assert own_name in pickled
+    return pickled.replace(own_name, f"{module}\nPosixPath".encode())
+
+
+def load_as_checkpoint(pickled):
+    """Puts a pickle into an archive of `torch.save`, and reads that."""
+    saved = io.BytesIO()
+    torch.save(None, saved)
+    changed = io.BytesIO()
+    with ZipFile(saved) as source, ZipFile(changed, "w") as target:
+        for name in source.namelist():
+            target.writestr(name, pickled if name.endswith("data.pkl") else source.read(name))
+    changed.seek(0)
+    return load_safely(changed)
+
+
+def load_as_metadata(pickled):
+    return MetadataUnpickler(io.BytesIO(pickled)).load()
+
+
+# After rlzoo has checked FSDP's .metadata, torch reads it with plain pickle.
+@pytest.mark.parametrize("load", [load_as_checkpoint, load_as_metadata, pickle.loads])
+@pytest.mark.parametrize("module", ["pathlib", "pathlib._local"])
+def test_path_saved_by_any_python_is_read(module, load):
+    assert load(pickled_path(module)) == Path("a/b")
 
 
 def test_what_is_no_checkpoint_of_this_format_is_refused(tmp_path):

@@ -19,6 +19,8 @@ DTYPE_KINDS = "biufcSU"  # booleans, numbers and text
 BUILTINS = (bool, int, float, str, bytes, list, tuple, dict)
 NODE_KINDS = ("Any", "String", "Integer", "Float", "Boolean", "Bytes", "Path")
 MAPPING_CLASS = "mapping_class"
+# Python 3.13 pickles a path under the second name, and every other Python under the first.
+PATH_MODULES = ("pathlib", "pathlib._local")
 
 
 class Pickled:
@@ -118,7 +120,8 @@ STAND_INS: dict[str, Any] = {
 
 def allowed_globals() -> list[Any]:
     """What a checkpoint may name beyond torch's defaults, as `add_safe_globals` takes it."""
-    allowed: list[Any] = [*BUILTINS, PosixPath]
+    allowed: list[Any] = [*BUILTINS]
+    allowed += [(PosixPath, f"{module}.PosixPath") for module in PATH_MODULES]
     allowed += [(stand_in, name) for name, stand_in in STAND_INS.items()]
     if sys.modules.get("deepspeed"):  # its import takes seconds, and only its shards need it
         from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
