@@ -36,6 +36,14 @@ def upgrade_checkpoint(state: dict[str, Any]) -> None:
             callback.setdefault("ranks_csv", {"rows": 0, "columns": [], "cells": []})
 
 
+def upgrade_best_weights(state: dict[str, Any]) -> None:
+    """Lets Lightning open the `best.ckpt` of a released version, in place. That file lacks
+    Lightning's version, and has an empty state of the loops."""
+    if "weights_alone" in state and "pytorch-lightning_version" not in state:
+        state["pytorch-lightning_version"] = "2.6.0"
+        state.pop("loops", None)
+
+
 def find_data_state(state: dict[str, Any]) -> dict[str, Any] | None:
     """The state of the data module, which Lightning saves under the name of its class."""
     for value in state.values():

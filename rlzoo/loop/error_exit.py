@@ -19,13 +19,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from enum import Enum, auto
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from lightning import Callback, Trainer
 from lightning.pytorch.callbacks import WeightAveraging
 from torch import nn
 
+from rlzoo.algos.base.trainer_patches import meet_before_collectives, unwrap_fit_loop
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.callbacks.preemption import Preempted
 from rlzoo.callbacks.state import DataPosition, Run
@@ -123,15 +123,11 @@ class ErrorExit:
         else:
             self.is_saved = True
 
-    def run_fit_loop(self, trainer: Trainer) -> None:
-        """Runs Lightning's loop, and saves before anything cleans up after an error.
-
-        `on_exception` cannot do that: it follows the hooks of other callbacks, cannot turn the
-        error into `Preempted`, and is not called in spawned ranks.
-        """
-        del vars(trainer.fit_loop)["run"]
+    def run_fit_loop(self, run: Callable[[], None], trainer: Trainer) -> None:
+        """Runs Lightning's loop, and saves before anything cleans up after an error."""
+        unwrap_fit_loop(trainer)
         try:
-            trainer.fit_loop.run()
+            run()
         except BaseException as error:
             try:
                 self.save_after_error(trainer, error)
@@ -256,29 +252,10 @@ class PostponedErrors:
 
 
 def share_errors_between_ranks(trainer: Trainer) -> None:
-    """Lets the ranks learn of each other's errors, until `attendance.leave`; collective.
-
-    A rank that waits in a collective of tensors cannot learn of them. Lightning begins such
-    collectives after the last hook of the loop, so the ranks meet before each.
-    """
-    if trainer.world_size == 1:
-        return
-    begin_attendance()
-    epoch_loop = trainer.fit_loop.epoch_loop
-    methods_with_collectives = (
-        (epoch_loop, "advance"),  # broadcasts whether SIGTERM was received
-        (epoch_loop.val_loop, "run"),  # sets up the data loader
-        (trainer.strategy, "validation_step"),  # broadcasts buffers, or gathers weights
-        (epoch_loop.val_loop, "_store_dataloader_outputs"),  # averages the logged scores
-    )
-    for owner, name in methods_with_collectives:
-        method = getattr(type(owner), name)
-        setattr(owner, name, partial(call_unless_others_failed, method, owner))
-
-
-def call_unless_others_failed(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    raise_errors_of_others()
-    return function(*args, **kwargs)
+    """Lets the ranks learn of each other's errors, until `attendance.leave`; collective."""
+    if trainer.world_size > 1:
+        begin_attendance()
+        meet_before_collectives(trainer)
 
 
 def end_failed_validation(trainer: Trainer) -> None:

@@ -184,6 +184,17 @@ def check_shards(path: Path) -> None:
                     load_safely(io.BytesIO(shard.read(storage.length)))
 
 
+def check_deepspeed_tag(path: Path) -> None:
+    """Raises a UserError if a folder sends DeepSpeed to shards outside of it, which would be read
+    as a program's own files."""
+    latest = path / "latest"
+    if latest.is_file() and (tag := latest.read_text().strip()) != DEEPSPEED_TAG:
+        raise UnreadableCheckpoint(
+            f"{latest} names the folder {tag!r}, but the shards of a checkpoint are in"
+            f" {DEEPSPEED_TAG!r}. Write that name into the file."
+        )
+
+
 def data_state(state: dict[str, Any]) -> dict[str, Any]:
     """The state of the run's DataModule, whatever its class.
 
@@ -234,14 +245,15 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
     if kind == "deepspeed":
         zero = import_optional("deepspeed.utils.zero_to_fp32", "deepspeed", str(path))
         read_state(path)  # raises if the shards are incomplete
-        with libraries_load_safely(is_strict=True), redirect_stdout(io.StringIO()):  # it prints
+        # DeepSpeed prints its progress.
+        with libraries_load_safely(path, is_strict=True), redirect_stdout(io.StringIO()):
             full = zero.get_fp32_state_dict_from_zero_checkpoint(str(path), tag=DEEPSPEED_TAG)
         return {name: tensor.clone() for name, tensor in full.items()}
     state = read_state(path)
     if kind == "fsdp":
         from lightning.fabric.utilities.load import _load_distributed_checkpoint
 
-        with libraries_load_safely(is_strict=True):
+        with libraries_load_safely(path, is_strict=True):
             state = _load_distributed_checkpoint(path)
     weights: dict[str, Tensor] = state["state_dict"]
     return weights

@@ -165,24 +165,25 @@ def full_state(module: nn.Module, keep: bool) -> dict[str, Tensor]:
     return state
 
 
-def load_full_state(module: nn.Module, state: Mapping[str, Tensor]) -> None:
-    """`module.load_state_dict` of full tensors, also if ZeRO-3 shards the module.
+def load_full_state(module: nn.Module, state: Mapping[str, Tensor], strict: bool = True) -> None:
+    """Loads a state_dict of full tensors, also if FSDP or ZeRO-3 shards the module.
 
     Raises:
-        RuntimeError: names or shapes differ.
+        RuntimeError: shapes differ, or names do and `strict` is true.
     """
     targets = module.state_dict(keep_vars=True)
-    if not any(map(is_partitioned, targets.values())):
-        module.load_state_dict(state)
+    if not any(is_partitioned(x) or isinstance(x, DTensor) for x in targets.values()):
+        module.load_state_dict(state, strict=strict)
         return
-    if missing := dict(module.named_parameters()).keys() - state.keys():
+    if not strict:
+        state = {name: tensor for name, tensor in state.items() if name in targets}
+    elif missing := dict(module.named_parameters()).keys() - state.keys():
         raise RuntimeError(f"These weights are missing: {sorted(missing)[:5]}")
     for name, tensor in state.items():
         shape = full_shape(targets[name]) if name in targets else None
         if shape != tensor.shape:
             raise RuntimeError(f"{name} has shape {tuple(tensor.shape)}, the model's is {shape}")
-        with torch.no_grad(), gathered_in_place([targets[name]], modify=True):
-            targets[name].data.copy_(tensor)
+        overwrite(targets[name], tensor)
 
 
 @torch.no_grad()

@@ -52,8 +52,8 @@ from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.logs.limits import check_epoch
 from rlzoo.memory.forecast import Forecast
+from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.loading import check_length, check_prompts, limits_of
-from rlzoo.models.serialization.loading import loading_safely
 from rlzoo.rewards.calling import close
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition

@@ -4,7 +4,10 @@ This file has DDP and FSDP, and `deepspeed.py` has ZeRO.
 """
 
 import math
+from collections.abc import Mapping
 from datetime import timedelta
+from pathlib import Path
+from typing import Any
 
 import torch
 from lightning import Trainer
@@ -15,6 +18,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from transformers import PreTrainedModel
 
 from rlzoo.models.gather import local_shard
+from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.utils.introspection import check_arguments, checked
 from rlzoo.utils.private_names import set_private
 from rlzoo.utils.ranks import world
@@ -74,6 +78,15 @@ class FSDP(ModelParallelStrategy):
         for parameter in module.parameters(recurse=False):  # of no model, and so not sharded
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
+
+    def load_checkpoint(
+        self, checkpoint_path: str | Path, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        checkpoint = read_single_file(self, checkpoint_path, weights_only)
+        return checkpoint or super().load_checkpoint(checkpoint_path, weights_only)
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        load_file_weights(self.lightning_module, checkpoint, strict)
 
 
 def mean_over_ranks(gradient: Tensor) -> Tensor:

@@ -4,9 +4,10 @@ import math
 import os
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Literal
 
 import torch
@@ -22,6 +23,7 @@ from rlzoo.errors import import_optional
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
 from rlzoo.models.gather import track_prefetches
+from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.private_names import changed_library, require_private
@@ -168,6 +170,15 @@ class DeepSpeed(DeepSpeedStrategy):
             self.parallel_devices = devices
         if self.zero_stage_3:
             track_prefetches(model)
+
+    def load_checkpoint(
+        self, checkpoint_path: str | Path, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        checkpoint = read_single_file(self, checkpoint_path, weights_only)
+        return checkpoint or super().load_checkpoint(checkpoint_path, weights_only)
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        load_file_weights(self.lightning_module, checkpoint, strict)
 
     def training_step(self, update: Update, batch_idx: int) -> STEP_OUTPUT:
         """Runs DeepSpeed's forward and backward pass for each microbatch; Lightning runs the last

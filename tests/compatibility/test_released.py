@@ -20,6 +20,7 @@ from transformers import AutoModelForCausalLM
 import rlzoo
 from rlzoo.__main__ import main
 from rlzoo.algos import GRPO, PolicyAlgorithm
+from rlzoo.algos.distillation import SDPO
 from rlzoo.algos.distillation.teachers import Teachers
 from rlzoo.compatibility import MODULES, NAMES, OldNameWarning, file_of
 from rlzoo.config.composition import hydra_config
@@ -251,6 +252,14 @@ def test_rollouts_and_weights_of_a_released_run_train_another(name, tmp_path):
     replay = [f"replay={released / 'rollouts'}", f"init_from={weights}"]
     warm.passed(tmp_path / "run", *RECORDED, *replay, "sampler=uniform", small=False)
     assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] == num_updates
+
+
+@pytest.mark.slow
+def test_lightning_opens_the_best_weights_of_a_released_run(released):
+    file = released / "checkpoints" / "best.ckpt"
+    kind = SDPO if released.name == "format_10_average" else GRPO
+    algo = kind.load_from_checkpoint(file, policy="tiny", optimizer=None, scheduler=None)
+    assert_same_logits(algo.policy, load_policy("tiny", init_from=str(file)))
 
 
 @pytest.mark.slow

@@ -5,15 +5,21 @@ import dataclasses
 import datetime
 import fractions
 import io
+import pickle
 import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import lightning
 import numpy as np
 import pytest
 import torch
 from lightning.fabric.utilities.data import AttributeDict
 from omegaconf import DictConfig, ListConfig, OmegaConf
 
+from rlzoo import GRPO
+from rlzoo.algos.base.checkpointing import read_checkpoint
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import read_state
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
@@ -99,7 +105,8 @@ def test_settings_and_numbers_survive_two_saves(is_released, caplog):
     assert not caplog.messages
 
 
-def test_refused_value_is_saved_with_one_warning(caplog):
+def test_refused_value_is_saved_with_one_warning(caplog, tmp_path):
+    file = tmp_path / "mine.ckpt"
     rng = random.Random(0)
     for value in REFUSED:
         caplog.clear()
@@ -111,10 +118,11 @@ def test_refused_value_is_saved_with_one_warning(caplog):
         assert "checkpoint['mine']" in message and "'fine'" not in message
         with pytest.raises(RefusedObject):
             load_safely(stream(state))
-        with libraries_load_safely(is_strict=False):
-            assert torch.load(stream(state), weights_only=False).keys() == {"fine", "mine"}
-        with libraries_load_safely(is_strict=True), pytest.raises(RefusedObject):
-            torch.load(stream(state), weights_only=False)
+        torch.save(state, file)
+        with libraries_load_safely(file, is_strict=False):
+            assert torch.load(file, weights_only=False).keys() == {"fine", "mine"}
+        with libraries_load_safely(file, is_strict=True), pytest.raises(RefusedObject):
+            torch.load(file, weights_only=False)
     assert torch.load is torch.serialization.load
 
 
@@ -129,8 +137,8 @@ def test_settings_are_saved_as_the_run_saw_them():
 def test_reading_resolves_no_reference():
     registered = [DictConfig, ListConfig, np.dtype, dict]
     state = {"mine": OmegaConf.create({"home": ["${oc.env:HOME}"]})}
-    with torch.serialization.safe_globals(registered), libraries_load_safely(is_strict=False):
-        assert torch.load(stream(state), weights_only=False)["mine"].home == ["${oc.env:HOME}"]
+    with torch.serialization.safe_globals(registered):
+        assert load_safely(stream(state))["mine"].home == ["${oc.env:HOME}"]
         assert {*registered} <= {*torch.serialization.get_safe_globals()}
 
 
@@ -160,3 +168,96 @@ def test_unreadable_file_is_reported_with_its_cause(content, cause, tmp_path):
     (tmp_path / "last.ckpt").write_bytes(content)
     with pytest.raises(UserError, match=f"last.ckpt.*{cause}"):
         read_state(tmp_path / "last.ckpt")
+
+
+# --- a program's own `torch.load` -----------------------------------------------------------------
+
+
+def settings_file(path):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    torch.save(OmegaConf.create({"a": 2, "b": "${a}"}), path)
+    return path
+
+
+def is_read_by_torch(file):
+    """Whether `torch.load` gives OmegaConf's own object, which resolves references."""
+    return torch.load(file, weights_only=False).b == 2
+
+
+def test_hooks_of_load_from_checkpoint_get_torchs_own_load(tmp_path):
+    own_file = settings_file(tmp_path / "mine.pt")
+    results = []
+
+    class Reading(GRPO):
+        def build_models(self):
+            results.append(is_read_by_torch(own_file))
+            self.policy = torch.nn.Linear(1, 1)
+
+        def on_load_checkpoint(self, checkpoint):
+            results.append(is_read_by_torch(own_file))
+
+    weights = {"policy.weight": torch.ones(1, 1), "policy.bias": torch.ones(1)}
+    state = {"state_dict": weights, "pytorch-lightning_version": lightning.__version__}
+    torch.save(state, tmp_path / "step.ckpt")
+    (tmp_path / "hparams.yaml").write_text("policy: tiny\nupdates: 3")
+    arguments = {"hparams_file": tmp_path / "hparams.yaml", "passes": 2}
+    algo = Reading.load_from_checkpoint(tmp_path / "step.ckpt", **arguments)
+    assert results == [True, True]
+    assert (algo.updates, algo.passes, algo.policy.bias) == (3, 2, 1)
+
+
+def test_only_the_files_of_the_checkpoint_get_our_reader(tmp_path):
+    shard = settings_file(tmp_path / "step.ckpt" / "shards" / "0.pt")
+    other = settings_file(tmp_path / "step.ckpt.pt")
+    (tmp_path / "last.ckpt").symlink_to("step.ckpt")
+    (tmp_path / "step.ckpt" / "linked.pt").symlink_to(settings_file(tmp_path / "elsewhere.pt"))
+    with libraries_load_safely(tmp_path / "last.ckpt", is_strict=True):
+        for name in ("last.ckpt/shards/0.pt", "step.ckpt/shards/0.pt", "step.ckpt/linked.pt"):
+            with (tmp_path / name).open("rb") as file:
+                assert not is_read_by_torch(file) and not is_read_by_torch(tmp_path / name)
+        assert is_read_by_torch(other) and is_read_by_torch(io.BytesIO(other.read_bytes()))
+        assert ThreadPoolExecutor(1).submit(is_read_by_torch, shard).result()
+    (tmp_path / "step.ckpt" / ".metadata").touch()  # torch reads the values of FSDP from memory
+    with libraries_load_safely(tmp_path / "last.ckpt", is_strict=True):
+        assert not is_read_by_torch(io.BytesIO(other.read_bytes()))
+
+
+def test_deepspeed_folder_that_names_other_shards_is_refused(tmp_path):
+    (tmp_path / "latest").write_text("checkpoint")
+    trainer = lightning.Trainer(accelerator="cpu", logger=False)
+    read_checkpoint(lambda *arguments: None, trainer, True, tmp_path)
+    (tmp_path / "latest").write_text(str(tmp_path.parent))
+    with pytest.raises(UserError, match="latest names the folder"):
+        read_checkpoint(lambda *arguments: None, trainer, True, tmp_path)
+
+
+def test_overlapping_threads_leave_torch_load_as_it_was(tmp_path):
+    file = settings_file(tmp_path / "step.ckpt")
+    first, second = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
+    blocks = {thread: libraries_load_safely(file, is_strict=True) for thread in (first, second)}
+    for thread, block in blocks.items():
+        thread.submit(block.__enter__).result()
+    for thread, block in blocks.items():
+        assert not thread.submit(is_read_by_torch, file).result()
+        thread.submit(block.__exit__, None, None, None).result()
+        assert thread.submit(is_read_by_torch, file).result()
+    assert torch.load is torch.serialization.load
+
+
+def test_other_threads_keep_their_allowed_classes_during_a_read():
+    state = {"mine": np.ones(2), "tensor": torch.ones(1)}
+    is_reading, may_end = threading.Event(), threading.Event()
+
+    def wait(storage, location):
+        is_reading.set()
+        may_end.wait(60)
+        return storage
+
+    read = ThreadPoolExecutor(1).submit(load_safely, stream(state), wait)
+    assert is_reading.wait(60)
+    try:
+        with pytest.raises(pickle.UnpicklingError):
+            torch.load(stream(state), weights_only=True)
+    finally:
+        may_end.set()
+    assert read.result()["mine"].tolist() == [1, 1]

@@ -22,11 +22,10 @@ from torch.optim import Optimizer
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from rlzoo.algos.base import arguments, pretrained
-from rlzoo.algos.base.checkpointing import wrap_checkpointing
 from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
-from rlzoo.algos.base.release import release_at_end
+from rlzoo.algos.base.trainer_patches import release_at_end, wrap_checkpointing
 from rlzoo.compatibility import update_algorithm, upgrade_checkpoint
 from rlzoo.errors import UserError
 from rlzoo.learning.auto_lr import AutoLR
@@ -45,6 +44,7 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
 from rlzoo.models.cpu import is_wide, limit_kernel_caches
 from rlzoo.models.freeing import return_memory_when_freed
+from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.frozen import FrozenModels
 from rlzoo.models.gather import float_buffers, load_full_state, restore_buffers
 from rlzoo.models.images import expect_images
@@ -60,7 +60,6 @@ from rlzoo.models.quantization import (
     quantization_of,
     replaces_conv1d,
 )
-from rlzoo.models.serialization.loading import loading_safely
 from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_lists
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
@@ -127,6 +126,15 @@ class PolicyModule(lightning.LightningModule):
         def trainer(self) -> TrainerWithData: ...
         @trainer.setter
         def trainer(self, trainer: lightning.Trainer | None) -> None: ...
+    else:
+
+        @lightning.LightningModule.trainer.setter
+        def trainer(self, trainer: lightning.Trainer | None) -> None:
+            """Prepares the Trainer's next run. Lightning sets this attribute just before a run, and
+            calls all hooks within it."""
+            lightning.LightningModule.trainer.fset(self, trainer)
+            if isinstance(trainer, lightning.Trainer):
+                wrap_checkpointing(trainer, self.checkpoint_preparer)
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -280,7 +288,6 @@ class PolicyModule(lightning.LightningModule):
                 " generate with transformers or vLLM."
             )
         self._may_build_early = not self.is_built
-        wrap_checkpointing(self.trainer, self.checkpoint_preparer)
         release_at_end(self.trainer)
         data = vars(self.trainer).get("datamodule")
         if not isinstance(data, LoopData):  # a program with a loop of its own

@@ -1,16 +1,18 @@
 """The reader of all checkpoint files: torch's `weights_only`, with settings and NumPy's values."""
 
+import os
 import pickle
 import re
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
 from typing import Any
 
 import torch
 from lightning.fabric.utilities.data import AttributeDict
-from torch import Tensor, serialization
+from torch import Tensor, _weights_only_unpickler, serialization
 
+from rlzoo.compatibility.checkpoints import upgrade_best_weights
 from rlzoo.errors import UnreadableCheckpoint, first_line
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
@@ -19,14 +21,16 @@ from rlzoo.models.serialization.nested import (
     with_attribute_access,
 )
 from rlzoo.models.serialization.stand_ins import (
-    STAND_INS,
     ConfigContainer,
     Pickled,
     allowed_globals,
     restore_mapping,
 )
+from rlzoo.utils.thread_override import ThreadOverride
 
-_lock = threading.RLock()  # torch has one list of allowed classes for all threads
+torch_load = ThreadOverride(torch, "load")
+# `add_safe_globals` would allow the stand-ins for the calls of all threads.
+user_globals = ThreadOverride(_weights_only_unpickler, "_get_user_allowed_globals")
 
 
 class RefusedObject(UnreadableCheckpoint, pickle.UnpicklingError):
@@ -42,8 +46,9 @@ def load_safely(file: Any, map_location: Any = "cpu", **options: Any) -> Any:
         RefusedObject: the file holds an object of another class.
     """
     rewind_to = file.tell() if hasattr(file, "seek") else None
+    allowed = allowed_globals()
     try:
-        with stand_ins_allowed():
+        with user_globals.replaced_by(lambda registered: registered() | allowed):
             state = serialization.load(file, map_location, weights_only=True, **options)
         return restore_attribute_access(replace_stand_ins(state))
     except pickle.UnpicklingError as error:
@@ -64,29 +69,6 @@ def refusal_reason(error: BaseException) -> str:
     message = first_line(cause if isinstance(cause, pickle.UnpicklingError) else error)
     match = re.search(r"GLOBAL (\S+)", message)
     return f"it holds a {match[1]}" if match else message
-
-
-@contextmanager
-def stand_ins_allowed() -> Iterator[None]:
-    """Unlike torch's `safe_globals`, this leaves the program's own entries as they were."""
-    with _lock:
-        allowed = allowed_globals()
-        registered = serialization.get_safe_globals()
-        allowed += [entry for entry in registered if global_name(entry) not in STAND_INS]
-        set_safe_globals(allowed)
-        try:
-            yield
-        finally:
-            set_safe_globals(registered)
-
-
-def global_name(entry: Any) -> str:
-    return entry[1] if isinstance(entry, tuple) else f"{entry.__module__}.{entry.__qualname__}"
-
-
-def set_safe_globals(entries: list[Any]) -> None:
-    serialization.clear_safe_globals()
-    serialization.add_safe_globals(entries)
 
 
 def replace_stand_ins(state: Any) -> Any:
@@ -115,38 +97,46 @@ def restore_attribute_access(state: Any) -> Any:
     return Converter(lambda x, path: with_attribute_access(x) if path in paths else x)(state)
 
 
-@contextmanager
-def libraries_load_safely(*, is_strict: bool) -> Iterator[None]:
-    """Makes `torch.load` in this thread use `load_safely`. Lightning, DeepSpeed and FSDP call it
-    in many places, and take no other reader.
+def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContextManager[None]:
+    """Makes `torch.load` in this thread use `load_safely` for the files of a checkpoint. Lightning,
+    DeepSpeed and FSDP call it in many places, and take no other reader.
 
     Args:
+        checkpoint: the path of a file or a folder, a URL or a stream.
         is_strict: False leaves a refused file to the call as it was made, for example with
             `weights_only=False`.
     """
-    original = torch.load
-    thread: threading.Thread | None = threading.current_thread()
 
-    def load(f: Any, map_location: Any = None, *args: Any, **options: Any) -> Any:
-        if threading.current_thread() is not thread:
-            return original(f, map_location, *args, **options)
+    def read(original: Callable[..., Any], f: Any, *args: Any, **options: Any) -> Any:
+        map_location = args[0] if args else options.get("map_location")
         try:
             return load_safely(f, map_location, mmap=options.get("mmap"))
         except RefusedObject:
             if not is_strict:
                 with suppress(pickle.UnpicklingError):
-                    return restore_attribute_access(original(f, map_location, *args, **options))
+                    return restore_attribute_access(original(f, *args, **options))
             raise
 
-    torch.load = load
-    try:
-        yield
-    finally:
-        thread = None  # another thread's block may put this function back
-        torch.load = original
+    def load(original: Callable[..., Any], f: Any, *args: Any, **options: Any) -> Any:
+        if not belongs_to(f, checkpoint):
+            return original(f, *args, **options)
+        state = read(original, f, *args, **options)
+        if isinstance(state, dict):
+            upgrade_best_weights(state)
+        return state
+
+    return torch_load.replaced_by(load)
 
 
-def loading_safely(cls: type) -> Any:
-    """The class method `load_from_checkpoint` of a class of Lightning, with this reader."""
-    method = vars(cls)["load_from_checkpoint"]
-    return type(method)(libraries_load_safely(is_strict=False)(method.__func__))
+def belongs_to(file: Any, checkpoint: Any) -> bool:
+    """Tells whether a path or a stream that `torch.load` gets is a part of a checkpoint."""
+    if not isinstance(checkpoint, str | os.PathLike) or "://" in str(checkpoint):
+        # A download has a path of its own, and no hook runs while Lightning reads one file.
+        return True
+    root = Path(checkpoint).expanduser().resolve()
+    name = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
+    if not isinstance(name, str | os.PathLike):
+        # PyTorch reads the values in FSDP's shards from copies in memory.
+        return any(root.glob("*.metadata"))
+    path = Path(name).absolute()
+    return any(part.resolve() == root for part in (path, *path.parents))

@@ -118,15 +118,14 @@ STAND_INS: dict[str, Any] = {
 }
 
 
-def allowed_globals() -> list[Any]:
-    """What a checkpoint may name beyond torch's defaults, as `add_safe_globals` takes it."""
-    allowed: list[Any] = [*BUILTINS]
-    allowed += [(PosixPath, f"{module}.PosixPath") for module in PATH_MODULES]
-    allowed += [(stand_in, name) for name, stand_in in STAND_INS.items()]
+def allowed_globals() -> dict[str, Any]:
+    """Returns what a checkpoint may name beyond torch's defaults, by its name in a pickle."""
+    classes: list[Any] = [*BUILTINS]
     if sys.modules.get("deepspeed"):  # its import takes seconds, and only its shards need it
         from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
         from deepspeed.runtime.zero.config import ZeroStageEnum
         from deepspeed.utils.tensor_fragment import fragment_address
 
-        allowed += [LossScaler, DynamicLossScaler, ZeroStageEnum, fragment_address]
-    return allowed
+        classes += [LossScaler, DynamicLossScaler, ZeroStageEnum, fragment_address]
+    paths = {f"{module}.PosixPath": PosixPath for module in PATH_MODULES}
+    return {f"{x.__module__}.{x.__qualname__}": x for x in classes} | paths | STAND_INS

@@ -1,0 +1,56 @@
+"""Gives Lightning's `load_from_checkpoint` rlzoo's reader, which also joins sharded checkpoints."""
+
+import os
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning import LightningModule
+from lightning.fabric.utilities.cloud_io import _load
+
+from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights
+from rlzoo.models.serialization.loading import libraries_load_safely, torch_load
+
+
+def loading_safely(base: type) -> Any:
+    """Returns the class method `load_from_checkpoint` of a class of Lightning, with this reader.
+
+    Lightning passes anything that is no path on to `torch.load`. So it gets a placeholder, and only
+    the call with that placeholder is answered here. The constructor and the hooks, which Lightning
+    calls next, reach torch with their own calls.
+    """
+    method = vars(base)["load_from_checkpoint"]
+
+    @wraps(method.__func__)
+    def load_from_checkpoint(cls: type, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
+        placeholder = object()
+
+        def load(original: Callable[..., Any], f: Any, *others: Any, **options: Any) -> Any:
+            if f is not placeholder:
+                return original(f, *others, **options)
+            if is_sharded_checkpoint(checkpoint_path):
+                needs_weights = issubclass(cls, LightningModule)
+                return read_sharded(Path(checkpoint_path), options["map_location"], needs_weights)
+            with libraries_load_safely(checkpoint_path, is_strict=False):
+                return _load(checkpoint_path, **options)
+
+        with torch_load.replaced_by(load):
+            return method.__func__(cls, placeholder, *args, **kwargs)
+
+    return type(method)(load_from_checkpoint)
+
+
+def is_sharded_checkpoint(source: Any) -> bool:
+    is_folder = isinstance(source, str | os.PathLike) and os.path.isdir(source)
+    return is_folder and is_checkpoint(Path(source))
+
+
+def read_sharded(folder: Path, map_location: Any, needs_weights: bool) -> dict[str, Any]:
+    """Reads a folder of DeepSpeed or FSDP as if it were one file. The weights are joined on the
+    CPU, and stay there unless `map_location` is a device."""
+    weights = saved_weights(folder) if needs_weights else {}
+    if isinstance(map_location, str | torch.device):
+        weights = {name: tensor.to(map_location) for name, tensor in weights.items()}
+    return read_state(folder) | {"state_dict": weights}
