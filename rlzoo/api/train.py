@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 import signal
 import sys
 import threading
@@ -45,6 +44,7 @@ from rlzoo.utils.cluster import (
     srun_ranks,
     under_torchrun,
 )
+from rlzoo.utils.own_files import reserve
 from rlzoo.utils.values import leaves
 
 if TYPE_CHECKING:
@@ -241,7 +241,7 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
             raise UserError(
                 f"tokenizer={tokenizer!r:.80} is no tokenizer. Pass a loaded one, or its directory."
             )
-        tokenizer.save_pretrained(folder / "tokenizer")
+        tokenizer.save_pretrained(reserve(folder.parent, f"{folder.name}/tokenizer"))
         cfg.tokenizer = str(folder / "tokenizer")
     if is_rows(data):
         may_repeat = cfg.data.get("environment") is not None  # `reset` makes them different
@@ -281,6 +281,7 @@ def save_model(
     from rlzoo.models.model_files import copy_processor, declare_defaults
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
+    from rlzoo.models.staging import staged
     from rlzoo.models.tokenizer import adopt_processor_template
     from rlzoo.models.trained_template import trained_template
     from rlzoo.models.weight_digests import differs_from_files
@@ -302,19 +303,20 @@ def save_model(
                 " and keeps using. To train the given model, choose a new run_dir."
             )
         return path  # of a run that is resumed, or refused because it has ended
-    shutil.rmtree(path, ignore_errors=True)
-    if has_adapters(model):
-        write_merged(model, tokenizer, path)
-    elif quantization_of(model):
-        prepare_quantized(model)
-        save_policy(model, tokenizer, path)
-    else:
-        declare_defaults(model.config)
-        model.save_pretrained(path)
-        tokenizer.save_pretrained(path)
-        copy_processor(model, path)
-        write_frozen(path, model)
-    write_template(path, trained_template(model.name_or_path))
+    reserve(folder.parent, f"{folder.name}/{path.name}")
+    with staged(path, [path]) as (new,):
+        if has_adapters(model):
+            write_merged(model, tokenizer, new)
+        elif quantization_of(model):
+            prepare_quantized(model)
+            save_policy(model, tokenizer, new)
+        else:
+            declare_defaults(model.config)
+            model.save_pretrained(new)
+            tokenizer.save_pretrained(new)
+            copy_processor(model, new)
+            write_frozen(new, model)
+        write_template(new, trained_template(model.name_or_path))
     return path
 
 

@@ -11,7 +11,8 @@ from lightning import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
 from rlzoo.models.checkpoint_agreement import gather_until_equal
-from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED
+from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED, read_state
+from rlzoo.utils.own_files import foreign_files, record
 from rlzoo.utils.ranks import all_gather, sharing_errors, world
 
 log = logging.getLogger(__name__)
@@ -24,18 +25,46 @@ def is_own_name(name: str) -> bool:
 
 def keep_earlier_run(folder: Path) -> None:
     """Moves the checkpoints of an earlier run to where a new one does not remove them."""
+    keep_foreign_checkpoints(folder)
     files = [path for path in folder.glob("*") if is_own_name(path.name)]
     if not any(SAVED.fullmatch(path.name) for path in files):
         return
+    target = move_to_earlier(folder, files)
+    log.warning(
+        f"This fit starts anew, so the checkpoints in {folder} were moved to {target}. To resume"
+        f" their run, pass ckpt_path={target / 'last.ckpt'}."
+    )
+
+
+def keep_foreign_checkpoints(folder: Path) -> None:
+    """Records the folder as rlzoo's, after it has moved other files out of the way of its own.
+
+    The Trainers of released versions kept no record, so the content of each file decides.
+    """
+    if foreign_files(folder.parent, [folder.name]):
+        paths = [path for path in sorted(folder.iterdir()) if is_own_name(path.name)]
+        if foreign := [path for path in paths if path.exists() and not is_saved_by_rlzoo(path)]:
+            names = ", ".join(path.name for path in foreign)
+            target = move_to_earlier(folder, foreign)
+            log.warning(f"{folder} had {names}, which rlzoo did not write. See {target}.")
+    record(folder.parent, folder.name)
+
+
+def is_saved_by_rlzoo(path: Path) -> bool:
+    try:
+        return "Checkpoint" in read_state(path).get("callbacks", {})
+    except (ValueError, OSError):
+        return False
+
+
+def move_to_earlier(folder: Path, files: list[Path]) -> Path:
+    """Moves files to a new folder `earlier_N`, which it returns."""
     candidates = (folder / f"earlier_{number}" for number in itertools.count(1))
     target = next(path for path in candidates if not path.exists())
     target.mkdir()
     for path in files:
         path.rename(target / path.name)
-    log.warning(
-        f"This fit starts anew, so the checkpoints in {folder} were moved to {target}. To resume"
-        f" their run, pass ckpt_path={target / 'last.ckpt'}."
-    )
+    return target
 
 
 def find_separate_ranks(folder: Path) -> list[int]:

@@ -9,9 +9,13 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.algos.base.pretrained import write_policy
 from rlzoo.errors import UserError
 from rlzoo.export import check_export
+from rlzoo.models.lora.adapters import lora_layers
 from rlzoo.utils.introspection import checked
-from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.own_files import record, require_own
+from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import PathText
+
+FOLDERS = ("policy", "adapter")
 
 
 @checked
@@ -37,8 +41,10 @@ class Export(Callback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert isinstance(pl_module, PolicyAlgorithm)
         fault = None
-        if trainer.is_global_zero:
-            fault = check_export(pl_module.policy, self.tokenizer, self.folder.parent)
+        with sharing_errors():
+            if trainer.is_global_zero:
+                require_own(self.folder.parent, FOLDERS, "run_dir")
+                fault = check_export(pl_module.policy, self.tokenizer, self.folder.parent)
         fault = all_gather(fault)[0]  # so that every rank ends
         if fault:
             raise UserError(fault)
@@ -46,5 +52,20 @@ class Export(Callback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert isinstance(pl_module, PolicyAlgorithm)
         # The error is not raised: checkpoint and summary must still be written.
+        fault = self.reserve_folders(pl_module) if trainer.is_global_zero else None
+        self.fault = all_gather(fault)[0]
+        if self.fault is not None:
+            return
         adapter_folder = self.folder.with_name("adapter")
         self.fault = write_policy(pl_module, self.folder, self.tokenizer, adapter_folder)
+
+    def reserve_folders(self, algo: PolicyAlgorithm) -> Exception | None:
+        """Records the folders of the export; returns the error if one has become the user's."""
+        try:
+            require_own(self.folder.parent, FOLDERS)
+            record(self.folder.parent, "policy")
+            if lora_layers(algo.policy):
+                record(self.folder.parent, "adapter")
+        except (UserError, OSError) as error:
+            return error
+        return None

@@ -31,7 +31,7 @@ def main() -> None:
             f"rlzoo: {folder} must be a name such as my_project, without dashes and slashes: Python"
             " imports it from the working directory."
         )
-    if folder.exists():
+    if folder.exists() or folder.is_symlink():
         sys.exit(f"rlzoo: {folder} exists already. Choose another name.")
     create(folder)
     print(

@@ -20,7 +20,9 @@ from omegaconf import DictConfig, read_write
 
 from rlzoo.config.composition import expand_choices
 from rlzoo.errors import UserError
+from rlzoo.utils.own_files import move_aside
 
+SWEEP_FILE = "multirun.yaml"  # Hydra writes it
 _failure_folder: ContextVar[Path | None] = ContextVar("failure_folder", default=None)
 
 
@@ -55,6 +57,7 @@ class SweepCallback(Callback):
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         self.folder = _failure_folder.get()
+        keep_users_file(Path(config.hydra.sweep.dir) / SWEEP_FILE)
         hydra = GlobalHydra.instance().hydra
         assert hydra is not None
         hydra.config_loader = JobLoader(hydra.config_loader.get_search_path())
@@ -63,6 +66,12 @@ class SweepCallback(Callback):
         if job_return.status is JobStatus.FAILED and self.folder and self.folder.is_dir():
             line = f"{config.hydra.runtime.output_dir}: {job_return._return_value}"
             (self.folder / f"{config.hydra.job.num:09d}").write_text(line, "utf-8")
+
+
+def keep_users_file(path: Path) -> None:
+    """Renames the file that Hydra is about to overwrite, unless it has Hydra's own settings."""
+    if path.is_file() and b"\n  sweeper:\n" not in path.read_bytes():
+        move_aside(path)
 
 
 @contextmanager

@@ -63,7 +63,7 @@ from rlzoo.evaluation.suites import (
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import read_settings
 from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process, set_up_process
-from rlzoo.loop.launch.run_dir import claim, describe, installed, make
+from rlzoo.loop.launch.run_dir import LOG, describe, installed, lock_folder, make
 from rlzoo.memory.fitting import resolve_engine_auto
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
@@ -71,11 +71,13 @@ from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.utils.cluster import check_processes, cluster_plugins, is_first, why_no_cuda
+from rlzoo.utils.own_files import own_write, read_record, require_own, reserve, write_text
 
 log = logging.getLogger(__name__)
 
 EVALUATION_TIMEOUT = timedelta(days=1)  # ranks wait for the slowest; a dead one is noticed at once
 TOKENIZER = "tokenizer"  # folder with the tokenizer that decodes the responses
+FILES = ("environment.json", LOG, "figures.json", "figures.txt", "responses", TOKENIZER)
 
 
 @restored_process()
@@ -87,8 +89,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     cfg.model.init_from = source.init_from
     run_dir = Path(cfg.run_dir)
     bars = ProgressBars(enabled=is_first())
-    if (run_dir / "metrics.csv").exists():
-        raise UserError(f"run_dir={run_dir} is the directory of a training run. Set another one.")
+    check_folder(run_dir)
     other = None if source.init_from is None else source.run.text("tokenizer")
     tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, other)
     with open_dict(cfg):
@@ -116,7 +117,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     start_processes(cfg.trainer)
     if cfg.model.dtype == "auto":
         cfg.model.dtype = "float32" if cfg.trainer.accelerator == "cpu" else "bfloat16"
-    lock = claim(run_dir, resuming=True) if is_first() else None
+    lock = lock_folder(run_dir) if is_first() else None
     try:
         make(run_dir)
         redirect_library_logs(run_dir)
@@ -136,6 +137,16 @@ def evaluate_model(cfg: DictConfig) -> None:
             lock.close()
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+def check_folder(run_dir: Path) -> None:
+    """Raises a UserError if an evaluation would overwrite the files of a run or of the user."""
+    recorded = read_record(run_dir)
+    if (run_dir / "metrics.csv").exists() or "status.json" in recorded:
+        raise UserError(f"run_dir={run_dir} is the directory of a training run. Set another one.")
+    # An evaluation that continues leaves its `config.yaml` alone, even if that was edited.
+    settings = [] if "responses" in recorded else ["config.yaml"]
+    require_own(run_dir, [*settings, *FILES], "run_dir")
 
 
 def warn_of_trained_questions(suites: Mapping[str, PreparedSuite], source: ModelSource) -> None:
@@ -175,6 +186,8 @@ def generate_responses(
     run_dir = Path(cfg.run_dir)
     about = {"dtype": cfg.model.dtype} | reward_conditions(cfg)
     about |= generation_conditions(cfg, tokenizer)
+    if is_first():
+        reserve(run_dir, "responses")
     missing = []
     for name, suite in suites.items():
         conditions = response_conditions(suite.params, cfg.seed, about)
@@ -184,7 +197,7 @@ def generate_responses(
         bars.print_line("All responses exist already.")
         return
     if is_first():
-        tokenizer.save_pretrained(run_dir / TOKENIZER)
+        tokenizer.save_pretrained(reserve(run_dir, TOKENIZER))
         describe(run_dir, cfg, {} if (run_dir / "config.yaml").exists() else None)
     if not writes_prompts(environment):
         first = suites[missing[0]].prompts[0]
@@ -305,8 +318,8 @@ def write_metrics(
             for name, (k, by) in suites.items()
         }
     text = metrics_tables(metrics)
-    write_json(run_dir / "figures.json", metrics)
-    (run_dir / "figures.txt").write_text(text + "\n")
+    write_json(reserve(run_dir, "figures.json"), metrics)
+    write_text(run_dir, "figures.txt", text + "\n")
     bars.print_line(f"\n{text}\n\nAll files are in {run_dir}.")
 
 
@@ -327,19 +340,22 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
     target = Path(f"{source}-rescored" if cfg.run_dir == "auto" else cfg.run_dir)
+    check_folder(target)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     reward = as_reward(cfg.reward)
     try:
         if has_default_reward:
             warn_of_default_reward(cfg)
+        reserve(target, "responses")
         for name in names:
             folders = suite_folder(source, name), suite_folder(target, name)
             only_tasks = has_only_tasks(source, name)
             rescore(*folders, reward, tokenizer, reward_conditions(cfg), only_tasks, cfg.untrusted)
     finally:
         reward.close()
-    tokenizer.save_pretrained(target / TOKENIZER)
-    shutil.copyfile(source / "config.yaml", target / "config.yaml")
+    tokenizer.save_pretrained(reserve(target, TOKENIZER))
+    with own_write(target, "config.yaml") as copy:
+        shutil.copyfile(source / "config.yaml", copy)
     stored = StoredRun(read_settings(source / "config.yaml"), source)
     by = {name: stored.value(f"eval.{name}.by") or () for name in names}
     write_metrics(target, {name: (cfg.k, by[name]) for name in names}, ProgressBars())

@@ -10,6 +10,7 @@ from huggingface_hub import ModelCardData
 from rlzoo.data.files import is_hub_name
 from rlzoo.export.settings import write_settings
 from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
+from rlzoo.utils.own_files import foreign_files, has_record, write_text
 from rlzoo.utils.values import plain_value, unescape, value_at
 
 CARD = """\
@@ -44,11 +45,19 @@ def write_card(
 ) -> None:
     """Writes README.md and the settings of the run into the folder of a model.
 
+    A README.md that the user has edited in a run's `policy/` stays.
+
     Args:
         config, summary: settings of the run, and costs and scores as in `summary.json`.
         name: that `from_pretrained` takes.
     """
-    (folder / "README.md").write_text(model_card(config, summary, name), encoding="utf-8")
+    card = model_card(config, summary, name)
+    # The record of a run is not in `policy/`, which people upload.
+    card_name = "policy/README.md"
+    if folder.name != "policy" or not has_record(folder.parent):
+        (folder / "README.md").write_text(card, encoding="utf-8")
+    elif not foreign_files(folder.parent, [card_name]):
+        write_text(folder.parent, card_name, card)
     write_settings(folder, config)
 
 

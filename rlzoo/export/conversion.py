@@ -25,7 +25,9 @@ from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.model_files import generation_fault
 from rlzoo.models.origin import ORIGIN, Origin, as_list, trained_tokenizer, unpacked
 from rlzoo.models.saving import save_policy
+from rlzoo.models.staging import UNFINISHED
 from rlzoo.models.trained_template import trained_template
+from rlzoo.utils.own_files import record
 from rlzoo.utils.values import unescape
 
 log = logging.getLogger(__name__)
@@ -50,7 +52,8 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
         checkpoint_format(checkpoint)
     except ValueError as error:
         raise UserError(f"{error}, so there is nothing to export.") from error
-    if out.exists() and (out.is_file() or any(out.iterdir())):
+    # An export that was killed leaves only the folder of its unfinished files.
+    if out.is_file() or any(path.name != UNFINISHED for path in out.glob("*")):
         raise UserError(f"{out} is not empty. Name a new directory.")
     write(checkpoint, out, model, untrusted=untrusted)
     print(f"{out} holds the policy of {checkpoint} in Hugging Face format.")
@@ -83,6 +86,11 @@ def write(
         weights = matching_weights(checkpoint, policy)
         tokenizer = trained_tokenizer(origin, path, trust)
         origin["template"] = origin.get("template") or trained_template(str(checkpoint), path)
+        if out.resolve() == (checkpoint.parent.parent / "policy").resolve():
+            # The run may replace its policy when it is resumed.
+            record(checkpoint.parent.parent, "policy")
+        if adapter_folder is not None and weights.lora:
+            record(adapter_folder.parent, adapter_folder.name)
         save_policy(policy, tokenizer, out, weights, origin, adapter_folder)
     if not run.value("algo"):
         return

@@ -18,6 +18,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.logs.machine import process_namespace, start_time
 from rlzoo.logs.pace import RunProgress
 from rlzoo.logs.progress import describe_progress
+from rlzoo.utils.own_files import reserve
 
 STATUS_FILE = "status.json"
 HEARTBEAT_SECONDS = 15.0  # between two renewals of the file
@@ -57,7 +58,7 @@ def write_status(run_dir: Path, status: RunStatus) -> None:
     """Writes the status of the run in this process."""
     pid = os.getpid()
     process = {"machine": machine_id(), "pid": pid, "started": start_time(pid)}
-    write_json(run_dir / STATUS_FILE, asdict(status) | process)
+    write_json(reserve(run_dir, STATUS_FILE), asdict(status) | process)
 
 
 def read_status(run_dir: Path) -> RunStatus:

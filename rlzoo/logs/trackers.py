@@ -26,6 +26,7 @@ from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.own_files import require_own, reserve
 from rlzoo.utils.values import AtLeast0, PathText, Text, leaves
 from rlzoo.utils.warn_once import WarnOnce
 
@@ -111,6 +112,7 @@ class Tracker(RunLogger):
     def experiment(self) -> Any:
         """The handle of the run. Lightning reads it before training, so errors come early."""
         if self._run is None:
+            require_own(self.run_dir, [self.state_file.name], "run_dir")
             if self.state_file.exists():
                 self.state |= json.loads(self.state_file.read_text())
             self._run, self.run_id = self.start_run(self.state.get("id"))
@@ -119,7 +121,7 @@ class Tracker(RunLogger):
 
     def _save_state(self, **changes: Any) -> None:
         self.state |= changes
-        write_json(self.state_file, self.state)
+        write_json(reserve(self.run_dir, self.state_file.name), self.state)
 
     @rank_zero_only
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:

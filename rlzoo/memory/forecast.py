@@ -20,6 +20,7 @@ from rlzoo.memory.speed import GenerationWork, OffloadTimes, decoding_seconds, m
 from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
+from rlzoo.utils.own_files import reserve
 from rlzoo.utils.targets import Node
 from rlzoo.utils.values import value_at
 
@@ -387,7 +388,7 @@ def write_forecast(
         "on_paper": {name: getattr(forecast, name) for name in forecast.phases},
         "measured": measured,
     }
-    write_json(run_dir / FILE, content)
+    write_json(reserve(run_dir, FILE), content)
 
 
 def measured_line(forecast: Forecast, measured: Mapping[str, float]) -> str:

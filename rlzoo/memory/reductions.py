@@ -15,6 +15,7 @@ from pydantic import PositiveInt, TypeAdapter, ValidationError
 
 from rlzoo.errors import UserError, write_json
 from rlzoo.memory.forecast import Forecast
+from rlzoo.utils.own_files import reserve
 from rlzoo.utils.ranks import world
 
 FILE = "out_of_memory.json"
@@ -113,7 +114,7 @@ def leeway_of(forecast: Forecast) -> Leeway:
 
 def write_reductions(run_dir: Path, reductions: Reductions) -> None:
     """Leaves them for the next start of a run that has to end."""
-    write_json(run_dir / FILE, asdict(reductions), rank=world()[0])
+    write_json(reserve(run_dir, FILE), asdict(reductions), rank=world()[0])
 
 
 def read_reductions(run_dir: Path) -> Reductions:

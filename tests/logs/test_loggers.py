@@ -84,7 +84,7 @@ def test_a_resumed_file_is_byte_equal_to_an_uninterrupted_one(tmp_path: Path, sa
     assert (tmp_path / "cut" / "metrics.csv").read_bytes() == (
         tmp_path / "whole" / "metrics.csv"
     ).read_bytes()
-    assert [path.name for path in (tmp_path / "cut").iterdir()] == ["metrics.csv"]
+    assert [path.name for path in (tmp_path / "cut").glob("metrics*")] == ["metrics.csv"]
 
 
 def test_loading_a_state_cuts_the_file_at_once(tmp_path: Path):

@@ -20,6 +20,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.launch.run_dir import claim, find_checkpoint
 from rlzoo.models.gather import not_finite
 from rlzoo.models.loading import TINY
+from rlzoo.utils.own_files import RECORD
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.loop.run_files import contents
@@ -286,29 +287,11 @@ def test_a_directory_that_cannot_be_used_is_named(tmp_path):
         claim(tmp_path / "locked", resuming=False)
 
 
-@pytest.mark.parametrize("name", ["metrics.csv", "policy", "checkpoints", "rollouts"])
-def test_a_directory_with_any_part_of_a_run_is_not_written_over(tmp_path, name):
-    (tmp_path / name).mkdir() if "." not in name else (tmp_path / name).write_text("a\n1\n")
-    with pytest.raises(UserError, match=f"already holds a run .{name}"):
-        claim(tmp_path, resuming=False)
-
-
 @pytest.mark.slow
 def test_start_without_training_leaves_the_directory_free(tmp_path):
     assert warm.run(tmp_path, "callbacks.checkpoint.monitor=val/nothing").code == 2
     claim(tmp_path, resuming=False).close()
-    assert {path.name for path in tmp_path.iterdir()} == {".lock"}
-
-
-def test_run_without_a_checkpoint_is_replaced(tmp_path):
-    for name in ("config.yaml", "metrics.csv", "rollouts/step_000000.parquet", "rollouts/mine.txt"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("a")
-    with pytest.raises(UserError, match="already holds a run"):
-        claim(tmp_path, resuming=False, inputs=[str(tmp_path / "rollouts")])
-    claim(tmp_path, resuming=False).close()
-    files = {path.name for path in tmp_path.rglob("*") if path.is_file()}
-    assert files == {".lock", "mine.txt"}
+    assert {path.name for path in tmp_path.iterdir()} == {".lock", RECORD, "config.yaml"}
 
 
 @pytest.mark.slow

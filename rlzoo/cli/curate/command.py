@@ -15,10 +15,13 @@ from rlzoo.config.names import to_container
 from rlzoo.config.records import Record, make_record
 from rlzoo.data.columns import RECORDED
 from rlzoo.errors import UserError
-from rlzoo.loop.launch.run_dir import claim
+from rlzoo.loop.launch.run_dir import lock_folder
+from rlzoo.utils.own_files import require_own, reserve, write_text
 
 log = logging.getLogger(__name__)
 
+SOURCE = "source.arrow"
+STAGES = "stages"
 ROWS = "rows.parquet"
 REPORT = "report.markdown"
 
@@ -37,9 +40,10 @@ def curate(cfg: DictConfig) -> None:
             " all rows. Set it when you train on the result."
         )
     run_dir = Path(cfg.run_dir)
-    with claim(run_dir, resuming=True):
+    require_own(run_dir, [SOURCE, STAGES, ROWS, REPORT], "run_dir")
+    with lock_folder(run_dir):
         source = instantiate(cfg.data)
-        rows = load_rows(source, run_dir / "source.arrow")
+        rows = load_rows(source, reserve(run_dir, SOURCE))
         source_rows = SourceRows(source)
         excluded = source_rows.excluded_columns(cfg.columns)
         stages = {"readable": readable, **{n: instantiate(node) for n, node in cfg.curate.items()}}
@@ -48,11 +52,12 @@ def curate(cfg: DictConfig) -> None:
                 stage.source_rows = source_rows
         records = stage_records(cfg)
         reserved = [*source_rows.schema.names, RECORDED]  # `rows` lacks long texts and lists
-        remaining, results = run_stages(rows, stages, run_dir / "stages", records, reserved)
-        source_rows.write(remaining, run_dir / ROWS, excluded)
+        folder = reserve(run_dir, STAGES)
+        remaining, results = run_stages(rows, stages, folder, records, reserved)
+        source_rows.write(remaining, reserve(run_dir, ROWS), excluded)
         data = cfg.data.get("path", cfg.data._target_)
         head = {"data": data, "remaining rows": f"{len(remaining):,}"}
-        (run_dir / REPORT).write_text(report(rows, results, head))
+        write_text(run_dir, REPORT, report(rows, results, head))
     print("\n".join(summary_table(results)))
     print(
         f"\n{len(remaining):,} of {len(rows):,} rows remain in {run_dir / ROWS}. To train on them,"

@@ -26,6 +26,7 @@ from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.rewards.math.verifier import NO_ANSWER, VerifierPool
 from rlzoo.rewards.streaming import increments
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.own_files import reserve
 from rlzoo.utils.rng import derive_seed
 from rlzoo.utils.values import (
     AtLeast1,
@@ -287,8 +288,7 @@ class PassRate:
 
     def evaluate(self, rows: Dataset, folder: Path) -> dict[str, tuple[int, int]]:
         """(correct, all) responses to each question, by prompt id."""
-        folder.mkdir(parents=True, exist_ok=True)
-        path = folder / "questions.parquet"
+        path = reserve(folder, "questions.parquet")
         self.source_rows.write(rows, path, ids=ID_COLUMN)
         settings = {
             **self.settings,

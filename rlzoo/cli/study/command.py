@@ -18,15 +18,22 @@ from threading import Event
 import torch
 
 from rlzoo.cli.study.arguments import parse_seeds
-from rlzoo.cli.study.changes import changed_jobs, describe_jobs, handle_changes, record_start
+from rlzoo.cli.study.changes import (
+    FINGERPRINT,
+    changed_jobs,
+    describe_jobs,
+    handle_changes,
+    record_start,
+)
 from rlzoo.cli.study.evaluation import Evaluation, plan_evaluation
-from rlzoo.cli.study.output import StudyOutput, has_ended
+from rlzoo.cli.study.output import StudyOutput, check_folders, has_ended
 from rlzoo.cli.study.settings import process_overrides, variant_devices
 from rlzoo.cli.study.variants import Job, Variant, read_study
 from rlzoo.config import texts
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.logs.machine import available_cores, machine_bytes
+from rlzoo.utils.own_files import require_own, reserve
 
 INTERRUPTED = (128 + signal.SIGINT, -signal.SIGINT)  # exit codes after Ctrl-C
 BYTES_PER_RUN = 3 * 10**9  # of the tiny policy, including its verifiers
@@ -141,6 +148,7 @@ def run(
     start = partial(run_module, job, run_dir, slot, prefix)
     overrides = job.variant.overrides
     if not has_ended(run_dir):
+        reserve(run_dir.parent, f"{run_dir.name}{FINGERPRINT}")
         record_start(job, run_dir)
         position = f"seed={job.seed}", f"run_dir={texts.text(str(run_dir))}"
         if code := start("rlzoo.run", *overrides, *position, "num_threads=1", "ckpt_path=auto"):
@@ -162,7 +170,7 @@ def run_module(
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     if not prefix and torch.cuda.device_count():
         environment["CUDA_VISIBLE_DEVICES"] = slot_gpus(*slot, variant_devices(job.variant))
-    with open(f"{run_dir}.out", "a") as out:
+    with reserve(run_dir.parent, f"{run_dir.name}.out").open("a") as out:
         return subprocess.run(command, env=environment, stdout=out, stderr=out).returncode
 
 
@@ -206,6 +214,9 @@ def run_study(args: argparse.Namespace) -> None:
     evaluation = plan_evaluation(study.evaluation).continued_in(runs) if study.evaluation else None
     requested = [Job(variant, seed) for seed in parse_seeds(args.seeds) for variant in selected]
     jobs = list(dict.fromkeys([*requested, *finished_jobs(study.variants, runs)]))
+    check_folders(args.folder, runs)
+    beside_runs = [job.name + ending for job in jobs for ending in (".out", FINGERPRINT)]
+    require_own(runs, beside_runs, "--runs")
     changed = handle_changes(jobs, runs, args.changed)
     figure = FigureOptions(args.columns, args.xlabel, args.ylabel)
     output = StudyOutput(study, jobs, args.folder, runs, evaluation, figure)

@@ -15,6 +15,7 @@ from rlzoo.evaluation.report.comparison.folders import DRIFT, read_result
 from rlzoo.evaluation.report.comparison.formats import format_comparison
 from rlzoo.evaluation.report.comparison.results import Labels, Result
 from rlzoo.evaluation.report.comparison.study_files import (
+    INDEX,
     StudyIndex,
     read_index,
     read_results,
@@ -24,6 +25,16 @@ from rlzoo.evaluation.report.comparison.table import Comparison, compare_results
 from rlzoo.evaluation.report.plots import save_figure
 from rlzoo.evaluation.tables import SUFFIXES, latex_document
 from rlzoo.loop.launch.summary import report_may_fail
+from rlzoo.utils.own_files import require_own, write_text
+
+FIGURES = ("figure.png", "figure.pdf")
+
+
+def check_folders(folder: Path, runs: Path) -> None:
+    """Raises a UserError if the results of a study would overwrite files of the user."""
+    tables = [f"table.{suffix}" for suffix in SUFFIXES.values()]
+    require_own(folder, [INDEX, "results.csv", "curves.csv", *tables, *FIGURES])
+    require_own(runs, [INDEX, "report.html"], "--runs")
 
 
 def has_ended(run_dir: Path) -> bool:
@@ -100,10 +111,10 @@ class StudyOutput:
         for kind, suffix in SUFFIXES.items():
             text = format_comparison(comparison, kind)
             text = latex_document(text) if kind == "latex" else text
-            (self.folder / f"table.{suffix}").write_text(text, "utf-8")
+            write_text(self.folder, f"table.{suffix}", text)
         with report_may_fail("The figure"):
             figure = plot_comparison(comparison, self.figure)
-            for name in ("figure.png", "figure.pdf"):
+            for name in FIGURES:
                 save_figure(figure, self.folder / name, DPI)
         return comparison
 

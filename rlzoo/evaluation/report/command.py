@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
 from rlzoo.evaluation.report.comparison.folders import (
@@ -28,6 +28,7 @@ from rlzoo.evaluation.report.runs import read_run
 from rlzoo.evaluation.tables import SUFFIXES
 from rlzoo.logs.panels import COST_COLUMNS
 from rlzoo.logs.status import read_status
+from rlzoo.utils.own_files import require_own, write_text
 
 CHOICES = ("reference", "against", "final_validations")  # flags for `compare_folders`
 
@@ -48,6 +49,7 @@ def write_report(args: argparse.Namespace) -> None:
     paths = [x for path, _ in folders for x in results_in(path) or [path]]
     suffix = SUFFIXES.get(args.format, args.format)
     out = args.out or (paths[0] if len(paths) == 1 else Path()) / f"report.{suffix}"
+    require_own(out.parent, [out.name], "--out")
     if args.watch:
         server = page_server(folders, out, args.port, **choices)
         print(f"Serving http://127.0.0.1:{server.server_port}/. Press Ctrl+C to stop.")
@@ -59,8 +61,7 @@ def write_report(args: argparse.Namespace) -> None:
         write_page(folders, out, **choices)
     elif args.format in SUFFIXES:
         text = format_comparison(compare_folders(folders, **choices), args.format)
-        with atomic_write(out) as path:
-            path.write_text(text, encoding="utf-8")
+        write_text(out.parent, out.name, text)
     elif args.panels or (is_one_run and not any(args.figure)):
         cost = COST_COLUMNS.get(args.against or "responses", args.against)
         runs = [(run.name, run.metrics) for run in map(read_run, paths)]

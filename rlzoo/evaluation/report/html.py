@@ -19,7 +19,6 @@ import pyarrow
 import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
-from rlzoo.errors import atomic_write
 from rlzoo.evaluation.report.comparison import formats
 from rlzoo.evaluation.report.comparison.curves import mean_band, mean_curve
 from rlzoo.evaluation.report.comparison.table import Comparison
@@ -38,6 +37,7 @@ from rlzoo.evaluation.report.steps import read_groups, read_own
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.status import read_status
+from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
 ESTIMATES = {  # of a sampler, by column of budgets/
@@ -79,8 +79,7 @@ def write(
     # Not by str.replace: a part may itself contain {{...}}.
     start, *slots = page.joinpath("page.html").read_text("utf-8").split("{{")
     filled = [parts[name] + rest for name, _, rest in (slot.partition("}}") for slot in slots)]
-    with atomic_write(out) as path:
-        path.write_text(start + "".join(filled), encoding="utf-8")
+    write_text(out.parent, out.name, start + "".join(filled))
     return out
 
 

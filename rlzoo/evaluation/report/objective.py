@@ -21,6 +21,7 @@ from rlzoo.evaluation.report.plots import BLUE, GREY, ORANGE
 from rlzoo.evaluation.report.runs import numbered_files
 from rlzoo.evaluation.report.steps import read_groups
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
+from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
 NUM_RESAMPLES = 200  # of the bootstrap
@@ -177,7 +178,8 @@ def plot_objective(run_dir: Path, result: PromptWeights) -> None:
     axes.set_title(run_dir.resolve().name)
     axes.set_ylim(bottom=min(0.0, float(np.nanmin(weights))))
     axes.legend(frameon=False)
-    figure.savefig(run_dir / "objective.png")
+    with own_write(run_dir, "objective.png") as partial:
+        figure.savefig(partial, format="png")
 
 
 def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Tensor, Tensor]:

@@ -16,6 +16,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_metrics
 from rlzoo.logs.metric_table import Panel
 from rlzoo.logs.panels import COSTS, filled_panels
+from rlzoo.utils.own_files import own_write
 
 BLUE = "#1f5fa8"
 ORANGE = "#e07b28"
@@ -58,9 +59,8 @@ def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
 def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
     """Writes a figure in the format of the file's ending. A PDF gets TrueType fonts, since
     conferences refuse those of type 3."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with rc_context({"pdf.fonttype": 42}):
-        figure.savefig(path, dpi=dpi)
+    with rc_context({"pdf.fonttype": 42}), own_write(path.parent, path.name) as partial:
+        figure.savefig(partial, dpi=dpi, format=path.suffix.removeprefix(".") or "png")
 
 
 @rc_context({"text.parse_math": False})  # names of columns and runs may contain $

@@ -20,6 +20,7 @@ from rlzoo.logs.details import details
 from rlzoo.models.cpu import limit_kernel_caches
 from rlzoo.models.malloc import keep_freed_memory, restored_malloc
 from rlzoo.utils.cluster import is_first, log_name
+from rlzoo.utils.own_files import reserve
 
 LIBRARIES = (
     "lightning",
@@ -94,7 +95,10 @@ def set_up_process(cfg: DictConfig) -> None:
 
 def redirect_library_logs(run_dir: Path) -> None:
     """Libraries and `details` log to `log.txt` only. Ranks other than 0 print errors only."""
-    handler = logging.FileHandler(run_dir / log_name(), delay=True)  # made by its first line
+    if is_first():
+        reserve(run_dir, log_name())
+    # The other ranks only append to their files, which their first line creates.
+    handler = logging.FileHandler(run_dir / log_name(), delay=not is_first())
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     root = logging.getLogger()
     for console in root.handlers:

@@ -21,6 +21,7 @@ from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_metri
 from rlzoo.logs.progress import format_count
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
+from rlzoo.utils.own_files import reserve
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +72,7 @@ def summarize(
         figures[f"{key}_first"] = values.first
         figures[f"{key}_last"] = values.final()
         figures[f"{key}_best"] = values.best
-    write_json(run_dir / "summary.json", figures)
+    write_json(reserve(run_dir, "summary.json"), figures)
     if exported and (run_dir / "policy").is_dir():
         write_card(run_dir / "policy", OmegaConf.create(latest_settings(run_dir)), figures)
     if cfg.report and metrics:

@@ -182,13 +182,3 @@ def test_incomplete_tokenizer_is_refused(tmp_path, removed, words):
         (model / removed).unlink()
     message = fail(f"run_dir={tmp_path / 'run'}", f"model.path={model}")
     assert "model.path" in message and words in message
-
-
-def test_new_run_keeps_logs_of_ranks_that_started_earlier(tmp_path):
-    for name in ("log.txt", "log.node1.rank0.txt"):
-        (tmp_path / name).touch()
-    claim(tmp_path, resuming=False).close()
-    assert [path.name for path in tmp_path.glob("log*")] == ["log.node1.rank0.txt"]
-    (tmp_path / "config.yaml").touch()  # of a run that failed
-    claim(tmp_path, resuming=False).close()
-    assert not [*tmp_path.glob("log*")]

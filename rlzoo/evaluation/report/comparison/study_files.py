@@ -18,6 +18,7 @@ from rlzoo.evaluation.report.comparison.results import (
     Result,
     score_column,
 )
+from rlzoo.utils.own_files import reserve
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ class StudyIndex(NamedTuple):
 
     def write(self, folder: Path) -> None:
         content = self._asdict() | {"design": asdict(self.design)}
-        write_json(folder / INDEX, content)
+        write_json(reserve(folder, INDEX), content)
 
 
 def read_index(folder: Path) -> StudyIndex | None:
@@ -63,7 +64,7 @@ def write_results(folder: Path, results: Sequence[Result], design: Design) -> No
             tables["curves.csv"].append(labels | cells(point, design))
     for name, rows in tables.items():
         columns = dict.fromkeys([*design.axes, "seed", *(x for row in rows for x in row)])
-        with atomic_write(folder / name) as path, path.open("w", encoding="utf-8") as file:
+        with atomic_write(reserve(folder, name)) as path, path.open("w", encoding="utf-8") as file:
             writer = csv.DictWriter(file, [*columns], lineterminator="\n")
             writer.writeheader()
             writer.writerows(rows)

@@ -1,0 +1,120 @@
+"""Recognizes the files of released versions, which kept no record of what they wrote.
+
+Each command wrote one file whose content only rlzoo writes, such as a run's `environment.json`.
+That file vouches for the others of the command. A name alone vouches for nothing.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+TRAINER_FILES = ("ledger.csv", "ranks.csv", "rollouts", "validation", "budgets")
+RUN_FILES = (
+    *TRAINER_FILES,
+    *("config.yaml", "config.resume-*.yaml", "environment.json", "environment.resume-*.json"),
+    *("forecast.json", "out_of_memory.json", "metrics.csv", "status.json", "summary.json"),
+    *("learning.png", "objective.png", "report.html", "log.txt"),
+    *("checkpoints", "policy", "policy/README.md", "adapter", "inputs/model", "inputs/tokenizer"),
+)
+EVALUATION_FILES = (
+    *("config.yaml", "environment.json", "log.txt", "figures.json", "figures.txt"),
+    *("responses", "tokenizer", "questions.parquet"),
+)
+STUDY_FILES = (
+    *("results.csv", "curves.csv", "table.md", "table.tex", "table.csv"),
+    *("figure.png", "figure.pdf"),
+)
+COMPARISON_FILES = ("comparison.json", "comparison.md", "comparison.tex", "comparison.csv")
+CURATION_FILES = ("source.arrow", "stages", "rows.parquet", "report.markdown")
+MAX_BYTES = 2**20  # read from each file
+LEDGER_HEADER = b"rollout_step,responses,tokens,"
+LOG_LINE = re.compile(rb"^\d{4}-\d\d-\d\d [\d:,]+ [A-Z]+ rlzoo\.[\w.]+: ", re.MULTILINE)
+# Every report page has this element, before its data.
+PAGE_ELEMENT = b'<script type="application/gzip" id="data">'
+
+
+def released_files(folder: Path) -> list[str]:
+    """Returns the names of the files and folders that a released version wrote in a folder."""
+    if not folder.is_dir():
+        return []
+    paths = {path for pattern in released_patterns(folder) for path in folder.glob(pattern)}
+    names = {str(path.relative_to(folder)) for path in paths}
+    return sorted(names | {*files_beside_runs(folder)})
+
+
+def released_patterns(folder: Path) -> Iterator[str]:
+    """Yields the patterns of the files for which another file of the folder vouches."""
+    conditions = folder.glob("responses/suite=*/_about.json")
+    is_evaluation = any(has_keys(file, "temperature", "max_response_tokens") for file in conditions)
+    evidence = {
+        EVALUATION_FILES: is_evaluation,
+        RUN_FILES: is_run(folder) and not is_evaluation,
+        TRAINER_FILES: read_start(folder / "ledger.csv").startswith(LEDGER_HEADER),
+        STUDY_FILES: has_columns(folder / "curves.csv", "seed", "rollout_step", "responses"),
+        COMPARISON_FILES: has_keys(folder / "comparison.json", "questions", "differences"),
+        CURATION_FILES: is_curation_source(folder / "source.arrow"),
+        ("study.json",): has_keys(folder / "study.json", "design", "runs", "evaluation"),
+        ("wandb.json",): has_keys(folder / "wandb.json", "last_step", "last_table"),
+        ("mlflow.json",): has_keys(folder / "mlflow.json", "last_step", "last_table"),
+        ("report.html",): PAGE_ELEMENT in read_start(folder / "report.html"),
+        ("log.txt",): has_log_of_failed_start(folder),
+    }
+    for patterns, is_present in evidence.items():
+        if is_present:
+            yield from patterns
+
+
+def files_beside_runs(folder: Path) -> Iterator[str]:
+    """Yields the output and the fingerprint that a study wrote beside each of its runs."""
+    for file in folder.glob("*.fingerprint.json"):
+        if has_keys(file, "settings") or has_keys(file, "model.path"):
+            yield file.name
+            yield file.name.removesuffix(".fingerprint.json") + ".out"
+    for file in folder.glob("*_[0-9]*.out"):
+        if is_run(file.with_suffix("")):
+            yield file.name
+
+
+def is_run(folder: Path) -> bool:
+    return has_keys(folder / "environment.json", "packages", "uncommitted_changes", "command")
+
+
+def has_log_of_failed_start(folder: Path) -> bool:
+    """Tells whether a folder has a lock and a log, which a start leaves before its training."""
+    return (folder / ".lock").exists() and bool(LOG_LINE.search(read_start(folder / "log.txt")))
+
+
+def is_curation_source(file: Path) -> bool:
+    if not file.is_file():
+        return False
+    # Imported lazily: only a curation needs it.
+    import pyarrow
+
+    try:
+        with pyarrow.memory_map(str(file)) as stream:
+            return b"source" in (pyarrow.ipc.open_stream(stream).schema.metadata or {})
+    except (ValueError, OSError):
+        return False
+
+
+def read_start(file: Path) -> bytes:
+    """Returns the beginning of a file, or nothing if there is no such file."""
+    if not file.is_file():
+        return b""
+    with file.open("rb") as stream:
+        return stream.read(MAX_BYTES)
+
+
+def has_keys(file: Path, *keys: str) -> bool:
+    """Tells whether a file holds a JSON object with these keys."""
+    try:
+        content = json.loads(read_start(file))
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(content, dict) and content.keys() >= {*keys}
+
+
+def has_columns(file: Path, *columns: str) -> bool:
+    header = read_start(file).partition(b"\n")[0].decode(errors="replace")
+    return {*header.strip().split(",")} >= {*columns}

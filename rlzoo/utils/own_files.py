@@ -1,0 +1,169 @@
+"""The rule that rlzoo removes and overwrites only what it wrote.
+
+A folder that rlzoo writes to has a record, `.rlzoo-files`, with the names that rlzoo has written
+there. A command calls `require_own` before it starts, and writes through `reserve` or `own_write`.
+A name is recorded before its file appears, so a killed command leaves no unrecorded file.
+
+Files that people edit, such as settings, tables and reports, are recorded with a digest, and an
+edit makes them the user's. Folders and files that grow are recorded by name. Names are relative,
+so the record stays valid in a copy of the folder.
+"""
+
+import fcntl
+import hashlib
+import itertools
+import json
+import logging
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from rlzoo.compatibility.folders import released_files
+from rlzoo.errors import UserError, atomic_write
+
+log = logging.getLogger(__name__)
+
+RECORD = ".rlzoo-files"
+# These two stand in a line of the record in place of a digest.
+ANY_CONTENT = "any"
+REMOVED = "removed"
+
+
+def has_record(folder: Path) -> bool:
+    return (folder / RECORD).is_file()
+
+
+def read_record(folder: Path) -> dict[str, list[str]]:
+    """Returns the digests of each name that rlzoo has written in a folder, the latest one first.
+
+    The digest before the latest one still counts, since a process may be killed after it has
+    recorded a file and before it has replaced it.
+    """
+    lines = (folder / RECORD).read_bytes().splitlines() if has_record(folder) else []
+    if not lines:
+        return {name: [ANY_CONTENT] for name in released_files(folder)}
+    digests: dict[str, list[str]] = {}
+    for line in lines:
+        # A full disk may have cut a line off.
+        with suppress(ValueError, TypeError):
+            name, digest = json.loads(line)
+            digests[name] = [] if digest == REMOVED else [digest, *digests.get(name, [])[:1]]
+    return {name: values for name, values in digests.items() if values}
+
+
+def record(folder: Path, name: str, digest: str = ANY_CONTENT) -> None:
+    """Adds a name to the record of a folder."""
+    append_entry(folder, read_record(folder), name, digest)
+
+
+def append_entry(folder: Path, digests: dict[str, list[str]], name: str, digest: str) -> None:
+    """Appends a line to the record, unless it would change nothing.
+
+    Args:
+        digests: the result of `read_record`. A new record takes over its files, which are those of
+            a released version.
+    """
+    if digests.get(name, [REMOVED])[0] == digest:
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / RECORD).open("a", encoding="utf-8") as file:
+        # Appending is not atomic on NFS, and some file systems have no locks.
+        with suppress(OSError):
+            fcntl.flock(file, fcntl.LOCK_EX)
+        is_new = file.seek(0, os.SEEK_END) == 0
+        entries = [(other, ANY_CONTENT) for other in digests] if is_new else []
+        # A line break comes before each entry, in case the last line was cut off.
+        file.write("".join(f"\n{json.dumps(entry)}" for entry in [*entries, (name, digest)]))
+
+
+def file_digest(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()[:16]
+
+
+def has_content(path: Path) -> bool:
+    """Tells whether a path is a file, a link to no folder, or a folder that is not empty."""
+    return any(path.iterdir()) if path.is_dir() else os.path.lexists(path)
+
+
+def is_unedited(folder: Path, name: str) -> bool:
+    """Tells whether a file has a digest that was recorded for it."""
+    digests = read_record(folder).get(name)
+    path = folder / name
+    return digests is not None and path.is_file() and file_digest(path) in digests
+
+
+def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
+    """Returns those names under which a folder has something that rlzoo did not write."""
+    # The record is read last, because another rank may record a file and write it meanwhile.
+    existing = [name for name in names if has_content(folder / name)]
+    digests = read_record(folder) if existing else {}
+    doubtful = [name for name in existing if ANY_CONTENT not in digests.get(name, [])]
+    return [name for name in doubtful if not is_unedited(folder, name)]
+
+
+def is_own(folder: Path, name: str) -> bool:
+    """Tells whether a folder has something of this name that rlzoo wrote."""
+    return has_content(folder / name) and not foreign_files(folder, [name])
+
+
+def require_own(folder: Path, names: Iterable[str], setting: str | None = None) -> None:
+    """Raises a UserError if rlzoo did not write what a folder has under one of these names.
+
+    Args:
+        setting: the setting or flag with which the user can choose another place.
+    """
+    if foreign := foreign_files(folder, names):
+        pronoun = "it" if len(foreign) == 1 else "them"
+        raise UserError(
+            f"{folder.absolute()} has {', '.join(foreign)}, which rlzoo would overwrite, but did"
+            f" not write in this form. Move or remove {pronoun}"
+            + (f", or choose another {setting}." if setting else ".")
+        )
+
+
+def reserve(folder: Path, name: str) -> Path:
+    """Records a file or folder that the caller is about to write, and returns its path.
+
+    Raises:
+        UserError: there is one that rlzoo did not write.
+    """
+    require_own(folder, [name])
+    record(folder, name)
+    return folder / name
+
+
+@contextmanager
+def own_write(folder: Path, name: str) -> Iterator[Path]:
+    """Works as `atomic_write`, and records the file with its digest.
+
+    Raises:
+        UserError: there is such a file that rlzoo did not write, or that was edited since.
+    """
+    require_own(folder, [name])
+    with atomic_write(folder / name) as partial:
+        yield partial
+        record(folder, name, file_digest(partial))
+
+
+def write_text(folder: Path, name: str, text: str) -> None:
+    """Writes a text file with `own_write`."""
+    with own_write(folder, name) as partial:
+        partial.write_text(text, encoding="utf-8")
+
+
+def remove_own(folder: Path, name: str) -> None:
+    """Removes a file if rlzoo wrote it, and forgets its name."""
+    if not foreign_files(folder, [name]):
+        digests = read_record(folder)
+        (folder / name).unlink(missing_ok=True)
+        append_entry(folder, digests, name, REMOVED)
+
+
+def move_aside(path: Path) -> None:
+    """Renames a file that may be the user's to `STEM.edited-N.SUFFIX`, with a warning."""
+    paths = (path.with_stem(f"{path.stem}.edited-{number}") for number in itertools.count(1))
+    target = next(itertools.filterfalse(os.path.lexists, paths))
+    path.rename(target)
+    log.warning("%s may have been edited or written by hand. It is now %s.", path, target.name)
