@@ -16,7 +16,7 @@ from torch import Tensor
 from rlzoo.callbacks.source_metrics import training_scores
 from rlzoo.errors import UserError
 from rlzoo.rollouts.extension import SERIALS_PER_STEP, ResponseGenerator
-from rlzoo.rollouts.provisional_rewards import as_plain, owners_of
+from rlzoo.rollouts.provisional_rewards import as_markers, as_plain, markers_of
 from rlzoo.types import RolloutBatch, Rollouts
 from rlzoo.types.joining import merge_groups
 from rlzoo.utils.ranks import require_same_call
@@ -63,7 +63,7 @@ def extend(
     require_same_call(f"returns {len(rollouts)} responses from {hook}", compared)
 
     first_rewards = torch.cat([part.rewards for part in history])[positions]
-    score_joined_groups(rollouts, first_rewards, run)
+    score_joined_groups(rollouts, positions, first_rewards, run)
     tokens = torch.cat([part.lengths.masked_fill(part.is_given, 0) for part in history])
     run.ledger.counts["fate/not_returned"] += int(tokens.sum() - tokens[positions.unique()].sum())
     run.row |= added_metrics(history[1:])
@@ -128,14 +128,17 @@ def completed_values(name: str, values: Sequence[Any], sizes: Sequence[int]) -> 
     return entries
 
 
-def score_joined_groups(rollouts: Rollouts, first_rewards: Tensor, run: Run) -> None:
+def score_joined_groups(
+    rollouts: Rollouts, positions: Tensor, first_rewards: Tensor, run: Run
+) -> None:
     """Lets a reward that compares responses score the groups that have changed. The rewards that
     the hook has set stay.
 
     Args:
+        positions: [N] among all responses that the hook has got.
         first_rewards: [N] before the hook. They reveal writes that bypass torch, as NumPy's do.
     """
-    is_assigned = owners_of(rollouts.rewards) != rollouts.serial_numbers
+    is_assigned = as_markers(rollouts.rewards).cpu() != markers_of(positions)
     rollouts.rewards = as_plain(rollouts.rewards).detach().to("cpu", torch.float32)
     if run.generator.reward.grouped:
         rollouts.has_assigned_reward = is_assigned | (rollouts.rewards != first_rewards)

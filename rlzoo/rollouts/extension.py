@@ -22,7 +22,7 @@ from rlzoo.rollouts.call_rewards import CallRewards
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.prefixes import ResponseStart, given_response, prefix_response
-from rlzoo.rollouts.provisional_rewards import ProvisionalRewards
+from rlzoo.rollouts.provisional_rewards import ProvisionalRewards, markers_of
 from rlzoo.rollouts.saved import copy_rollouts
 from rlzoo.rollouts.written_answers import WrittenAnswers
 from rlzoo.types import Prompt, Rollouts
@@ -158,7 +158,8 @@ class ResponseGenerator:
         self.history.append(rollouts)
         copy = replace(copy_rollouts(rollouts), prompts=[*rollouts.prompts])
         if self._generator.reward.grouped:
-            copy.rewards = ProvisionalRewards.of(copy.rewards, rollouts.serial_numbers.clone())
+            markers = markers_of(rollouts.serial_numbers % SERIALS_PER_STEP)
+            copy.rewards = ProvisionalRewards.of(copy.rewards, markers)
         return copy
 
     def end_step(self, algo: object) -> None:

@@ -1,7 +1,9 @@
 """Tells the rewards that `extend_rollouts` has assigned from those that it has left alone.
 
 A reward that compares responses scores the latter again once the groups are joined. Values cannot
-tell them apart, since the hook may assign a response the score that it has.
+tell them apart, since the hook may assign a response the score that it has. So each score has a
+marker in a second tensor, on which every copy and write is repeated. A reward is unassigned if the
+marker of its own response arrives with it.
 """
 
 from __future__ import annotations
@@ -12,30 +14,43 @@ from typing import Any
 import torch
 from torch import Tensor
 
-ASSIGNED = -1  # in place of a serial number
-# The names of torch's in-place operations that write only some elements begin with these.
-PARTIAL_WRITES = ("__setitem__", "index_", "masked_", "scatter_", "put_")
-UNWRITTEN = 0.123456789  # shows the elements that such an operation leaves out
+# These functions of torch copy elements, or write only those that they are told to. The names have
+# no underscores at their ends, so each also stands for its in-place form.
+COPYING = frozenset(
+    {
+        *("clone", "contiguous", "copy", "to", "cpu", "cuda", "float", "double", "type", "type_as"),
+        *("cat", "concat", "concatenate", "stack", "hstack", "vstack", "repeat", "tile"),
+        *("repeat_interleave", "reshape", "flatten", "ravel", "flip", "roll"),
+        *("getitem", "index_select", "masked_select", "gather", "take", "take_along_dim", "where"),
+        *("setitem", "index_fill", "index_copy", "index_put", "put", "scatter", "masked_fill"),
+        *("masked_scatter", "index_add", "scatter_add"),
+        *("empty_like", "zeros_like", "ones_like", "full_like"),
+    }
+)
+FIRST_MARKER = -1000.25  # No hook assigns such rewards, and float32 has millions of them exactly.
+
+
+def markers_of(positions: Tensor) -> Tensor:
+    """Returns the [N] markers of the responses at these positions among those of a rollout step."""
+    return FIRST_MARKER - positions.to(torch.float32)
 
 
 class ProvisionalRewards(Tensor):
-    """Rewards that record writes. Views, selections and concatenations keep the record. All other
-    results are plain tensors, whose elements count as assigned.
+    """Rewards whose views and copies have markers too. All other results are plain tensors.
 
     Attributes:
         plain: the same memory as a plain tensor.
-        owners: for each element, the serial number of the response that has got it as its score.
-            It has the same strides and offset, so that it has the same views.
+        markers: has the same strides and offset, and thus the same views.
     """
 
     plain: Tensor
-    owners: Tensor
+    markers: Tensor
 
     @classmethod
-    def of(cls, values: Tensor, owners: Tensor) -> ProvisionalRewards:
+    def of(cls, values: Tensor, markers: Tensor) -> ProvisionalRewards:
         rewards = values.as_subclass(cls)
         rewards.plain = values
-        rewards.owners = owners
+        rewards.markers = markers
         return rewards
 
     @classmethod
@@ -46,54 +61,63 @@ class ProvisionalRewards(Tensor):
         args: Sequence[Any] = (),
         kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        kwargs = kwargs or {}
+        options = kwargs or {}
+
+        def call(convert: Callable[[Any], Any]) -> Any:
+            return func(*convert([*args]), **{key: convert(x) for key, x in options.items()})
+
+        result = call(as_plain)
         name = getattr(func, "__name__", "")
-        arguments = as_plain([*args])
-        options = {key: as_plain(value) for key, value in kwargs.items()}
-        result = func(*arguments, **options)
-        target = kwargs.get("out", args[0] if args else None)
-        if func is torch.cat and isinstance(target, list | tuple):
-            return cls.of(result, func([*map(owners_of, target)], *arguments[1:], **options))
-        if not isinstance(target, cls):
-            return result
-        if name == "__getitem__":
-            return cls.of(result, target.owners[arguments[1]])
-        if name.endswith("_") and name.startswith(PARTIAL_WRITES):
-            probe = torch.full_like(target.plain, UNWRITTEN)
-            func(probe, *arguments[1:], **options)
-            target.owners[probe != UNWRITTEN] = ASSIGNED
-        elif result is target.plain and (name.endswith("_") or "out" in kwargs):
-            target.owners.fill_(ASSIGNED)
-        return target.follow_views(result)
+        target = options.get("out", args[0] if args else options.get("input"))
+        is_write = name == "__setitem__" or (result is as_plain(target) and name.endswith("_"))
+        is_write = is_write or "out" in options
+        is_copying = name.strip("_") in COPYING
+        if isinstance(target, cls) and is_write:
+            if is_copying:
+                call(as_markers)
+            else:
+                target.markers.zero_()
+        is_new = isinstance(result, Tensor) and not shares_memory(result, as_plain(target))
+        if is_copying and is_new and result.is_floating_point():
+            return cls.of(result, call(as_markers))
+        return target.follow_views(result) if isinstance(target, cls) else result
 
     def follow_views(self, result: Any) -> Any:
-        """The result of an operation, which records writes if it shares this tensor's memory."""
+        """Gives the result of an operation its markers, if it shares this tensor's memory."""
         if type(result) is tuple:
             return tuple(map(self.follow_views, result))
-        memory = self.plain.untyped_storage()
-        if not isinstance(result, Tensor) or result.untyped_storage() is not memory:
+        if not shares_memory(result, self.plain):
             return result
-        owners = self.owners.as_strided(result.shape, result.stride(), result.storage_offset())
-        return self.of(result, owners)
+        markers = self.markers.as_strided(result.shape, result.stride(), result.storage_offset())
+        return self.of(result, markers)
+
+    def __copy__(self) -> ProvisionalRewards:
+        return self.of(self.plain, self.markers)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ProvisionalRewards:
-        return self.of(self.plain.clone(), self.owners.clone())
+        return self.of(self.plain.clone(), self.markers.clone())
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Checkpoints get a plain tensor."""
+        """Gives checkpoints a plain tensor."""
         plain: object = self.plain
         return plain.__reduce_ex__(protocol)
 
 
+def shares_memory(first: object, second: object) -> bool:
+    if not isinstance(first, Tensor) or not isinstance(second, Tensor):
+        return False
+    return first.untyped_storage() is second.untyped_storage()
+
+
 def as_plain(value: Any) -> Any:
-    """A tensor, or nested lists of tensors, without the record of writes."""
+    """Removes the markers from a tensor, or from nested lists of tensors."""
     if isinstance(value, ProvisionalRewards):
         return value.plain
     return type(value)(map(as_plain, value)) if type(value) in (list, tuple) else value
 
 
-def owners_of(rewards: Tensor) -> Tensor:
-    """`ProvisionalRewards.owners` of any tensor."""
-    if isinstance(rewards, ProvisionalRewards):
-        return rewards.owners
-    return torch.full(rewards.shape, ASSIGNED)
+def as_markers(value: Any) -> Any:
+    """Replaces provisional rewards by their markers. Other values stay, since they equal none."""
+    if isinstance(value, ProvisionalRewards):
+        return value.markers
+    return type(value)(map(as_markers, value)) if type(value) in (list, tuple) else value

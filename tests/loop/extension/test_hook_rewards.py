@@ -27,6 +27,8 @@ ASSIGN_FIRST = {
     "masked_fill_": lambda r, x: r.rewards.masked_fill_(FIRST, x),
     "index_fill_": lambda r, x: r.rewards.index_fill_(0, INDEX, x),
     "scatter_": lambda r, x: r.rewards.scatter_(0, INDEX, x),
+    "masked_fill": lambda r, x: setattr(r, "rewards", r.rewards.masked_fill(FIRST, x)),
+    "where": lambda r, x: setattr(r, "rewards", torch.where(FIRST, x, r.rewards)),
 }
 ASSIGN_BOTH = {
     "tensor": lambda r, x: setattr(r, "rewards", torch.full((2,), x)),
@@ -60,6 +62,39 @@ def test_assigned_reward_stays(way, value):
         rewards = steps.step(partial(hook, copied)).rewards
         assert rewards.tolist() == [4, 4, value, value if way in ASSIGN_BOTH else 4, 2, 2]
         assert type(rewards) is torch.Tensor and rewards.dtype == torch.float32
+
+
+TENSOR_COPIES = {
+    "clone": lambda x: x.clone(),
+    "torch.clone": lambda x: torch.clone(input=x),
+    "copy": copy.copy,
+    "deepcopy": copy.deepcopy,
+    "cast": lambda x: x.detach().double().to("cpu", torch.float32),
+    "cat": lambda x: torch.cat([x[:1], x[1:]]),
+    "concat": lambda x: torch.concat([x[:1], x[1:]]),
+    "concatenate": lambda x: torch.concatenate(tensors=x.split(1)),
+    "stack": lambda x: torch.stack([*x]),
+    "flip": lambda x: x.flip(0).roll(1),
+    "gather": lambda x: x.repeat(2).gather(0, torch.tensor([2, 1])),
+    "index_select": lambda x: x.index_select(0, torch.arange(2)),
+    "reshape": lambda x: x.expand(2, 2).reshape(4)[2:],
+    "where": lambda x: torch.where(torch.zeros(2, dtype=torch.bool), 9.0, x),
+    "copy_": lambda x: torch.zeros_like(x).copy_(x),
+}
+
+
+@pytest.mark.parametrize("value", [0.0, 2.0])
+def test_copies_assign_no_other_reward(value):
+    def hook(before, after, own, generator):
+        more = generator.generate([A], 2)
+        rewards = TENSOR_COPIES[before](more.rewards)
+        rewards[0] = value
+        more.rewards = TENSOR_COPIES[after](rewards)
+        return Rollouts.join([own, more])
+
+    steps = Steps(group_size)
+    for names in zip(TENSOR_COPIES, reversed(TENSOR_COPIES), strict=True):
+        assert steps.step(partial(hook, *names)).rewards.tolist() == [4, 4, value, 4, 2, 2], names
 
 
 def test_scores_of_other_responses_and_writes_of_numpy_stay():
