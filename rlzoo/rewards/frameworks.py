@@ -6,9 +6,11 @@ The names of a function's parameters tell which one it was written for (docs/rew
 import asyncio
 import inspect
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from numbers import Real
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from torch import Tensor
 
 from rlzoo.compatibility.rewards import announce_guess, asks_for_messages
 from rlzoo.errors import UserError
+from rlzoo.logs.scores import is_agent_column
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
 from rlzoo.rewards.declaration import Declaration, declared
 from rlzoo.rewards.inspection import (
@@ -31,6 +34,8 @@ from rlzoo.types import Prompt
 from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
+
+VERL_KEYS = ("score", "acc", "pred")  # These are the reward, the verdict and the answer.
 
 
 def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> Callable[..., Any]:
@@ -207,7 +212,8 @@ def call_verl(
     """Calls a function of verl for each response, or once with lists if it takes `solution_strs`.
 
     It returns a number, or a dict with `score` and optionally `acc`, whether the response is
-    correct, and `pred`, its answer. With tools a response is the whole conversation, as in verl.
+    correct, and `pred`, its answer. Further numbers are logged. With tools a response is the whole
+    conversation, as in verl.
     """
     calls = []
     names = inspect.signature(function).parameters
@@ -240,7 +246,22 @@ def call_verl(
         for result in results
     ]
     answers = [None if result.get("pred") is None else str(result["pred"]) for result in results]
-    return Scores(rewards, verdicts, answers)
+    return Scores(rewards, verdicts, answers, further_numbers(results))
+
+
+def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
+    """Returns an [N] column for each key of verl's results that rlzoo does not read and that has
+    numbers. It is NaN where a result has none."""
+    columns: dict[str, list[float]] = {}
+    for i, result in enumerate(results):
+        for key, value in result.items():
+            is_number = isinstance(value, Real) or getattr(value, "shape", None) == ()
+            if key in VERL_KEYS or not is_number or isinstance(value, str):
+                continue
+            is_reserved = key == "failed" or is_agent_column(str(key))
+            name = f"logged_{key.replace('.', '_')}" if is_reserved else str(key)
+            columns.setdefault(name, [math.nan] * len(results))[i] = float(value)
+    return {name: torch.tensor(values, dtype=torch.float32) for name, values in columns.items()}
 
 
 def call_openrlhf(

@@ -214,6 +214,22 @@ def test_functions_of_verl():
     assert scores.answers == ["}.", " b"]
 
 
+def test_further_numbers_of_verl_are_columns():
+    results = [
+        {"score": 0.5, "acc": True, "pred": 4, "tidy": 0.25, "boxed": True, "why": "short"},
+        {"score": 0.0, "tidy": torch.tensor(1), "steps": [1, 2], "agent": 7, "failed": 1},
+    ]
+    scores = score(lambda data_sources, solution_strs, ground_truths, extra_infos: results)
+    columns = {name: values.nan_to_num(-1).tolist() for name, values in scores.parts.items()}
+    assert columns == {
+        "tidy": [0.25, 1],
+        "boxed": [1, -1],
+        "logged_agent": [-1, 7],
+        "logged_failed": [-1, 1],
+    }
+    assert scores.rewards.tolist() == [0.5, 0]
+
+
 def compute_score_batched(data_sources, solution_strs, ground_truths, extra_infos):
     assert extra_infos[0] == ROWS[0] | {"num_turns": 2, "rollout_reward_scores": {}}
     return [float(a in b) for a, b in zip(ground_truths, solution_strs, strict=True)]
