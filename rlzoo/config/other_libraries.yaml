@@ -52,7 +52,8 @@ Loss:
   - {verl: trainer.critic_warmup, to: algo.critic_warmup=VALUE, note: "with `algo=ppo`"}
   - {verl: critic.cliprange_value, to: algo.value_clip=VALUE, note: "with `algo=ppo`"}
   - {verl: algorithm.filter_groups.enable, to: sampler, values: {"true": dynamic, "false": uniform}}
-  - {verl: algorithm.filter_groups.max_num_gen_batches, to: sampler.max_rounds=VALUE, note: "with `sampler=dynamic`"}
+  - {verl: algorithm.filter_groups.metric, note: "not needed: a group is mixed if it has correct and wrong responses, or different rewards if the reward has no verdicts"}
+  - {verl: algorithm.filter_groups.max_num_gen_batches, to: sampler.max_rounds=VALUE, note: "with `sampler=dynamic`. `sampler.oversample=true` generates spare prompts in one round"}
   - verl: reward_model.overlong_buffer.len reward.reward_kwargs.overlong_buffer_cfg.len
     to: algo.overlong_buffer
     note: "a share of `datamodule.max_response_tokens`, such as 0.2, not tokens"
@@ -60,16 +61,23 @@ Loss:
   - {trl: multi_objective_aggregation, to: algo, values: {normalize_then_sum: gdpo, sum_then_normalize: grpo}}
   - {trl: sapo_temperature_neg, verl: actor.tau_neg, to: algo.negative_temperature=VALUE, note: "with `algo=sapo`"}
   - {trl: sapo_temperature_pos, verl: actor.tau_pos, to: algo.positive_temperature=VALUE, note: "with `algo=sapo`"}
-  - trl: sync_ref_model ref_model_mixup_alpha ref_model_sync_steps top_entropy_quantile use_adaptive_entropy entropy_coef_min entropy_coef_max entropy_coef_delta entropy_target off_policy_mask_threshold
-    note: not supported
+  - trl: sync_ref_model ref_model_mixup_alpha ref_model_sync_steps
+    note: 'no setting here: call `self.reset_reference(rate=...)` in a subclass, with `ref_model_mixup_alpha` as the rate. See "Reset the reference" in docs/extending.md'
+  - trl: top_entropy_quantile
+    note: 'no setting here: a subclass keeps the advantages of the tokens with the highest entropy. See "Give each token its own advantage" in docs/extending.md'
+  - trl: use_adaptive_entropy entropy_coef_min entropy_coef_max entropy_coef_delta entropy_target
+    note: "no setting here: `algo.entropy_coef` is constant, unless a subclass starts above 0 and changes `self.entropy_coef` in a hook such as `select`"
+  - trl: off_policy_mask_threshold
+    note: "not supported. `algo.tis_mode=geometric_mask` is the closest: it masks responses by their mean ratio of trainer to engine, whatever the sign of their advantage"
+  - {trl: teacher_model_name_or_path, to: algo=opd algo.teacher=VALUE, note: "of TRL's distillation trainers. `algo.divergence` chooses the loss", python: 'teacher='}
   - trl: mask_truncated_completions
-    note: "not supported. TRL masks the loss of truncated responses and counts them in the mean of their group; `reward.truncated=drop` leaves them out of both"
+    note: "not supported. TRL masks the loss of truncated responses and counts them in the mean of their group; `reward.truncated=drop` leaves them out of both. A subclass of GRPO whose `select` returns `~rollouts.truncated` gives them an advantage of 0, and keeps them in the mean"
 Optimizer:
   - {trl: learning_rate, verl: actor.optim.lr, to: lr=VALUE, python: 'lr='}
   - {verl: critic.optim.lr, to: critic_lr=VALUE, note: "with `algo=ppo`"}
   - {trl: weight_decay, verl: actor.optim.weight_decay, to: algo.optimizer.weight_decay=VALUE}
   - {trl: adam_beta1 adam_beta2, verl: actor.optim.betas, to: algo.optimizer.betas, note: "both, such as `[0.9, 0.999]`"}
-  - {trl: optim, to: algo.optimizer._target_, values: {adamw_torch: torch.optim.AdamW, adamw_torch_fused: torch.optim.AdamW, sgd: torch.optim.SGD}, trl_trainer: optimizers, python: 'optimizer='}
+  - {trl: optim, to: algo.optimizer._target_, values: {adamw_torch: torch.optim.AdamW, adamw_torch_fused: torch.optim.AdamW, sgd: torch.optim.SGD, adamw_8bit: bitsandbytes.optim.AdamW8bit, adamw_bnb_8bit: bitsandbytes.optim.AdamW8bit}, note: "remove the arguments that the class lacks, as in `~algo.optimizer.fused`", trl_trainer: optimizers, python: 'optimizer='}
   - {trl: max_grad_norm, verl: actor.grad_clip actor.optim.clip_grad, to: trainer.gradient_clip_val=VALUE, python: 'Trainer(gradient_clip_val=...)'}
   - trl: lr_scheduler_type
     verl: actor.optim.lr_scheduler_type actor.optim.warmup_style
@@ -89,7 +97,7 @@ Generation:
   - {trl: temperature, verl: rollout.temperature, to: datamodule.temperature=VALUE}
   - {trl: top_p, verl: rollout.top_p, to: datamodule.top_p=VALUE}
   - {trl: top_k, verl: rollout.top_k, to: datamodule.top_k=VALUE, values: {"-1": 0}}
-  - {trl: min_p repetition_penalty generation_kwargs, verl: rollout.do_sample, note: "not supported: responses are sampled from the policy itself"}
+  - {trl: min_p repetition_penalty generation_kwargs, verl: rollout.do_sample, note: "not supported: responses are sampled from the policy itself. `datamodule.stop` ends them at a text"}
   - {trl: num_generations_eval, verl: rollout.val_kwargs.n, to: datamodule.val_responses=VALUE}
   - {verl: rollout.val_kwargs.temperature, to: datamodule.val_temperature=VALUE, note: "only with val_kwargs.do_sample=True; verl is greedy otherwise, so set 0"}
   - {verl: rollout.val_kwargs.top_p, to: datamodule.val_top_p=VALUE}
@@ -135,7 +143,7 @@ Asynchronous training:
   - {verl: async_training.require_batches, to: datamodule.responses_per_step, note: "`ppo_mini_batch_size` × `require_batches` × `trigger_parameter_sync_step` × `rollout.n`"}
   - {verl: rollout.total_rollout_steps, to: limits.max_responses, note: "verl's number of prompts × `rollout.n`"}
   - {trl: max_inflight_tasks, verl: async_training.concurrent_samples_per_replica, to: environment.max_episodes, note: "episodes of an agent in each process. `engine.concurrency` limits the requests to a server"}
-  - {verl: async_training.partial_rollout, note: "always on with `max_staleness`: a response goes on after a weight sync"}
+  - {verl: async_training.partial_rollout, note: "always on with `max_staleness`: a response goes on after a weight sync. Without it, `datamodule.partial_rollout_tokens` spreads long responses over rollout steps"}
   - {trl: queue_maxsize, note: "not needed: the queue holds `max_staleness` + 1 rollout steps"}
   - {verl: algorithm.rollout_correction.bypass_mode, to: algo.old_logprobs, values: {"true": engine, "false": trainer}}
 Data and rewards:
@@ -186,7 +194,8 @@ Run:
   - {trl: eval_steps, verl: trainer.test_freq, to: val_every=VALUE, note: "rollout steps; TRL counts optimizer steps"}
   - {trl: eval_on_start, verl: trainer.val_before_train, note: "always on: a run validates before its first update. `callbacks.validation=null` turns all validations off"}
   - {trl: save_steps, verl: trainer.save_freq, to: callbacks.checkpoint.every=VALUE, note: "rollout steps; TRL counts optimizer steps"}
-  - {trl: save_total_limit, verl: trainer.max_actor_ckpt_to_keep, to: callbacks.checkpoint.keep_best, note: "best checkpoints; the last one is always kept"}
+  - {trl: save_total_limit, verl: trainer.max_actor_ckpt_to_keep, to: callbacks.checkpoint.keep_best, note: "best checkpoints; the last one is always kept. `callbacks.checkpoint.keep_every_n_steps` keeps earlier ones"}
+  - {trl: metric_for_best_model, to: callbacks.checkpoint.monitor, note: "a column of `metrics.csv`"}
   - {trl: resume_from_checkpoint, verl: trainer.resume_mode, to: ckpt_path=last, values: {auto: auto, disable: "null"}, note: "set `run_dir` to the run's directory; `auto` also starts a new run there"}
   - {trl: report_to, verl: trainer.logger, to: logger, values: {wandb: wandb, mlflow: mlflow, tensorboard: tensorboard, none: csv}, note: "`wandb`, `mlflow`, `tensorboard` or `csv`"}
   - {trl: run_name, verl: trainer.experiment_name, to: logger.wandb.title=VALUE, note: "with `logger=wandb`"}
@@ -194,5 +203,5 @@ Run:
   - {trl: push_to_hub hub_model_id hub_strategy, note: "not supported: `rlzoo.load(RUN).push_to_hub(NAME)` does it after the run"}
   - {trl: log_completions, to: callbacks.rollout_log.print_responses, note: "responses of each step to print; `rollouts/` has all"}
   - {trl: logging_steps logging_strategy, note: "not needed: `metrics.csv` has a row for each rollout step"}
-  - {trl: eval_strategy save_strategy do_eval do_train per_device_eval_batch_size remove_unused_columns gradient_checkpointing_kwargs enable_jit_checkpoint log_level use_transformers_paged accelerator_config, verl: data.val_batch_size data.return_raw_chat data.validation_shuffle algorithm.filter_groups.metric rollout.mode rollout.load_format, note: not needed}
+  - {trl: eval_strategy save_strategy do_eval do_train per_device_eval_batch_size remove_unused_columns gradient_checkpointing_kwargs enable_jit_checkpoint log_level use_transformers_paged accelerator_config, verl: data.val_batch_size data.return_raw_chat data.validation_shuffle rollout.mode rollout.load_format, note: not needed}
   - {trl: seed data_seed, verl: data.seed actor.data_loader_seed, to: seed=VALUE}

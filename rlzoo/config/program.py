@@ -44,6 +44,7 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
     Raises:
         UserError: a key does not exist, or is the end of several.
     """
+    settings = without_prefixes(settings)
     choices, values = split_settings(settings)
     program = GlobalHydra.instance().hydra  # of a program that uses Hydra itself
     GlobalHydra.instance().clear()
@@ -78,6 +79,21 @@ def names_given() -> list[str]:
 def keywords_given() -> list[str]:
     """The names of the keywords of `rlzoo.train` that are no choice of a config group."""
     return [*_keywords[-1]] if _keywords else []
+
+
+def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Drops the `+` with which the command line adds a key, since a keyword needs none.
+
+    Raises:
+        UserError: a name begins with `~`, which removes a key on the command line.
+    """
+    for name in settings:
+        if name.startswith("~"):
+            raise UserError(
+                f"{name} is no keyword, since it has no value. Pass it as text before the keywords:"
+                f' rlzoo.train("{name}", ...).'
+            )
+    return {name.lstrip("+"): value for name, value in settings.items()}
 
 
 def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:

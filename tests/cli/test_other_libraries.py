@@ -1,13 +1,17 @@
 """Settings of TRL and verl lead to those of rlzoo; the meanings are those of their sources."""
 
+import re
+
 import pytest
 
 from rlzoo.config.composition import UnknownKeys, hydra_config
 from rlzoo.config.names import all_keys
 from rlzoo.config.other_libraries import KEY, full_key, settings
+from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.run import message_of
+from tests.helpers.doc_pages import ROOT
 
 ANSWERS = {
     "learning_rate=1e-5": "`learning_rate` is `lr` here: lr=1e-5",
@@ -38,8 +42,9 @@ ANSWERS = {
     # Of launch scripts and recipes of TRL, open-r1, verl and DAPO
     "scale_rewards=false": "algo.scale_by_std=false",
     "reward_weights=[1.0,0.2]": "`reward.parts` here (a `weight` for each",
-    "top_entropy_quantile=0.2": "is not supported",
-    "sync_ref_model=true": "is not supported",
+    "top_entropy_quantile=0.2": "Give each token its own advantage",
+    "sync_ref_model=true": "self.reset_reference(rate=",
+    "teacher_model_name_or_path=big": "algo=opd algo.teacher=big",
     "log_completions=true": "callbacks.rollout_log.print_responses",
     "vllm_server_base_url=http://localhost:8000": "engine.addresses=[http://localhost:8000]",
     "actor_rollout_ref.model.path=Qwen/Qwen2.5-7B": "model=Qwen/Qwen2.5-7B",
@@ -58,7 +63,7 @@ ANSWERS = {
 }
 
 
-@pytest.mark.quick("learning_rat", "critic.optim", "actor_rollout_ref.rollout.n=")
+@pytest.mark.quick("learning_rat", "sync_ref", "critic.optim", "actor_rollout_ref.rollout.n=")
 @pytest.mark.sweep
 @pytest.mark.parametrize(("override", "words"), ANSWERS.items())
 def test_setting_of_trl_or_verl_is_translated(override, words):
@@ -71,6 +76,27 @@ def test_setting_that_is_added_with_a_plus_is_translated():
     with pytest.raises(UserError, match="data.template.max_image_pixels=VALUE"):
         with hydra_config(["+data.max_pixels=4096"]) as cfg:
             check_settings(cfg)
+
+
+def test_keyword_of_a_program_may_have_a_plus():
+    settings = {"+algo.optimizer.eps": 1e-6, "++kl_coef": 0.5, "+sampler": "uniform"}
+    with configured_by([], settings) as cfg:
+        assert (cfg.algo.optimizer.eps, cfg.algo.kl_coef) == (1e-6, 0.5)
+        assert cfg.sampler._target_.endswith("Uniform")
+
+
+def test_keyword_with_a_tilde_is_explained():
+    with pytest.raises(UserError, match=r'train\("~algo.optimizer.fused"'):
+        with configured_by([], {"~algo.optimizer.fused": None}):
+            pass
+
+
+def test_sections_that_notes_name_exist():
+    notes = " ".join(row.get("note", "") for group in settings().values() for row in group)
+    titles = re.findall(r'"([^"]+)" in docs/(\w+\.md)', notes)
+    assert titles
+    for title, page in titles:
+        assert f"# {title}\n" in (ROOT / "docs" / page).read_text()
 
 
 def test_settings_of_the_tables_exist():
