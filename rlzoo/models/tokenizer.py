@@ -175,6 +175,8 @@ def generation_eos_ids(path: str) -> list[int]:
 # Responses as text
 
 DECODED_TOGETHER = 64  # responses, whose tokens are Python objects meanwhile
+# transformers cleans up the spaces of a BPE tokenizer's text only if this attribute is set too.
+FORCES_CLEAN_UP = "clean_up_tokenization_spaces_for_bpe_even_though_it_will_corrupt_output"
 
 
 def response_text(
@@ -220,7 +222,15 @@ def decodes_in_backend(tokenizer: PreTrainedTokenizerBase) -> bool:
         getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name, None)
         for name in ("decode", "_decode")
     )
-    return is_inherited and not tokenizer.clean_up_tokenization_spaces
+    return is_inherited and not cleans_up_spaces(tokenizer)
+
+
+def cleans_up_spaces(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Tells whether `decode` of a fast tokenizer removes the spaces before punctuation."""
+    if not tokenizer.clean_up_tokenization_spaces:
+        return False
+    is_bpe = type(tokenizer.backend_tokenizer.model).__name__ == "BPE"
+    return not is_bpe or bool(getattr(tokenizer, FORCES_CLEAN_UP, True))
 
 
 def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:

@@ -9,6 +9,8 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 import torch
+from tokenizers import Tokenizer, models
+from transformers import PreTrainedTokenizerFast
 
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.data import rollout_files as rollout_files_module
@@ -21,7 +23,7 @@ from rlzoo.data.rollout_files import (
 from rlzoo.errors import UserError
 from rlzoo.loop.supervised.data import correct_responses
 from rlzoo.models.paths import TINY
-from rlzoo.models.tokenizer import decode_all, decodes_in_backend, load_tokenizer
+from rlzoo.models.tokenizer import FORCES_CLEAN_UP, decode_all, decodes_in_backend, load_tokenizer
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from tests.helpers import warm
@@ -261,3 +263,14 @@ def test_decoding_in_batches_gives_the_texts_of_the_tokenizer():
             return "marked"
 
     assert decode_all(Marked.from_pretrained(TINY), sequences[1:2]) == ["marked"]
+
+
+@pytest.mark.parametrize("kind, is_forced", [("BPE", False), ("BPE", True), ("WordLevel", False)])
+def test_ignored_clean_up_of_spaces_keeps_batched_decoding(kind, is_forced):
+    vocabulary = {"a": 0, ",": 1}
+    model = models.BPE(vocabulary, []) if kind == "BPE" else models.WordLevel(vocabulary, "a")
+    options = {"clean_up_tokenization_spaces": True, FORCES_CLEAN_UP: is_forced}
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(model), **options)
+    text = tokenizer.decode([0, 1])
+    assert decode_all(tokenizer, [torch.tensor([0, 1])]) == [text]
+    assert decodes_in_backend(tokenizer) == (text == "a ,")
