@@ -27,6 +27,7 @@ class Origin(TypedDict, total=False):
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
     end_ids: list[int]  # tokens that ended a response
     stop: list[str] | None  # texts that ended a response
+    max_response_tokens: int | None  # the length limit of a response in training
     images: bool  # whether prompts could have images, so that the policy has its vision tower
 
 
@@ -92,6 +93,9 @@ def trained_generation_config(
         set_private(config, "_from_model_config", False, "transformers")
     if (stop := origin.get("stop")) is not None:
         config.stop_strings = stop or None
+    # `vllm serve` applies this limit to every request, so a model without one does not get one.
+    if config.max_new_tokens is not None:
+        config.max_new_tokens = max(config.max_new_tokens, origin.get("max_response_tokens") or 0)
     return config
 
 

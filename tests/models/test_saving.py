@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from peft import PeftModel
-from transformers import AutoTokenizer, pipeline
+from transformers import AutoTokenizer, GenerationConfig, pipeline
 
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
@@ -229,6 +229,18 @@ def test_bfloat16_adapters_survive_the_other_merges(tmp_path):
 
 
 # --- where responses end --------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own_limit, expected", [(2048, 3072), (4096, 4096), (None, None)])
+def test_saved_policy_may_respond_as_long_as_in_training(own_limit, expected, tmp_path):
+    model = random_model(0)
+    model.generation_config.max_new_tokens = own_limit
+    algo = updated(GRPO(directory(model, tmp_path / "model")))
+    data = SimpleNamespace(max_response_tokens=3072)
+    algo.policy_origin = policy_origin(algo.policy_source, data)
+    export(checkpoint_of(algo, tmp_path / "last.ckpt"), tmp_path / "out")
+    assert GenerationConfig.from_pretrained(tmp_path / "out").max_new_tokens == expected
 
 
 @pytest.mark.slow

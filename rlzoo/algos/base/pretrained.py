@@ -42,6 +42,7 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
         data: the data module of the training, which is set up.
     """
     origin: Origin = {"model": source.name, "tokenizer": None, "template": applied_template(data)}
+    origin["max_response_tokens"] = getattr(data, "max_response_tokens", None)
     if source.reads_images:
         origin["images"] = True
     if source.path is not None and source.path != source.name:
