@@ -43,5 +43,12 @@ def test_model_class_works_after_an_engine_has_started(tmp_path):
 
 
 @pytest.mark.heavy
+@pytest.mark.newest_vllm
+def test_reward_model_runs_during_a_compiled_pass(tmp_path, monkeypatch):
+    monkeypatch.setenv("SIMULATED_GPU_DYNAMO", "1")
+    run_program("reward_model_during_generation", tmp_path)
+
+
+@pytest.mark.heavy
 def test_subclass_trains_a_pretrained_model_in_a_plain_trainer(tmp_path):
     run_program("fit_subclass", tmp_path, SMOLLM)

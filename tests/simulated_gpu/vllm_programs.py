@@ -6,6 +6,7 @@ python -m tests.simulated_gpu tests.simulated_gpu.vllm_programs FUNCTION FOLDER 
 import gc
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 from unittest import mock
@@ -16,6 +17,7 @@ from lightning import Callback, Trainer
 from transformers import BloomConfig, BloomForCausalLM
 
 import rlzoo
+from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import vllm_bytes
@@ -112,6 +114,34 @@ def sleep_with_alibi(folder):
         engine.sleep()
         assert not vllm_bytes(asleep=False)
         torch.testing.assert_close(sync_and_score(engine, policy), before)
+
+
+def reward_model_during_generation(folder):
+    """Another thread runs a model of the policy's family in the middle of each pass of vLLM."""
+    reward_model = load_policy("tiny")
+    inputs = torch.tensor([TOKENS])
+    expected = reward_model(inputs).logits
+    passes = []
+    with make_engine("tiny", folder) as engine, ThreadPoolExecutor(1) as pool:
+        from vllm.v1.attention.backends.flash_attn import FlashAttentionImpl
+
+        attend = FlashAttentionImpl.forward
+
+        def attend_after_reward(*arguments, **options):
+            passes.append(pool.submit(reward_model, inputs))
+            wait(passes)
+            return attend(*arguments, **options)
+
+        sync_and_score(engine, reward_model)
+        with mock.patch.object(FlashAttentionImpl, "forward", attend_after_reward):
+            for length in range(2, len(TOKENS)):
+                request = Request(tuple(TOKENS[-length:]), seeds=(0,))
+                engine.generate([request], SamplingParams(max_response_tokens=2), 0)
+    errors = [repr(error) for result in passes if (error := result.exception())]
+    print(f"{len(errors)} of {len(passes)} passes of the reward's model failed: {set(errors)}")
+    assert passes and not errors
+    for result in passes:
+        torch.testing.assert_close(result.result().logits, expected)
 
 
 class CheckDevices(Callback):

@@ -5,8 +5,11 @@ replaces its `__init__` and `__call__` by methods that only work inside vLLM. It
 configuration classes of its own in place of those of transformers.
 """
 
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import update_wrapper
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from torch import nn
@@ -64,8 +67,21 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
             setattr(kind, name, original.attributes[name])
         else:
             delattr(kind, name)
+    # vLLM swaps the code of `forward` for compiled code during each of its passes, while a model of
+    # the original class may run in another thread.
+    forward = changes.get("forward", inspect.getattr_static(kind, "forward"))
+    changes["forward"] = copy_function(forward)
     # transformers looks up some properties of a model by the name and the module of its class.
     return type(kind.__name__, (kind, *added_bases), changes | {"__module__": kind.__module__})
+
+
+def copy_function(function: FunctionType) -> FunctionType:
+    """Returns another function with the same code object, by which vLLM knows what it compiles."""
+    copy = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+    copy.__defaults__ = function.__defaults__
+    copy.__kwdefaults__ = function.__kwdefaults__
+    update_wrapper(copy, function)
+    return copy
 
 
 def replace_classes(model: nn.Module, subclasses: dict[type, type]) -> None:

@@ -57,6 +57,23 @@ def test_class_can_be_built_after_vllm_gave_it_a_constructor():
     assert Model(2, 3).out_features == 3
 
 
+def test_code_that_vllm_swaps_in_stays_in_its_subclass():
+    class Model(torch.nn.Module):
+        def forward(self, value=1, *, factor=2):
+            return value * factor
+
+    def compiled(self, value, *, factor):
+        return "compiled"
+
+    subclass = move_changes_to_subclass(Model, ClassState.of(Model))
+    assert subclass()() == 2
+
+    # vLLM recognizes what Dynamo has compiled by the code object, and swaps it for each pass.
+    assert subclass.forward.__code__ is Model.forward.__code__
+    subclass.forward.__code__ = compiled.__code__
+    assert (subclass()(), Model()()) == ("compiled", 2)
+
+
 def test_multimodal_model_starts_without_its_processor(tmp_path):
     """The processor would refuse an engine that has no tokenizer."""
     make_policy("qwen3_5", tmp_path)
