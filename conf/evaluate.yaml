@@ -10,6 +10,7 @@ run_dir: auto            # output, and responses of an earlier start; auto: outp
 copies: null             # folder with local copies of the suites, found by name
 seed: 0                  # seeds the sampling; the same seed gives the same responses
 num_threads: null        # CPU threads of torch; null: torch's default
+head_dtype: auto         # type in which logits leave the head, as algo.head_dtype of a run: float32, model; auto: float32 on a GPU
 debug: false             # show stack traces
 untrusted: false         # for a stranger's run or evaluation: run no code that it names outside rlzoo
 

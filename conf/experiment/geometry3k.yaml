@@ -34,6 +34,7 @@ algo:
   updates: 4                     # of 128 prompts; EasyR1
   kl_coef: 1.0e-2                # EasyR1
   clip_high: 0.3                 # EasyR1
+  tis_cap: null                  # EasyR1: no importance weights for the engine
 callbacks:
   checkpoint:
     keep_best: 0                 # ours: the best one would be chosen on test questions

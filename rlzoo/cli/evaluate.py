@@ -54,6 +54,7 @@ EVALUATE: dict[str, Any] = {  # keys of evaluate.yaml
     "num_threads": Threads | None,
     "debug": bool,
     "untrusted": bool,
+    "head_dtype": Literal["auto", "float32", "model"],
     "k": AtLeast1 | None,
     "temperature": NonNegative | None,
     "top_p": ShareAbove0 | None,

@@ -22,6 +22,8 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "describe_format": (False, True),
     "loss_keys": (["weight"], ["weight", "loss", "step_loss_mask"]),
 }
+# These arguments of an algorithm have the default "auto". Released versions acted as these values.
+RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
 RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
 
 
@@ -69,6 +71,39 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
     for name, (released, today) in CHANGED_SIZES.items():
         if before.get(name) in released and cfg.get("sizes", {}).get(name) == today:
             cfg["sizes"][name] = before[name]
+
+
+def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values in `RELEASED_ARGUMENTS` that a resumed run keeps in place of "auto".
+
+    Args:
+        present, recorded: the arguments of its algorithm, and those in its checkpoint.
+    """
+    return {
+        name: released
+        for name, released in RELEASED_ARGUMENTS.items()
+        if present.get(name) == "auto" and recorded.get(name, released) == released
+    }
+
+
+def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns, by dotted key, the `RELEASED_ARGUMENTS` that act as "auto" does in a stored run.
+
+    Args:
+        settings: its config.yaml, by dotted key.
+    """
+    formats = [x for key, x in settings.items() if key.endswith((".precision", ".dtype"))]
+    on_cpu = settings.get("trainer.accelerator") == "cpu"
+    # vLLM chooses half precision on a GPU, and others' servers may have any.
+    uses_transformers = str(settings.get("engine._target_")).endswith("TransformersEngine")
+    follows_settings = uses_transformers or settings.get("engine.dtype") == "float32"
+    is_known = (on_cpu or follows_settings) and not settings.get("engine.addresses")
+    is_float32 = is_known and not any("16" in str(x) for x in formats)
+    is_idle = {
+        "tis_cap": is_float32 and settings.get("pipeline") != "one_step",
+        "head_dtype": is_float32 or on_cpu,
+    }
+    return {f"algo.{name}": x for name, x in RELEASED_ARGUMENTS.items() if is_idle[name]}
 
 
 def released_lr(recorded: float | str | None, declared: float | str | None) -> float | None:

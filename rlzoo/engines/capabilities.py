@@ -22,8 +22,10 @@ class Capabilities(NamedTuple):
         kv_cache_gb, gpu_memory_share: the settings that limit its GPU memory.
         kv_cache_dtype: "auto" is the type of the weights.
         speculative_method: of speculative decoding. Servers tell theirs when the engine wakes.
+        dtype: the number format that it computes in. Servers tell theirs when the engine wakes.
         dtype_advice: what a user does if float16 overflows.
         follow: gets the policy before the engine starts.
+        use_float32_head: gets whether logits leave the head in float32, before the engine starts.
         start_early: starts the engine's processes while the models load; collective.
         reserve_context: gets the tokens of a validation's longest sequence, before the start.
         takes_follow_ups: whether it takes requests while it generates; by default, whether it has
@@ -39,8 +41,10 @@ class Capabilities(NamedTuple):
     gpu_memory_share: float | None = None
     kv_cache_dtype: str = "auto"
     speculative_method: str | None = None
+    dtype: str = "float32"
     dtype_advice: str = "run the engine in bfloat16 or float32"
     follow: Callable[[PreTrainedModel], None] | None = None
+    use_float32_head: Callable[[bool], None] | None = None
     start_early: Callable[[EngineSetup], None] | None = None
     reserve_context: Callable[[int], None] | None = None
     takes_follow_ups: bool = True

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
 from hydra.utils import instantiate
 from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
@@ -27,8 +28,10 @@ from rlzoo.models.loading import model_directory
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.tokenizer import eos_token_ids
+from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
+from rlzoo.utils.values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
 LAST = "checkpoints/last.ckpt"
@@ -109,6 +112,15 @@ def sampling_params(datamodule: DictConfig, tokenizer: PreTrainedTokenizerBase) 
     )
 
 
+def set_head_dtype(engine: Engine, cfg: DictConfig) -> None:
+    """Applies the setting `head_dtype`. On a CPU, "auto" accepts the head of any server."""
+    head_dtype = cfg.get("head_dtype", "auto")
+    on_gpu = torch.cuda.is_available() and value_at(cfg, "trainer.accelerator") != "cpu"
+    use_float32_head = capabilities(engine).use_float32_head
+    if use_float32_head is not None and (on_gpu or head_dtype != "auto"):
+        use_float32_head(wants_float32_head(head_dtype, on_gpu))
+
+
 @contextmanager
 def candidate(
     cfg: DictConfig,
@@ -131,6 +143,7 @@ def candidate(
         pad_token_id=tokenizer.pad_token_id,
     )
     refuse_drafts(engine, NO_SAMPLING_TEST)
+    set_head_dtype(engine, cfg)
     params = SamplingParams()
     ledger = Ledger()
     generator = RolloutGenerator(

@@ -1,4 +1,4 @@
-"""Finds the tensors through which a gradient would reach a tensor that has none."""
+"""Finds the tensors that are computed from a tensor without gradient."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -7,12 +7,16 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-WITHOUT_GRADIENT = {  # functions with a float result that pass no gradient to their argument
-    *(torch.detach, Tensor.detach, Tensor.data.__get__),  # type: ignore[attr-defined]
+SHAPE_ONLY = {  # functions with a float result that do not read the values of their argument
     *(torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like),
     *(torch.rand_like, torch.randn_like),
     *(Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor),
 }
+WITHOUT_GRADIENT = {  # functions with a float result that pass no gradient to their argument
+    *(torch.detach, Tensor.detach, Tensor.data.__get__),  # type: ignore[attr-defined]
+    *SHAPE_ONLY,
+}
+TO_PYTHON = {Tensor.numpy, Tensor.__array__, Tensor.tolist}
 
 
 class Dependents(TorchFunctionMode):
@@ -39,12 +43,35 @@ class Dependents(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or func in WITHOUT_GRADIENT:
-            return result
-        if any(tensor in self for tensor in float_tensors([*args, *kwargs.values()])):
+        if self.follows(func, args) and any(
+            tensor in self for tensor in float_tensors([*args, *kwargs.values()])
+        ):
             outputs = args[0] if func is Tensor.__setitem__ else result
             self.tensors |= {id(tensor): tensor for tensor in float_tensors(outputs)}
         return result
+
+    def follows(self, func: Callable[..., Any], args: Sequence[Any]) -> bool:
+        """Returns whether the results of a call depend on its arguments."""
+        if torch.compiler.is_compiling():
+            return False
+        return torch.is_grad_enabled() and func not in WITHOUT_GRADIENT
+
+
+class Influenced(Dependents):
+    """A context that records the float tensors whose values are computed from a source, also
+    through `detach` and `no_grad`."""
+
+    is_complete = True  # False once values have gone where it cannot follow them
+
+    def follows(self, func: Callable[..., Any], args: Sequence[Any]) -> bool:
+        if torch.compiler.is_compiling() or (func in TO_PYTHON and args[0] in self):
+            self.is_complete = False
+            return False
+        return func not in SHAPE_ONLY
+
+    def excludes(self, tensor: Tensor) -> bool:
+        """Returns whether a tensor is known not to be computed from the source."""
+        return self.is_complete and tensor not in self
 
 
 def float_tensors(value: Any) -> Iterator[Tensor]:

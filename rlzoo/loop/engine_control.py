@@ -42,6 +42,7 @@ class EngineControl:
         start_early = capabilities(loop.data.engine).start_early
         if start_early is None:
             return
+        self.set_head_dtype()
         on_gpu = trainer.strategy.root_device.type == "cuda"
         setup = EngineSetup(
             trainer_gpus=trainer.device_ids if on_gpu else (),
@@ -51,9 +52,15 @@ class EngineControl:
         )
         start_early(setup)
 
+    def set_head_dtype(self) -> None:
+        """Gives the engine the algorithm's `head_dtype`."""
+        if use_float32_head := capabilities(self.loop.data.engine).use_float32_head:
+            use_float32_head(self.loop.algo.has_float32_head)
+
     def start(self, checks: EngineChecks) -> None:
         """Gives the engine its first weights, and compares it with the trainer; collective."""
         loop = self.loop
+        self.set_head_dtype()
         start_engine = partial(self.weight_sync.begin, loop.run, loop.data, loop.algo)
         with self.waking():
             loop.memory.repeat("a weight sync", start_engine, loop.memory.offloading)

@@ -16,7 +16,7 @@ from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.gradnorms import backward_norms, head_gradient_norms
 from rlzoo.models.logprobs import is_packed, response_hidden
-from rlzoo.models.vocabulary import transform_of
+from rlzoo.models.vocabulary import has_float32_output, transform_of
 from rlzoo.samplers.base import Observation, Sampler, successes
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
@@ -146,7 +146,9 @@ def head_norms(
         with gathered_in_place(head.parameters()):
             bias = getattr(head, "bias", None)
             transform = transform_of(policy)
-            return head_gradient_norms(states, head.weight, ids, temperature, bias, transform)
+            return head_gradient_norms(
+                states, head.weight, ids, temperature, bias, transform, has_float32_output(head)
+            )
 
     for entries in passes[:-1]:
         run_as_forward(policy, partial(read, entries))

@@ -9,6 +9,7 @@ from rlzoo.compatibility.defaults import released_lr
 from rlzoo.compatibility.records import record_of_hyperparameters
 from rlzoo.config.assembly.initial_weights import is_init_from_replaced
 from rlzoo.config.assembly.protocols import Algorithm
+from rlzoo.config.assembly.released import keep_released_arguments
 from rlzoo.config.assembly.run_config import recorded_lr
 from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
 from rlzoo.config.comparison import compare
@@ -64,6 +65,7 @@ class Recording:
         before = Record.from_dict(stored)
         if "auto_lr" not in checkpoint:
             keep_released_lr(algo, before)
+        keep_released_arguments(algo, before)
         self.complete(algo, vars(trainer)["datamodule"])
         if INITIAL_WEIGHTS in before.digests and is_init_from_replaced(algo, before):
             self.record["digests"][INITIAL_WEIGHTS] = before.digests[INITIAL_WEIGHTS]

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Any, cast
 from lightning import LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 
+from rlzoo.algos.base.correction import resolve_auto_cap
 from rlzoo.callbacks.rollout_log import RolloutLog, SFTLog
 from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.validation import Validation
 from rlzoo.callbacks.weight_sync import WeightSync
 from rlzoo.config.assembly.checks import check_parts
 from rlzoo.config.assembly.connection import connect
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.limits import StepCosts, run_length, step_costs
@@ -181,6 +183,11 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             costs = describe_costs(data, *sizes, algo.extends_rollouts, algo.trainer.max_epochs)
             run.bars.print_line(costs)
         self.engine_control.start(self.engine_checks)
+        # Servers tell their dtype when the engine starts.
+        engine_dtype = capabilities(run.engine).dtype
+        is_fitting = algo.trainer.state.fn == "fit"
+        if is_fitting and (line := resolve_auto_cap(algo, engine_dtype, data.prefetch)):
+            run.bars.print_line(line)
 
     def skip_lost_steps(self) -> None:
         """Moves past the steps that another run has drawn, and that the queue does not have."""

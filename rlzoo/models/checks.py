@@ -134,16 +134,22 @@ def rlzoo_logprobs(policy: PreTrainedModel, ids: Tensor) -> Tensor:
 
 
 def head_logprobs(policy: PreTrainedModel, hidden: Tensor) -> Tensor:
-    """[S, V] log-probs from [S, D] hidden states."""
-    return head_logits(policy, hidden).log_softmax(-1)
+    """[S, V] log-probs from [S, D] hidden states, rounded as in the model's own `forward`."""
+    return head_logits(policy, hidden, is_rounded=True).log_softmax(-1)
 
 
-def head_logits(policy: PreTrainedModel, hidden: Tensor) -> Tensor:
-    """[S, V] float32 logits. Some families have hidden states and head in two dtypes."""
+def head_logits(policy: PreTrainedModel, hidden: Tensor, is_rounded: bool = False) -> Tensor:
+    """[S, V] float32 logits. Some families have hidden states and head in two dtypes.
+
+    Args:
+        is_rounded: rounds them to the dtype of the products, whatever `head_dtype` is.
+    """
     head = policy.get_output_embeddings()
 
     def logits(hidden: Tensor) -> Tensor:  # reads the weights, which FSDP gathers in a forward pass
         weights = Head.of(head, 1.0, transform_of(policy))
+        if is_rounded:
+            weights = weights._replace(float32_output=False)
         return weights.logits(hidden.to(weights.dtype))
 
     return as_forward(head, logits, hidden)

@@ -95,6 +95,7 @@ def head_gradient_norms(
     temperature: float,
     head_bias: Tensor | None = None,
     transform: LogitTransform = PLAIN,
+    float32_output: bool = False,
 ) -> Tensor:
     """|| d/dW sum_t log pi(token_t) ||_2 of each response; [B] float32.
 
@@ -110,8 +111,10 @@ def head_gradient_norms(
         temperature: the sampling temperature; it divides the logits.
         head_bias: [V] or None. The norm does not include its gradient.
         transform: from the head's output to the model's logits.
+        float32_output: see `Head`.
     """
-    head = Head(head_weight, head_bias, product_dtype(head_weight), temperature, transform)
+    dtype = product_dtype(head_weight)
+    head = Head(head_weight, head_bias, dtype, temperature, transform, float32_output)
     norms = torch.zeros(len(hidden), dtype=torch.float32, device=head_weight.device)
     short = [i for i, h in enumerate(hidden) if h.shape[0] <= MAX_GRAM_LENGTH * h.shape[1]]
     with full_precision(head_weight):

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.attention.varlen import varlen_attn
-from torch.nn.functional import linear, pad
+from torch.nn.functional import pad
 from torch.utils.checkpoint import checkpoint
 from transformers import (
     AttentionInterface,
@@ -34,6 +34,7 @@ from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     PLAIN,
     Head,
+    HeadSettings,
     LogitTransform,
     TokenIndex,
     add_product,
@@ -117,7 +118,7 @@ def plain_scores(
     """
 
     def block_scores(states: Tensor, ids: Tensor) -> Tensor:
-        logits = head.transform(linear(states.to(head.dtype), head.weight, head.bias).float())
+        logits = head.transform(head.output(states.to(head.dtype)).float())
         logprobs = (logits / head.temperature).log_softmax(-1)
         entropy = -(logprobs.exp() * logprobs).sum(-1)
         if not entropy_gradient:
@@ -148,7 +149,7 @@ class Scored(torch.autograd.Function):
         weight: Tensor,
         bias: Tensor | None,
         tokens: Tensor,
-        settings: tuple[torch.dtype, float, LogitTransform],
+        settings: HeadSettings,
         entropy_gradient: bool,
     ) -> tuple[Tensor, Tensor]:
         head = Head(weight, bias, *settings)

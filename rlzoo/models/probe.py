@@ -30,7 +30,7 @@ from rlzoo.models.logprobs import (
     use_tiles,
 )
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
-from rlzoo.models.vocabulary import transform_of
+from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float32_output
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.private_names import require_private
 
@@ -198,6 +198,7 @@ def detached_head(head: nn.Module) -> nn.Module:
     for name, weight in gather_parameters(parameters.items()):
         copy.register_parameter(name, nn.Parameter(weight.detach(), parameters[name].requires_grad))
     use_tiles(copy, getattr(head, "uses_tiles", True))
+    use_float32_output(copy, has_float32_output(head))
     return copy
 
 

@@ -7,14 +7,14 @@ config.json says so, and `rlzoo.models.checks` compares the result with the mode
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlzoo.models.cpu import MIN_WIDTH, onednn_linear, prefers_onednn
-from rlzoo.models.gather import full_shape
+from rlzoo.models.gather import HALF, full_shape
 
 CAPS = ("final_logit_softcapping", "logits_soft_cap", "output_logit_soft_cap")
 FACTORS = ("logit_scale", "lm_head_multiplier")  # multiply the logits
@@ -25,6 +25,7 @@ UNUSED = {"mpt": ("logit_scale",)}  # keys of a family that transformers does no
 # float32 elements of a tile: 8 MiB fit into a CPU's cache, 256 MiB keep a GPU busy
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
 MAX_STORED_LOGITS = 2**28  # elements, 1 GiB; the backward pass recomputes more than that
+CAST_ROWS = 4096  # rows of a head that `float32_product` casts at once if it has no kernel
 
 
 class LogitTransform(NamedTuple):
@@ -81,11 +82,26 @@ def vocabulary_size(head: nn.Module) -> int:
     return getattr(head, "out_features", None) or full_shape(head.get_parameter("weight"))[0]
 
 
+def wants_float32_head(head_dtype: str, on_gpu: bool) -> bool:
+    """Returns whether logits leave the head in float32, for a value of the setting `head_dtype`."""
+    return head_dtype == "float32" or (head_dtype == "auto" and on_gpu)
+
+
+def use_float32_output(head: nn.Module, enabled: bool) -> None:
+    """Sets whether rlzoo takes a head's logits in float32, or rounded as the layer returns them,
+    which is the default. The model's own `forward` does not change."""
+    vars(head)["has_float32_output"] = enabled
+
+
+def has_float32_output(head: nn.Module) -> bool:
+    return bool(getattr(head, "has_float32_output", False))
+
+
 class Tile(NamedTuple):
     """[m, v] logits over the temperature, as `values * scale`.
 
-    Memory bandwidth limits every pass over logits. So the values stay as the head returns them, in
-    half precision under autocast, until one kernel casts, scales and shifts them.
+    Memory bandwidth limits every pass over logits. So the values stay as the head returns them,
+    which may be in half precision, until one kernel casts, scales and shifts them.
     """
 
     values: Tensor
@@ -104,7 +120,7 @@ class Tile(NamedTuple):
 class Head(NamedTuple):
     """The output head, or a part of its vocabulary, with everything that is applied to its output.
 
-    `dtype` is that of the matrix products.
+    `dtype` is that of the matrix products. With `float32_output`, the logits are not rounded to it.
     """
 
     weight: Tensor  # [V, D]
@@ -112,13 +128,15 @@ class Head(NamedTuple):
     dtype: torch.dtype
     temperature: float = 1.0  # divides the logits
     transform: LogitTransform = PLAIN
+    float32_output: bool = False
 
     @classmethod
     def of(cls, module: nn.Module, temperature: float, transform: LogitTransform) -> Self:
         """The head of a linear layer, in the current precision: autocast's, or its own."""
         weight = module.get_parameter("weight")
         bias = getattr(module, "bias", None)
-        return cls(weight, bias, product_dtype(weight), temperature, transform)
+        dtype = product_dtype(weight)
+        return cls(weight, bias, dtype, temperature, transform, has_float32_output(module))
 
     def part(self, indices: slice | Tensor) -> Self:
         """The head of some vocabulary indices, with its weights cast."""
@@ -137,17 +155,27 @@ class Head(NamedTuple):
         for columns in slices(len(self.weight), width):
             yield columns, self.part(columns)
 
+    def output(self, hidden: Tensor) -> Tensor:
+        """Returns the [m, v] output of the linear layer for hidden states in `dtype`."""
+        if not (self.float32_output and self.dtype in HALF):
+            return nn.functional.linear(hidden, self.weight, self.bias)
+        weight = self.weight.to(self.dtype)
+        output: Tensor = Float32Linear.apply(hidden, weight)  # type: ignore[no-untyped-call]
+        return output if self.bias is None else output.add_(self.bias.to(self.dtype))
+
     def logits(self, hidden: Tensor) -> Tensor:
-        """[m, v] float32 logits over the temperature, rounded to the dtype of the products."""
-        logits = self.transform(nn.functional.linear(hidden, self.weight, self.bias).float())
+        """[m, v] float32 logits over the temperature."""
+        logits = self.transform(self.output(hidden).float())
         return logits if self.temperature == 1 else logits.div_(self.temperature)
 
     def tile(self, hidden: Tensor) -> Tile:
         """`logits`, not yet cast and scaled unless they have a cap."""
         if self.transform.cap is not None:
             return Tile(self.logits(hidden), 1.0)
-        linear = onednn_linear if takes_onednn(hidden, self.weight) else nn.functional.linear
-        output = linear(hidden, self.weight, self.bias)
+        if takes_onednn(hidden, self.weight):
+            output = onednn_linear(hidden, self.weight, self.bias)
+        else:
+            output = self.output(hidden)
         return Tile(output, self.transform.scale / self.temperature)
 
     def slope(self, logits: Tensor) -> Tensor | float:
@@ -156,6 +184,47 @@ class Head(NamedTuple):
         if self.transform.cap is None:
             return self.transform.scale / self.temperature
         return self.transform.slope(logits * self.temperature) / self.temperature
+
+
+HeadSettings = tuple[torch.dtype, float, LogitTransform, bool]  # of a `Head`, without its weights
+
+
+class Float32Linear(torch.autograd.Function):
+    """`float32_product` with a derivative, which PyTorch lacks for a product with `out_dtype`.
+
+    The backward pass rounds the gradient of the output, so its products are in half precision too.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, hidden: Tensor, weight: Tensor) -> Tensor:
+        ctx.save_for_backward(hidden, weight)
+        with full_precision(hidden):
+            return float32_product(hidden, weight)
+
+    @staticmethod
+    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, Tensor | None]:
+        hidden, weight = ctx.saved_tensors
+        gradient = grad_output.to(weight.dtype)
+        grad_hidden = gradient @ weight if ctx.needs_input_grad[0] else None
+        grad_weight = gradient.T @ hidden if ctx.needs_input_grad[1] else None
+        return grad_hidden, grad_weight
+
+
+def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
+    """Returns [m, v] float32 hidden @ weight.T of factors in half precision, without rounding it.
+
+    A GPU multiplies in half precision and returns its float32 sums, as vLLM does with `head_dtype`.
+    Other devices cast the factors, which gives the same numbers more slowly.
+    """
+    if has_out_dtype(hidden):
+        return torch.mm(hidden, weight.T, out_dtype=torch.float32)
+    states = hidden.float()
+    return torch.cat([states @ rows.float().T for rows in weight.split(CAST_ROWS)], dim=1)
+
+
+def has_out_dtype(like: Tensor) -> bool:
+    """Returns whether products on a tensor's device take `out_dtype`, also for bfloat16."""
+    return like.is_cuda and torch.cuda.get_device_capability(like.device) >= (8, 0)
 
 
 def product_dtype(weight: Tensor) -> torch.dtype:
@@ -182,7 +251,7 @@ def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
         total += onednn_linear(one, other.T, None)
     elif one.dtype == total.dtype:
         total.addmm_(one, other)
-    elif total.is_cuda and torch.cuda.get_device_capability(total.device) >= (8, 0):  # for bfloat16
+    elif has_out_dtype(total):
         torch.addmm(total, one, other, out_dtype=total.dtype, out=total)
     else:
         total += one @ other

@@ -13,7 +13,7 @@ from torch import Tensor
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.loop.mistakes import logged_mistakes
-from rlzoo.testing import credit_laws, devices, loss_laws, ranks, run_laws
+from rlzoo.testing import correction_law, credit_laws, devices, loss_laws, ranks, run_laws
 from rlzoo.testing.findings import LAWS, Findings, UncheckedWarning, describe_error
 from rlzoo.testing.probes import Probe
 from rlzoo.testing.runs import CheckedLoop, Subject, quiet_process
@@ -37,6 +37,7 @@ PROBES: list[tuple[str, Callable[[Probe], None]]] = [
     ("declarations", loss_laws.check_skipped_responses),
     ("declarations", loss_laws.check_uses_advantages),
     ("declarations", loss_laws.check_token_level),
+    ("correction", correction_law.check_correction),
     ("direction", credit_laws.check_direction),
     ("gradient", loss_laws.check_loss_gradients),
     ("device", devices.check_device),

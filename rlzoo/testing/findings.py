@@ -17,6 +17,7 @@ LAWS = {
     "metrics": "the metrics of the loss do not depend on the microbatches",
     "groups": "advantages do not depend on the order of the groups",
     "declarations": "what the class declares is true",
+    "correction": "the loss takes the importance weights of tis_cap",
     "direction": "the update favours the better response",
     "gradient": "each part of the loss has a gradient",
     "parameters": "the class's own parameters train",

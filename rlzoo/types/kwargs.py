@@ -12,7 +12,7 @@ class SharedKwargs(TypedDict, total=False):
     kl_estimator: Literal["k1", "k2", "k3"]
     kl_in: Literal["loss", "reward"]
     entropy_coef: float
-    tis_cap: float | None
+    tis_cap: float | None | Literal["auto"]
     tis_min: float
     tis_mode: Literal["token_truncate", "token_mask", "geometric_mask"]
     overlong_buffer: float
@@ -22,6 +22,7 @@ class SharedKwargs(TypedDict, total=False):
     temperature: float | None
     max_response_tokens: int | None
     tokens_per_microbatch: int | Literal["auto"]
+    head_dtype: Literal["auto", "float32", "model"]
     max_logprob_gap: float | Literal["auto"]
     max_skipped_updates: int
     pad_token_id: int | None
@@ -363,6 +364,7 @@ class TrainKwargs(TypedDict, total=False):
     gradient_checkpointing: Any
     gradient_clip_val: Any
     group_size: Any
+    head_dtype: Any
     id_column: Any
     image_column: Any
     image_folder: Any

@@ -46,6 +46,7 @@ SWAPPED = {  # by the default
 TESTED_ELSEWHERE = (
     "max_skipped_updates",
     "max_logprob_gap",
+    "head_dtype",
     "teachers",
     "teacher",
     "teacher_column",

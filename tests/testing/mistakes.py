@@ -294,3 +294,29 @@ class CpuConstant(GRPO):
     def policy_loss(self, logprobs, batch):
         scales = self.scales[batch.correct.long()]
         return (batch.weights * scales * token_losses(logprobs, batch)).sum()
+
+
+class LabelInAdvantages(GRPO):
+    """Finds the correct responses by their exact advantage, which importance weights change."""
+
+    def compute_advantages(self, rollouts):
+        return 2 * rollouts.correct.float() - 1
+
+    def policy_loss(self, logprobs, batch):
+        return (batch.weights * (batch.advantages == 1) * token_losses(logprobs, batch)).sum()
+
+
+class FirstAdvantage(GRPO):
+    """Gives a whole response the importance weight of its first token."""
+
+    def policy_loss(self, logprobs, batch):
+        first = batch.replaced(advantages=batch.advantages[:, :1] * batch.response_mask)
+        return super().policy_loss(logprobs, first)
+
+
+class OwnCorrection(GRPO):
+    """Has importance weights of its own, which `tis_cap=auto` would apply again."""
+
+    def policy_loss(self, logprobs, batch):
+        weights = (batch.old_logprobs - batch.engine_logprobs).exp().clamp(max=2)
+        return (batch.weights * weights * token_losses(logprobs, batch)).sum()

@@ -27,6 +27,7 @@ MISTAKES = {  # the law that each breaks, and a part of the message
     "Reshaped": ("groups", "`compute_advantages`"),
     "FalselyZero": ("declarations", "@zero_without_advantage"),
     "FalselyTokenLevel": ("declarations", "@token_level"),
+    "LabelInAdvantages": ("correction", "Credit.targets"),
     "WrongSign": ("direction", "negate"),
     "UndetachedWeight": ("direction", "detach()"),
     "Optimistic": ("direction", "minimum"),
@@ -86,6 +87,18 @@ def test_division_by_an_epsilon_is_named():
 @pytest.mark.heavy
 def test_detached_loss_is_named_beside_a_kl():
     assert "`policy_loss` has no gradient" in failure(mistakes.Detached, "gradient", kl_coef=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("name", "advice"), [("FirstAdvantage", "every token"), ("OwnCorrection", "by itself")]
+)
+def test_doubtful_correction_is_named_unless_it_is_off(name, advice):
+    check = partial(check_algorithm, getattr(mistakes, name), skip=LAWS.keys() - {"correction"})
+    with pytest.warns(UncheckedWarning, match=advice):
+        check()
+    assert check(tis_cap=None) == {}
 
 
 @pytest.mark.slow

@@ -21,5 +21,6 @@ algo:
     num_warmup_steps: 0          # code: constant from the first update
   updates: 4                     # of 2,048 responses; code of the uniform runs, see as_released_*
   kl_coef: 1.0e-3                # paper, code
+  tis_cap: null                  # code: no importance weights for the engine
 limits:
   max_responses: 2211840         # ours: the paper's 15 iterations with their pilots, or 270 uniform steps

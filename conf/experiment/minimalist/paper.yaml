@@ -23,5 +23,6 @@ algo:
   updates: 2                     # paper: mini-batches of 512 prompts; code: 4 of 256
   kl_coef: 1.0e-3                # code; the paper does not say
   entropy_coef: 1.0e-3           # code; the paper does not say
+  tis_cap: null                  # code: no importance weights for the engine
 limits:
   max_responses: 1228800         # 300 rollout steps of 4,096, where the paper's figures end

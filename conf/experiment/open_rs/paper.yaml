@@ -33,5 +33,6 @@ algo:
     min_lr_rate: 0.1             # of lr, at the end; code
   updates: 1                     # code: the ratio is 1, so that no clip acts
   kl_coef: 0.04                  # code, by TRL's default; the paper does not say
+  tis_cap: null                  # code: no importance weights for the engine
 limits:
   max_responses: 36000           # 500 rollout steps; code. The published checkpoints are of step 50 and 100

@@ -5,6 +5,7 @@ from typing import Protocol
 
 from torch import Tensor
 
+from rlzoo.algos.base.correction import loss_with_correction_check
 from rlzoo.algos.base.passes import LogprobPasses
 from rlzoo.algos.base.protocols import ScoringAlgorithm
 from rlzoo.compatibility.moved_methods import honors_override
@@ -37,11 +38,13 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
+    # The entropy is checked once in each rollout step, since that takes time.
+    is_first = update.index == 0 and index == 0
+    compute_loss = partial(
+        loss_with_entropy_check if is_first else checked_loss, algo, scores, batch
+    )
     with counting_extra():
-        if update.index == 0 and index == 0:  # once in each rollout step, since it takes time
-            loss = loss_with_entropy_check(algo, scores, batch)
-        else:
-            loss = checked_loss(algo, scores, batch)
+        loss = loss_with_correction_check(algo.logprob_passes, compute_loss, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
     # The divisor is the sum of weights over all microbatches and ranks, and the strategy
     # averages over ranks: so an optimizer step has a weighted mean over all its tokens.

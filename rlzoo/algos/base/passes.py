@@ -48,6 +48,7 @@ class LogprobPasses:
         engine_is_exact: whether the engine's log-probs equal the trainer's in this rollout step.
         has_old_tokens, has_unknown_logprobs: see `Rollouts`.
         is_first: see `Rollouts.is_first`.
+        has_checked_correction: see `loss_with_correction_check`.
         oversized: a message, if an episode exceeds a microbatch in this rollout step and cannot be
             split.
     """
@@ -60,6 +61,7 @@ class LogprobPasses:
         self.has_unknown_logprobs = False
         self.extra = ExtraPasses()
         self.is_first = True
+        self.has_checked_correction = False
         self.oversized: str | None = None
         self.warn_once = WarnOnce(log)
 

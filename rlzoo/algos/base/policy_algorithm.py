@@ -45,12 +45,13 @@ from rlzoo.learning.shaping import kl_penalties, limited_lengths, plus_minus_one
 from rlzoo.learning.traits import kl_in_reward, needs_reference_model
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.loggers import AVG
-from rlzoo.models.fast_paths import choose_fast_paths
+from rlzoo.models.fast_paths import choose_fast_paths, is_language_model
 from rlzoo.models.frozen import checkpoint_key
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import check_same_lora, lora_of
 from rlzoo.models.quantization import Quantization
 from rlzoo.models.source import Policy
+from rlzoo.models.vocabulary import use_float32_output, wants_float32_head
 from rlzoo.rewards.parts import soft_overlong_penalty
 from rlzoo.types import (
     Credit,
@@ -64,6 +65,7 @@ from rlzoo.types import (
 )
 from rlzoo.types.images import vision
 from rlzoo.types.token_ids import TokenIds
+from rlzoo.utils.introspection import RECORD
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import (
@@ -146,7 +148,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         kl_in: Annotated[Literal["loss", "reward"], Needs("kl_coef")] = "loss",
         entropy_coef: NonNegative = 0.0,
         old_logprobs: Literal["auto", "trainer", "engine"] = "auto",
-        tis_cap: TISCap = None,
+        tis_cap: TISCap | Literal["auto"] = "auto",
         tis_min: Annotated[Share, Needs("tis_mode", ("token_mask", "geometric_mask"))] = 0.0,
         tis_mode: TISMode = "token_truncate",
         overlong_buffer: OverlongBuffer = 0.0,
@@ -156,6 +158,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         temperature: Temperature | None = None,
         max_response_tokens: AtLeast1 | None = None,
         tokens_per_microbatch: Annotated[AtLeast1 | Literal["auto"], Effect.ROUNDING] = "auto",
+        head_dtype: Annotated[Literal["auto", "float32", "model"], Effect.ROUNDING] = "auto",
         max_logprob_gap: Annotated[Limit | Literal["auto"], Effect.EXECUTION] = "auto",
         max_skipped_updates: Annotated[CountLimit, Effect.EXECUTION] = 10,
         pad_token_id: int | None = None,
@@ -197,7 +200,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
                 forward pass, the "engine"'s, or "auto": the engine's where the two are equal.
             tis_cap: corrects for the engine by importance sampling, with weights pi_trainer /
                 pi_engine of at most this value, usually 2. None corrects only steps with tokens
-                of older weights, with a cap of 2.
+                of older weights, with a cap of 2. "auto" is 2 if the engine computes in half
+                precision and the loss reads the trainer's old log-probs, or with
+                `pipeline=one_step`; else None.
             tis_min: with a mask in `tis_mode`, weights below it become 0. IcePop has 0.5, with a
                 `tis_cap` of 5.
             tis_mode: a token above `tis_cap` gets the cap (token_truncate) or 0 (token_mask);
@@ -213,6 +218,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             tokens_per_microbatch: tokens per forward and backward pass, prompts included; "auto"
                 follows the memory forecast. Without dropout, it changes the gradient only by
                 rounding.
+            head_dtype: the type in which logits leave the head of the policy, of all frozen models
+                and of the engine: "float32", or "model", which rounds them to the half precision
+                of the products. "auto" is "float32" on a GPU.
             max_logprob_gap: a larger mean difference between the log-probs of trainer and engine,
                 in nats, stops the run; after the first step only if it is also 5 times that step's.
                 "auto" is 0.1, or the difference expected from rounding errors if that is larger.
@@ -250,7 +258,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.entropy_coef = entropy_coef
         self.entropy_gradient = self.entropy_gradient or entropy_coef > 0
         self.old_logprobs = old_logprobs
-        self.tis_cap = tis_cap
+        # The loop replaces None if "auto" calls for weights; see `rlzoo.algos.base.correction`.
+        self.tis_cap = None if tis_cap == "auto" else tis_cap
+        self.has_auto_tis_cap = tis_cap == "auto"
         self.tis_min = tis_min
         self.tis_mode = tis_mode
         self.overlong_filter = overlong_filter
@@ -270,6 +280,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.tokens_per_microbatch = (
             AUTO_TOKENS if tokens_per_microbatch == "auto" else tokens_per_microbatch
         )
+        self.head_dtype = head_dtype
         self.pad_token_id = pad_token_id or 0
         self.max_logprob_gap = max_logprob_gap
         self.seed = default_seed() if seed is None else seed
@@ -482,9 +493,10 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         if self.kl_coef and self.kl_in == "loss" and self.kl_estimator == "k1":
             log.warning("algo.kl_estimator=k1 in the loss has a mean gradient of 0. Use k2 or k3.")
         if self.uses_advantages and self.tis_mode != "token_truncate" and self.tis_cap is None:
+            or_half = " or from an engine in half precision," if self.has_auto_tis_cap else ""
             log.warning(
                 f"algo.tis_mode={self.tis_mode} without algo.tis_cap applies only in rollout steps"
-                " with tokens of older weights, such as partial rollouts, with a cap of"
+                f" with tokens of older weights, such as partial rollouts,{or_half} with a cap of"
                 f" {OLD_TOKENS_CAP:g}. To apply it in all steps, set algo.tis_cap."
             )
         warn_of_unmet_needs(self)
@@ -561,8 +573,35 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             self.train_dataloader()  # raises the error that asks for a data module
         return self.loop
 
+    @property
+    def has_float32_head(self) -> bool:
+        """Whether `head_dtype` stands for float32 on the Trainer's device."""
+        strategy = getattr(self._trainer, "strategy", None)
+        device = getattr(strategy, "root_device", self.device)
+        return wants_float32_head(self.head_dtype, on_gpu=device.type == "cuda")
+
+    def _apply_head_dtype(self) -> None:
+        """Gives the policy and the frozen models the same kind of head."""
+        for model in filter(is_language_model, (self.policy, *self.frozen.values())):
+            use_float32_output(model.get_output_embeddings(), self.has_float32_head)
+
+    def restore_arguments(self, values: Mapping[str, Any]) -> None:
+        """Gives `tis_cap` or `head_dtype` the values of a resumed run, in place of "auto"."""
+        vars(self)[RECORD].update(values)
+        self.head_dtype = values.get("head_dtype", self.head_dtype)
+        if "tis_cap" in values:
+            self.has_auto_tis_cap = False
+        if self.is_built:
+            self._apply_head_dtype()
+
+    def configure_model(self) -> None:
+        super().configure_model()
+        self._apply_head_dtype()
+
     def on_fit_start(self) -> None:
         super().on_fit_start()
+        # A subclass may have added frozen models after `configure_model`.
+        self._apply_head_dtype()
         frozen = list(self.frozen.values())
         context = self.trainer.precision_plugin.forward_context
         choose_fast_paths(self, self.policy, frozen, context, self.entropy_gradient)

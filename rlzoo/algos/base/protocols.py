@@ -63,6 +63,7 @@ class ScoringAlgorithm(TrainedModule, Described, Protocol):
     entropy_coef: float
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
+    has_auto_tis_cap: bool
     tis_mode: TISMode
     tokens_per_microbatch: int
     pad_token_id: int

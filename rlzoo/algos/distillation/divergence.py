@@ -12,8 +12,9 @@ from rlzoo.errors import UserError
 from rlzoo.models.gather import as_forward, gather_parameters
 from rlzoo.models.vocabulary import (
     Head,
-    LogitTransform,
+    HeadSettings,
     full_precision,
+    has_float32_output,
     product_dtype,
     slices,
     tile_elements,
@@ -79,12 +80,11 @@ def keep_top(logprobs: Tensor, top: Tensor) -> Tensor:
 
 def frozen_head(model: PreTrainedModel, temperature: float) -> Head:
     """The output head of a frozen model, in full if ranks share it; collective."""
-    parameters = dict(gather_parameters(model.get_output_embeddings().named_parameters()))
+    module = model.get_output_embeddings()
+    parameters = dict(gather_parameters(module.named_parameters()))
     weight = parameters["weight"]
-    head = Head(
-        weight, parameters.get("bias"), product_dtype(weight), temperature, transform_of(model)
-    )
-    return head.part(slice(None))
+    settings = product_dtype(weight), temperature, transform_of(model), has_float32_output(module)
+    return Head(weight, parameters.get("bias"), *settings).part(slice(None))
 
 
 def vocabulary_divergence(
@@ -140,7 +140,7 @@ class BlockDivergence(torch.autograd.Function):
         hidden: Tensor,
         weight: Tensor,
         bias: Tensor | None,
-        settings: tuple[torch.dtype, float, LogitTransform],
+        settings: HeadSettings,
         blocks: Sequence[Comparison],
         divergence: Callable[..., Tensor],
     ) -> Tensor:

@@ -9,11 +9,14 @@ from typing import Any
 from rlzoo.cli.study.output import has_ended
 from rlzoo.cli.study.settings import RUN_DIR, variant_settings
 from rlzoo.cli.study.variants import Job, Variant
+from rlzoo.compatibility.defaults import idle_arguments
 from rlzoo.compatibility.records import upgrade_fingerprint
-from rlzoo.config.comparison import compare, summary, with_action
+from rlzoo.config.comparison import Difference, compare, summary, with_action
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.records import Record, make_record
 from rlzoo.errors import UserError, first_line, write_json
+from rlzoo.logs.run_settings import latest_settings
+from rlzoo.utils.values import leaves
 
 FINGERPRINT = ".fingerprint.json"  # after the name of a run directory
 OVERRIDES = ".overrides"  # the same, in place of it in studies of rlzoo 0.3.0
@@ -65,10 +68,19 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
     """The changes that make a run stale. Those that only may do so are printed."""
     before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
     differences = [x for x in compare(before, now) if x.is_digest or has_ended(run_dir)]
+    differences = [x for x in differences if not is_idle_default(x, run_dir)]
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         print(f"{run_dir.name} was made with other defaults: {summary(doubtful)}.")
     refused = with_action(differences, Caller.STORED_RESULT, REFUSE)
     return [summary(refused)] if refused else []
+
+
+def is_idle_default(difference: Difference, run_dir: Path) -> bool:
+    """Returns whether "auto" has replaced a released default, and means the same for a run."""
+    if difference.new != "auto" or not (run_dir / "config.yaml").is_file():
+        return False
+    idle = idle_arguments(dict(leaves(latest_settings(run_dir))))
+    return difference.key in idle and difference.old in (None, idle[difference.key])
 
 
 def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:

@@ -136,7 +136,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
         )
     elif not algo.uses_advantages:
         problem = f"{name} has no advantages, so importance weights cannot correct for the lag"
-    elif algo.tis_cap is None:
+    elif algo.tis_cap is None and not algo.has_auto_tis_cap:
         problem = (
             "responses come from the weights of the previous rollout step, which truncated"
             " importance sampling corrects for. Set algo.tis_cap=2.0"

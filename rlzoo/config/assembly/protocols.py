@@ -1,5 +1,6 @@
 """What the assembly reads of algorithms and data modules, which are in later packages."""
 
+from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
 from transformers import PreTrainedTokenizerBase
@@ -75,6 +76,7 @@ class Algorithm(Trainable, Protocol):
     overlong_buffer: float
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
+    has_auto_tis_cap: bool
     teachers: Any  # `Teachers`, which is an optional part; or None
 
     @property
@@ -84,3 +86,5 @@ class Algorithm(Trainable, Protocol):
     def lr_choice(self) -> RateChoice: ...
 
     def build_models(self) -> None: ...
+
+    def restore_arguments(self, values: Mapping[str, Any]) -> None: ...

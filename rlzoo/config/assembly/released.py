@@ -9,12 +9,19 @@ from typing import Any
 
 import yaml
 
-from rlzoo.compatibility.defaults import keep_released_defaults, released_gvm_settings, released_lr
+from rlzoo.compatibility.defaults import (
+    keep_released_defaults,
+    released_arguments,
+    released_gvm_settings,
+    released_lr,
+)
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
-from rlzoo.config.assembly.run_config import recorded_lr
+from rlzoo.config.assembly.protocols import Algorithm
+from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments, recorded_lr
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import declared_lr
 from rlzoo.config.program import names_given
+from rlzoo.config.records import Record
 from rlzoo.config.settings import Settings, add_settings, remove_setting
 from rlzoo.config.subclasses import (
     OPTIMIZATION,
@@ -59,6 +66,25 @@ def keep_trainer_defaults(
     if data_state.get("has_released_sampler"):
         restore_sampler_settings(cfg, resumed.get("sampler") or {})
     restore_lr(cfg, resumed)
+
+
+def keep_released_arguments(
+    algo: Algorithm, saved: Record | None, config: Mapping[str, Any] | None = None
+) -> None:
+    """Gives the algorithm of a resumed run its `released_arguments`. It changes the object, since
+    a program or a subclass may have constructed it without settings.
+
+    Args:
+        saved: the record in the checkpoint; None for a new run.
+        config: the run's config.yaml, which gets the values too.
+    """
+    if saved is None:
+        return
+    values = released_arguments(algorithm_arguments(algo), saved.settings.get("algo", {}))
+    algo.restore_arguments(values)
+    for key in ("algo", FIXED_ARGUMENTS):
+        node = (config or {}).get(key, {})
+        node.update({name: value for name, value in values.items() if name in node})
 
 
 def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:

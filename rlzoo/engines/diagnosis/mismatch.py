@@ -255,8 +255,11 @@ def mismatch_figures(differences: Tensor) -> dict[str, float]:
     return {f"logprob_gap/{name}": value for name, value in figures.items()}
 
 
-def describe_mismatch(figures: dict[str, float], cause: str, limit: float) -> str:
-    """One line for the log, from `mismatch_figures`, the likely cause and the allowed mean."""
+def describe_mismatch(
+    figures: dict[str, float], cause: str, limit: float, is_corrected: bool = False
+) -> str:
+    """One line for the log, from `mismatch_figures`, the likely cause, the allowed mean, and
+    whether the run has importance weights."""
     mean, p99, largest, far = (figures[f"logprob_gap/{n}"] for n in ("mean", "p99", "max", "far"))
     if num_broken := figures.get("logprob_gap/not_finite"):
         return f"Engine and trainer cannot be compared: {num_broken} log-probs are not finite."
@@ -269,8 +272,12 @@ def describe_mismatch(figures: dict[str, float], cause: str, limit: float) -> st
     if is_equal:
         return message
     correctable = cause.startswith(("precision", "the sampling", "the temperature"))
-    fix = " algo.tis_cap=2 corrects for it." if correctable else ""
-    return f"{message} Likely cause: {cause}.{fix}"
+    fix = (
+        " Importance weights correct for it."
+        if is_corrected
+        else " algo.tis_cap=2 corrects for it."
+    )
+    return f"{message} Likely cause: {cause}.{fix if correctable else ''}"
 
 
 class LogprobCheck(Callback):
@@ -313,7 +320,9 @@ class LogprobCheck(Callback):
         self.done = monitor.rollouts is None or len(monitor.rollouts) > 0
         if figures := monitor.metrics():
             cause = "" if monitor.mean <= OTHER_KERNELS else monitor.find_cause(module)
-            print_line(describe_mismatch(figures, cause, monitor.allowed_mean(first=True)))
+            limit = monitor.allowed_mean(first=True)
+            is_corrected = getattr(module, "tis_cap", None) is not None
+            print_line(describe_mismatch(figures, cause, limit, is_corrected))
 
     def check_sampling(
         self, monitor: MismatchMonitor, module: TrainedModule, engine: Engine, max_tokens: int

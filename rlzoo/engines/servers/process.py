@@ -88,6 +88,11 @@ class EngineProcess(TransformersEngine):
     def follow(self, policy: PreTrainedModel) -> None:
         """Does nothing: the other process needs weights of its own."""
 
+    def use_float32_head(self, enabled: bool) -> None:
+        if enabled != self.has_float32_head:
+            self._connection.send(enabled)  # It waits in the pipe until the process has started.
+        super().use_float32_head(enabled)
+
     def wake(self) -> None:
         if self._process.pid is None:
             self._process.start()
@@ -246,6 +251,9 @@ def serve(connection: Connection, interruption: c_bool, engine: TransformersEngi
             return
         if message == CHECKSUM:
             connection.send(engine.checksum())
+            continue
+        if isinstance(message, bool):
+            engine.use_float32_head(message)
             continue
         requests, params, engine.version, remote_class = message
         follow_ups = None if remote_class is None else remote_class(connection, interruption)

@@ -173,6 +173,12 @@ class VLLMServerEngine(VLLMBase):
         self.max_model_len = tokens
         self.expect(images=False, episodes=False)
 
+    def use_float32_head(self, enabled: bool) -> None:
+        """Sets whether own servers get a float32 head, and whether others should have one."""
+        if enabled != bool(self.has_float32_head) and self.dtype != "float32":
+            self.close()  # `wake` starts own servers anew, and checks others again
+        self.has_float32_head = enabled
+
     def start_early(self, setup: EngineSetup) -> None:
         """Lets the run's own servers start while the trainer loads; collective."""
         self.expect(setup.has_images, setup.has_episodes)
@@ -341,6 +347,21 @@ class VLLMServerEngine(VLLMBase):
         if speculation := description.get("speculative"):
             check_server_speculation(address, speculation)
             self.speculative_method = speculation["method"]
+        self._warn_of_other_head(address, description)
+
+    def _warn_of_other_head(self, address: str, description: dict[str, Any]) -> None:
+        """Warns if a server in half precision rounds its logits and the trainer does not, or the
+        reverse. A server of a released version does not tell, and rounds them."""
+        dtype = description.get("dtype", "float32")
+        actual = description.get("head_dtype", dtype)
+        expected = "float32" if self.has_float32_head else dtype
+        if self.has_float32_head is not None and actual != expected and world()[0] == 0:
+            setting = "float32" if self.has_float32_head else "model"
+            self.warn_once(
+                f"The logits of {address} leave its head in {actual}, but this run has"
+                f" head_dtype={setting}. That increases the log-prob mismatch a little. Start it"
+                f" with: {rlzoo_serve_command(self)} algo.head_dtype={setting}"
+            )
 
     # --- weight syncs -------------------------------------------------------------------------
 

@@ -81,6 +81,7 @@ class SyncWorker:
             "logprobs_mode": str(config.logprobs_mode),
             "reads_images": not config.skip_tokenizer_init and bool(config.multimodal_config),
             "dtype": str(config.dtype).removeprefix("torch."),
+            "head_dtype": str(config.head_dtype).removeprefix("torch."),
             "largest_float32": self.rlzoo_largest_float32,
             "speculative": describe_speculation(self.vllm_config),
         }

@@ -57,7 +57,7 @@ from rlzoo.models.loading import prefill_batches
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import DequantizedFactory, without_lora
 from rlzoo.models.quantization import quantization_of
-from rlzoo.models.vocabulary import transform_of, vocabulary_size
+from rlzoo.models.vocabulary import Head, transform_of, use_float32_output, vocabulary_size
 from rlzoo.types import PolicyFactory
 from rlzoo.types.images import SMALLER_IMAGES
 from rlzoo.utils.introspection import checked
@@ -291,6 +291,7 @@ class TransformersEngine(BaseEngine):
         self.reads_images = False  # whether the policy does
         self.tower: object = None  # the policy's; without one, the engine's model makes its own
         self.has_model = False
+        self.has_float32_head = False
         if isinstance(self.model_factory, DequantizedFactory):  # the first weight sync decides
             dtype = self.weight_dtype or self.model_factory.keywords.get("dtype", "float32")
             self.dtype = str(dtype).removeprefix("torch.")
@@ -313,6 +314,7 @@ class TransformersEngine(BaseEngine):
         cast_buffers_if_needed(self.model)
         if takes_cpu_decoder(self.model, self.pad_token_id):
             self.decoder = CpuDecoder
+        use_float32_output(self.model.get_output_embeddings(), self.has_float32_head)
         self.has_model = True
         self.shapes = {name: weight.shape for name, weight in self.weights.items()}
         self.dtype = str(next(self.model.parameters()).dtype).removeprefix("torch.")
@@ -331,6 +333,12 @@ class TransformersEngine(BaseEngine):
         if shared is not self.shared_policy:
             self.shared_policy = shared
             self.has_model = False
+
+    def use_float32_head(self, enabled: bool) -> None:
+        """Sets whether logits leave the head in float32, or rounded to the weights' dtype."""
+        self.has_float32_head = enabled
+        if self.has_model:
+            use_float32_output(self.model.get_output_embeddings(), enabled)
 
     @property
     def weights(self) -> dict[str, Tensor]:
@@ -486,13 +494,23 @@ class TransformersEngine(BaseEngine):
         hidden = hidden.to(head.weight.dtype)  # some families have them in two dtypes
         samples = []
         for states, uniform in zip(hidden.split(max_rows), noise.split(max_rows), strict=True):
-            logits = transform_of(self.model)(head(states).float())  # [A, V]
+            logits = self._logits(states)  # [A, V]
             max_logits = MAX_SAMPLED_LOGITS.get(self.device.type, MAX_LOGITS)
             size = max(1, max_logits // logits.shape[1])
             pairs = zip(logits.split(size), uniform.split(size), strict=True)
             samples += [sample_tokens(*pair, params) for pair in pairs]
         token, logprob, near_tie = (torch.cat(tensors) for tensors in zip(*samples, strict=True))
         return rows.add(indices, token, logprob, near_tie)
+
+    def _logits(self, hidden: Tensor) -> Tensor:
+        """Returns the [A, V] float32 logits of hidden states in the head's dtype."""
+        head = self.model.get_output_embeddings()
+        transform = transform_of(self.model)
+        if self.has_float32_head:
+            weights = Head.of(head, 1.0, transform)
+            return weights.logits(hidden.to(weights.dtype))
+        # The layer itself is faster on a CPU, where its weights are packed.
+        return transform(head(hidden).float())
 
     def _new_decoder(self) -> CachedDecoder:
         return self.decoder(self.model, self.pad_token_id)

@@ -6,6 +6,7 @@ from transformers import PretrainedConfig
 
 from rlzoo.engines.transformers.states import has_states
 from rlzoo.engines.vllm.base import IMAGES_ALONE, VLLMBase
+from rlzoo.engines.vllm.overrides import with_float32_head
 from rlzoo.errors import UserError
 
 CPU_CACHE_GB = 1.0
@@ -53,6 +54,8 @@ def vllm_arguments(
         # vLLM caches a recurrent state at the end of a chunk, so that needs chunks.
         "enable_prefix_caching": chunked_prefill or not has_states(model.config),
     }
+    if model.has_float32_head and dtype != "float32":
+        arguments["hf_overrides"] = with_float32_head(model.hf_overrides, model.config)
     if model.reads_images:
         arguments["skip_mm_profiling"] = not cuda  # that pass only measures memory
     if cuda:

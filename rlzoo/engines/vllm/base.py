@@ -57,7 +57,12 @@ class VLLMBase(BaseEngine):
     Args:
         path: model directory or hub name; only its configuration is read.
         pad_token_id: unused; other engines need it.
+
+    Attributes:
+        has_float32_head: whether logits leave the head in float32; None leaves that to vLLM.
     """
+
+    has_float32_head: bool | None = None
 
     def __init__(
         self,

@@ -56,6 +56,15 @@ def hf_overrides(config: PretrainedConfig, model: PreTrainedModel) -> Settings:
     return overrides
 
 
+def with_float32_head(overrides: Settings, config: PretrainedConfig) -> Settings:
+    """Returns `hf_overrides` with which vLLM does not round the logits. A model that also takes
+    images builds its head from the configuration of its text model, or from the whole one."""
+    head: Settings = {"head_dtype": "float32"}
+    if getattr(config, "text_config", None) is None:
+        return overrides | head
+    return overrides | head | {"text_config": overrides.get("text_config", {}) | head}
+
+
 def yarn_context(config: PretrainedConfig) -> Settings:
     """The context that YaRN extends. vLLM expects it in `max_position_embeddings`, which stays as
     it was if a user adds `rope_scaling` to a config.json, as Qwen recommends."""

@@ -357,7 +357,8 @@ def update_problems(run: Run) -> Iterator[Finding]:
             "bad",
             "The log-prob mismatch of engine and trainer grows",
             f"It is {mismatch:.3g} nats per token, and was {mismatches[0]:.3g} in the first step.",
-            "Set algo.tis_cap=2.0, or find the cause: trial=true names it.",
+            "Find the cause: trial=true names it. If the run has no importance weights, set"
+            " algo.tis_cap=2.0.",
         )
 
 

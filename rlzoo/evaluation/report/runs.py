@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 
+from rlzoo.compatibility.defaults import idle_arguments
 from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
@@ -274,7 +275,8 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
 
 def used_settings(run: Run) -> dict[str, Any]:
     """The settings without `sizes`, which are defaults of others, with the values that READ_BY
-    names, and with paths in the run directory relative to it."""
+    names, and with paths in the run directory relative to it. A released default that acts as
+    today's "auto" becomes that."""
     run_dir = f"{run.config.get('run_dir', '')}/"
     config = {
         key: f"{value}/".removeprefix(run_dir)[:-1] if f"{value}/".startswith(run_dir) else value
@@ -284,6 +286,9 @@ def used_settings(run: Run) -> dict[str, Any]:
     for reader, key in READ_BY.items():
         if (value := config.pop(reader, None)) is not None:
             config[key] = value
+    for key, released in idle_arguments(run.config).items():
+        if config.get(key, released) == released:
+            config[key] = "auto"
     return {key: EQUIVALENTS.get(str(value), value) for key, value in config.items()}
 
 

@@ -34,7 +34,11 @@ from rlzoo.config.assembly.initial_weights import skip_replaced_weights
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
 from rlzoo.config.assembly.protocols import Algorithm
-from rlzoo.config.assembly.released import keep_released_settings, keep_trainer_defaults
+from rlzoo.config.assembly.released import (
+    keep_released_arguments,
+    keep_released_settings,
+    keep_trainer_defaults,
+)
 from rlzoo.config.assembly.resolve import Resolved, resolve
 from rlzoo.config.assembly.run_record import command_record
 from rlzoo.config.placeholders import is_supervised
@@ -157,6 +161,7 @@ def train_in(
         keep_first_defaults(cfg, state, saved, stored)
         resumed_config = stored if saved.config else None
     resolved = resolve(cfg, resumed=resumed_config)
+    keep_released_arguments(resolved.algo, saved, resolved.config)
     warn_unused(resolved.with_references, resolved.algo.lr_choice.is_default)
     warn_of_unused_hooks(cfg, type(resolved.algo))
     check_schedule(cfg, updates_per_step(resolved.algo))

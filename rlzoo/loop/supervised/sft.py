@@ -1,7 +1,7 @@
 import math
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import torch
 from torch import Tensor
@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 from transformers import get_cosine_with_min_lr_schedule_with_warmup
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.learning.traits import Traits
@@ -36,6 +37,8 @@ class SFT(PolicyAlgorithm):
             Trainer's last step. With another optimizer it is None, a constant rate.
         max_skipped_updates: consecutive updates with a non-finite gradient that stop the run.
         tokens_per_microbatch: tokens per forward and backward pass, prompts included.
+        head_dtype: the type in which logits leave the head: "float32", or "model", which rounds
+            them to the half precision of the products. "auto" is "float32" on a GPU.
     """
 
     scores = ()
@@ -51,6 +54,7 @@ class SFT(PolicyAlgorithm):
         lora: Mapping[str, Any] | None = None,
         max_skipped_updates: CountLimit = 10,
         tokens_per_microbatch: AtLeast1 | Literal["auto"] = "auto",
+        head_dtype: Annotated[Literal["auto", "float32", "model"], Effect.ROUNDING] = "auto",
     ) -> None:
         super().__init__(
             policy,
@@ -59,6 +63,7 @@ class SFT(PolicyAlgorithm):
             lr=lr,
             lora=lora,
             tokens_per_microbatch=tokens_per_microbatch,
+            head_dtype=head_dtype,
             max_skipped_updates=max_skipped_updates,
         )
         if self.auto_lr is not None:

@@ -1,0 +1,67 @@
+"""Decides what `tis_cap=auto` stands for, and notices a loss that leaves the weights out."""
+
+from collections.abc import Callable
+
+from rlzoo.algos.base.needs import declared_needs
+from rlzoo.algos.base.passes import LogprobPasses
+from rlzoo.algos.base.protocols import ScoringAlgorithm
+from rlzoo.learning.dependents import Influenced
+from rlzoo.learning.losses import LossOutput
+from rlzoo.types import RolloutBatch
+
+AUTO_CAP = 2.0
+HALF_PRECISION = ("bfloat16", "float16")
+
+
+def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
+    """Returns whether importance weights can act on a loss without a further forward pass: it
+    declares advantages and the trainer's old log-probs, and not that it ignores `tis_cap`."""
+    needs = declared_needs(type(algo))
+    is_ignored = "tis_cap" in needs and needs["tis_cap"] is None
+    reads_trainer = "old_logprobs" in algo.scores and algo.old_logprobs != "engine"
+    return algo.uses_advantages and reads_trainer and not is_ignored
+
+
+def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool) -> str | None:
+    """Sets `algo.tis_cap` if "auto" calls for importance weights, and returns a line that says so.
+
+    Args:
+        engine_dtype: what the engine computes in.
+        prefetches: whether responses come from the weights of the previous rollout step.
+    """
+    if not algo.has_auto_tis_cap or algo.tis_cap is not None:
+        return None
+    if prefetches:
+        reason = "pipeline=one_step generates with the weights of the previous step"
+    elif engine_dtype in HALF_PRECISION and takes_auto_cap(algo):
+        reason = f"the engine computes in {engine_dtype}"
+    else:
+        return None
+    algo.tis_cap = AUTO_CAP
+    return (
+        f"algo.tis_cap=auto is {AUTO_CAP:g}: importance weights correct the loss, since {reason}."
+    )
+
+
+def loss_with_correction_check(
+    passes: LogprobPasses, compute_loss: Callable[[], LossOutput], batch: RolloutBatch
+) -> LossOutput:
+    """Returns the loss of a microbatch. The first time that one has importance weights, it warns if
+    the loss does not depend on the engine's log-probs, of which any correction is made."""
+    algo = passes.algo
+    has_weights = passes.tis_cap is not None and algo.uses_advantages
+    if passes.has_checked_correction or not has_weights or not batch.response_mask.any():
+        return compute_loss()
+    passes.has_checked_correction = True
+    with Influenced(batch.engine_logprobs) as influenced:
+        loss = compute_loss()
+    if influenced.excludes(loss.loss_sum) and algo.trainer.global_rank == 0:
+        passes.warn_once(
+            f"The loss of {type(algo).__name__} leaves out the importance weights of algo.tis_cap"
+            f" in rollout step {passes.rollout_step}, so it is not corrected for the engine."
+            " PolicyAlgorithm.total_loss multiplies them into the batch.advantages that"
+            " `policy_loss` gets: call super().total_loss, and read the advantages there. To train"
+            " without them, set algo.tis_cap=null.",
+            kind="correction",
+        )
+    return loss

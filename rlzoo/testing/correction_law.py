@@ -1,0 +1,112 @@
+"""The law about the importance weights that a run gets from an engine in half precision."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import copy
+from functools import partial
+from unittest import mock
+
+import torch
+from torch import Tensor
+
+from rlzoo.algos.base.correction import AUTO_CAP, takes_auto_cap
+from rlzoo.testing.findings import BrokenLaw, Undecided
+from rlzoo.testing.probes import Gradient, Losses, Probe, Step, differ
+from rlzoo.testing.state import Snapshot
+from rlzoo.types import RolloutBatch
+
+# Weights that differ from 1 by `NUDGE` may change the gradient by the share `JUMP` of its norm.
+NUDGE = 1e-4
+JUMP = 0.05
+SPREAD = 0.5  # nats, the largest log of a weight that differs from token to token
+CONTEXT = "With an engine in half precision, tis_cap multiplies batch.advantages by a weight near 1"
+OPT_OUT = "or pass tis_cap=None"
+
+
+def check_correction(probe: Probe) -> None:
+    algo = probe.algo
+    step = probe.step
+    is_off = algo.tis_cap is None and not algo.has_auto_tis_cap
+    if is_off or not takes_auto_cap(algo) or not step.rows:
+        return
+    with mock.patch.object(algo.logprob_passes, "engine_is_exact", False):
+        unweighted = total_gradient(step.losses())
+        # Other laws report a gradient that is not finite or 0.
+        if is_finite(unweighted) and any(x.any() for x in unweighted.values()):
+            check_single_correction(step, unweighted)
+            with importance_weights(step) as weighted_step:
+                check_weighted(weighted_step, unweighted)
+
+
+@contextmanager
+def importance_weights(step: Step) -> Iterator[Step]:
+    """Yields the step as a run with importance weights has it."""
+    step.snapshot.restore()
+    step.algo.tis_cap = step.algo.tis_cap or AUTO_CAP
+    weighted = copy(step)
+    weighted.snapshot = Snapshot(step.algo)
+    try:
+        yield weighted
+    finally:
+        step.snapshot.restore()
+
+
+def check_weighted(step: Step, unweighted: Gradient) -> None:
+    """Raises if weights break the loss, or if those of later tokens do not reach it."""
+    try:
+        varied = total_gradient(step.losses(edits=[vary_weights]))
+        edits = [partial(scale_weights, sign * NUDGE) for sign in (1, -1)]
+        nudged = [total_gradient(step.losses(edits=[edit])) for edit in edits]
+    except Exception as error:
+        error.add_note(f"{CONTEXT} for each token. Allow for that, {OPT_OUT}.")
+        raise
+    if not is_finite(varied) or any(has_jumped(unweighted, x) for x in nudged):
+        raise BrokenLaw(
+            f"{CONTEXT} for each token, and the gradient then jumps or is not finite. Do not"
+            " compare advantages with a number other than 0: pass labels in `Credit.targets`,"
+            f" {OPT_OUT}."
+        )
+    has_advantages = any(step.advantages(i)[1:].any() for i in step.rows)
+    if has_advantages and not differ(unweighted, varied):
+        raise Undecided(
+            f"{CONTEXT} for each token, but the loss leaves these weights out. Call"
+            " super().total_loss and read the advantage of every token in `policy_loss`,"
+            f" {OPT_OUT}."
+        )
+
+
+def check_single_correction(step: Step, unweighted: Gradient) -> None:
+    """Raises if the loss corrects for the engine by itself, so that a run would do so twice."""
+    has_weights = step.algo.logprob_passes.tis_cap is not None
+    if not has_weights and differ(unweighted, total_gradient(step.losses(edits=[vary_weights]))):
+        raise Undecided(
+            f"{CONTEXT} for each token, and the loss also reads batch.engine_logprobs. If it"
+            " corrects for the engine by itself, pass tis_cap=None."
+        )
+
+
+def scale_weights(log_weights: Tensor | float, batch: RolloutBatch) -> RolloutBatch:
+    """Returns the microbatch with the engine's log-probs that give these importance weights."""
+    return batch.replaced(engine_logprobs=batch.engine_logprobs - log_weights * batch.response_mask)
+
+
+def vary_weights(batch: RolloutBatch) -> RolloutBatch:
+    """Gives each position its own weight. That of the first is 1, so a loss that reads only the
+    first advantage of a response does not change."""
+    positions = torch.arange(batch.response_mask.shape[1])
+    return scale_weights(SPREAD * positions.sin(), batch)
+
+
+def total_gradient(losses: Losses) -> Gradient:
+    return losses.gradients["total_loss"]
+
+
+def is_finite(gradient: Gradient) -> bool:
+    return all(values.isfinite().all() for values in gradient.values())
+
+
+def has_jumped(before: Gradient, after: Gradient) -> bool:
+    changes = (after.get(key, 0) - before.get(key, 0) for key in before.keys() | after.keys())
+    change = math.hypot(*(float(torch.as_tensor(x).norm()) for x in changes))
+    return change > JUMP * math.hypot(*(float(x.norm()) for x in before.values()))
