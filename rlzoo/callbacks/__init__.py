@@ -9,11 +9,11 @@ from rlzoo.compatibility import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.callbacks.checkpoint import Checkpoint as Checkpoint
-    from rlzoo.callbacks.checkpoint import Restore as Restore
     from rlzoo.callbacks.export import Export as Export
     from rlzoo.callbacks.limits import StopAtLimits as StopAtLimits
     from rlzoo.callbacks.preemption import Preemption as Preemption
     from rlzoo.callbacks.rank_watch import RankWatch as RankWatch
+    from rlzoo.callbacks.restore import Restore as Restore
     from rlzoo.callbacks.rollout_log import RolloutLog as RolloutLog
     from rlzoo.callbacks.rollout_log import SFTLog as SFTLog
     from rlzoo.callbacks.step_table import StepTable as StepTable

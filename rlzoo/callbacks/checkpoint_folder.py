@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from lightning import Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
 
+from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
 from rlzoo.models.checkpoint_agreement import gather_until_equal
 from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED, read_state
 from rlzoo.utils.own_files import foreign_files, record
@@ -103,9 +103,7 @@ def warn_of_separate_ranks(run_dir: Path, ranks: list[int]) -> None:
 
 def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
     """Warns of a ModelCheckpoint that writes to the folder under the name of a file of rlzoo."""
-    for callback in trainer.checkpoint_callbacks:
-        if not isinstance(callback, ModelCheckpoint):
-            continue
+    for callback in lightnings_checkpoints(trainer.checkpoint_callbacks):
         if Path(callback.dirpath or "").resolve() != folder.resolve():
             continue
         patterns = [None, callback.CHECKPOINT_NAME_LAST] if callback.save_last else [None]

@@ -19,6 +19,7 @@ from lightning.pytorch.core.optimizer import _MockOptimizer
 from lightning.pytorch.strategies.single_xla import SingleDeviceXLAStrategy
 from lightning.pytorch.strategies.xla import XLAStrategy
 
+from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
 from rlzoo.config.trainer_arguments import ACCUMULATION, FIXED
 from rlzoo.engines.auto import has_bfloat16
 from rlzoo.errors import UserError
@@ -232,9 +233,10 @@ def check_monitors(trainer: Trainer) -> None:
     """Raises a UserError if a callback monitors a metric that the first validation lacks: Lightning
     would notice it after an epoch."""
     columns = [name for name in trainer.callback_metrics if name.startswith("val/")]
-    for callback in get_callbacks(trainer):
-        if not isinstance(callback, callbacks.EarlyStopping | callbacks.ModelCheckpoint):
-            continue
+    stoppers = [x for x in get_callbacks(trainer) if isinstance(x, callbacks.EarlyStopping)]
+    monitoring: list[callbacks.EarlyStopping | callbacks.ModelCheckpoint]
+    monitoring = [*stoppers, *lightnings_checkpoints(get_callbacks(trainer))]
+    for callback in monitoring:
         monitor = callback.monitor or ""
         if columns and monitor.startswith("val/") and monitor not in columns:
             raise UserError(

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
+from typing import Any
 
 import torch
 from lightning import Trainer
@@ -157,7 +158,16 @@ class FrozenModels(dict[str, PreTrainedModel]):
             overwrite(target, state.get(key))
         exact = all_gather([key for key, x in state.items() if x.dtype == torch.float32])[0]
         averaged = [key for key in exact if targets[key].dtype in HALF]
-        self.averages[name] = {key: state[key] if world()[0] == 0 else None for key in averaged}
+        # A copy does not keep the checkpoint's file mapped.
+        self.averages[name] = {
+            key: state[key].clone() if world()[0] == 0 else None for key in averaged
+        }
+
+    def load_moved_models(self, checkpoint: Mapping[str, Any]) -> None:
+        """Loads the models that a checkpoint holds because they had moved; collective."""
+        for name in self:
+            if checkpoint_key(name) in checkpoint:
+                self.load_moved_state(name, checkpoint[checkpoint_key(name)])
 
     def gives(self, score: str) -> bool:
         """Whether one of these models computes the score."""

@@ -113,7 +113,7 @@ def report_may_fail(part: str) -> Iterator[None]:
 def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
     """Says so if another score than the printed one chooses `best.ckpt`."""
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor") or column
-    is_printed = monitor == column or (column == VAL_REWARD and monitor.startswith(AVG))
+    is_printed = monitor in (column, "auto") or (column == VAL_REWARD and monitor.startswith(AVG))
     if is_printed or not (run_dir / "checkpoints" / "best.ckpt").exists():
         return []
     return [f"best.ckpt is chosen by {monitor}, not by the score above."]

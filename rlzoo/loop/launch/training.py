@@ -19,9 +19,10 @@ from lightning.pytorch.loggers import TensorBoardLogger
 from omegaconf import DictConfig, OmegaConf
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.callbacks.checkpoint import Checkpoint, Restore
+from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.callbacks.export import Export
 from rlzoo.callbacks.limits import StopAtLimits
+from rlzoo.callbacks.restore import Restore
 from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.status import StatusFile
 from rlzoo.callbacks.step_table import StepTable

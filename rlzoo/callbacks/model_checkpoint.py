@@ -1,0 +1,153 @@
+"""Makes rlzoo's `Checkpoint` a `ModelCheckpoint` for the Trainer, for loggers and for programs.
+
+Lightning looks for `ckpt_path="last"` only in the folders of callbacks of that class, and takes
+`"best"` from their `best_model_path`.
+"""
+
+import math
+import os
+import weakref
+from collections.abc import Callable, Iterable
+from functools import wraps
+from pathlib import Path
+from typing import Any, NoReturn, ParamSpec
+
+import torch
+from lightning import Callback, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+
+from rlzoo.errors import UserError
+
+Arguments = ParamSpec("Arguments")
+
+ADD_ONE = "Add a ModelCheckpoint for that."
+FIXED_NAMES = f"The files are named step_N.ckpt, weights_N.ckpt and last.ckpt. {ADD_ONE}"
+BY_STEPS = "Set `every`, which counts rollout steps."
+# These are all arguments of ModelCheckpoint but `monitor`, with what to do in their place.
+ADVICE = {
+    "dirpath": "Pass `run_dir`; the files go to its folder checkpoints/.",
+    "filename": FIXED_NAMES,
+    "auto_insert_metric_name": FIXED_NAMES,
+    "enable_version_counter": FIXED_NAMES,
+    "verbose": "Read `best_model_path` and `best_model_score`.",
+    "mode": "The largest value is the best. To minimize a metric, log and monitor its negative.",
+    "save_top_k": "Set `keep_best`, or `keep_every_n_steps` to keep whole checkpoints.",
+    "save_last": "There is always a last.ckpt.",
+    "save_weights_only": "The best checkpoints hold weights alone, and the last one is whole.",
+    "save_on_exception": "After an error, the last whole rollout step is always saved.",
+    "every_n_train_steps": BY_STEPS,
+    "every_n_epochs": BY_STEPS,
+    "save_on_train_epoch_end": BY_STEPS,
+    "train_time_interval": "Set `every_seconds`.",
+}
+NAME_PARTS = {"CHECKPOINT_NAME_LAST": "last", "FILE_EXTENSION": ".ckpt"}
+
+
+def refusing_lightnings_arguments(init: Callable[Arguments, None]) -> Callable[Arguments, None]:
+    """Makes a constructor name the replacement for an argument of ModelCheckpoint."""
+
+    @wraps(init)
+    def construct(*args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
+        for name, value in kwargs.items():
+            if name in ADVICE:
+                raise UserError(f"Checkpoint({name}={value!r}) is not supported. {ADVICE[name]}")
+        init(*args, **kwargs)
+
+    return construct
+
+
+class ModelCheckpointInterface(ModelCheckpoint):
+    """Has the attributes of a ModelCheckpoint for a folder of rlzoo, and saves nothing itself."""
+
+    # A program may change these two in ModelCheckpoint, which finds `last.ckpt` by them.
+    CHECKPOINT_NAME_LAST = NAME_PARTS["CHECKPOINT_NAME_LAST"]
+    FILE_EXTENSION = NAME_PARTS["FILE_EXTENSION"]
+
+    # The loop says when to save, since only it knows where a rollout step ends.
+    on_train_batch_end = Callback.on_train_batch_end
+    on_train_epoch_end = Callback.on_train_epoch_end
+    on_validation_end = Callback.on_validation_end
+    on_exception = Callback.on_exception
+    on_train_end = Callback.on_train_end
+
+    def __init__(self, folder: Path, monitor: str | None, keep_best: int) -> None:
+        super().__init__(folder.absolute(), mode="max", save_last="link", every_n_epochs=0)
+        self.monitor = monitor
+        self.save_top_k = keep_best
+        self.folder = folder
+        self.keep_best = keep_best
+        self.best = []
+        attributes = {name: vars(self)[name] for name in ADVICE if name in vars(self)}
+        self._fixed_attributes = attributes | NAME_PARTS
+
+    @property
+    def state_key(self) -> str:
+        return type(self).__qualname__
+
+    @property
+    def best(self) -> list[tuple[float, str]]:
+        """The scores and file names of the best weights, the best one first."""
+        return self._best
+
+    @best.setter
+    def best(self, best: list[tuple[float, str]]) -> None:
+        self._best = best
+        ranked = [(self.path_of(name), torch.tensor(score)) for score, name in best]
+        self.best_k_models = dict(ranked)
+        self.best_model_path = ranked[0][0] if ranked else ""
+        self.best_model_score = ranked[0][1] if ranked else None
+        is_full = 0 < len(ranked) == self.keep_best
+        kth = ranked[-1] if is_full else ("", torch.tensor(-math.inf))
+        self.kth_best_model_path, self.kth_value = kth
+
+    @property
+    def best_model_path(self) -> str:
+        """The file of the best weights, also of an earlier run in the folder; "" if there is none.
+        Without a monitor, the last checkpoint counts as the best."""
+        if self._best_model_path:
+            return self._best_model_path
+        if self.monitor is None:
+            return self.last_model_path
+        link = self.path_of("best.ckpt")
+        return os.path.realpath(link) if os.path.exists(link) else ""
+
+    @best_model_path.setter
+    def best_model_path(self, path: str) -> None:
+        self._best_model_path = path
+
+    @property
+    def last_model_path(self) -> str:
+        """The path of `last.ckpt`; "" if there is none."""
+        link = self.path_of("last.ckpt")
+        return link if os.path.exists(link) else ""
+
+    @last_model_path.setter
+    def last_model_path(self, path: str) -> None:
+        """Accepts only the empty path, with which ModelCheckpoint's constructor begins."""
+        if path:
+            raise UserError(f"Checkpoint.last_model_path={path!r} is not supported. {FIXED_NAMES}")
+
+    def path_of(self, name: str) -> str:
+        return os.path.join(str(self.dirpath), name)
+
+    def format_checkpoint_name(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise UserError(f"Checkpoint.format_checkpoint_name is not supported. {FIXED_NAMES}")
+
+    def refuse_changed_attributes(self) -> None:
+        """Raises a UserError if a program has set an option of ModelCheckpoint as an attribute."""
+        for name, initial in self._fixed_attributes.items():
+            if (value := getattr(self, name)) != initial:
+                advice = ADVICE.get(name, FIXED_NAMES)
+                raise UserError(f"Checkpoint.{name}={value!r} is not supported. {advice}")
+
+    def notify_loggers(self, trainer: Trainer) -> None:
+        """Tells the loggers of a save. Some upload the files, such as `WandbLogger(log_model=)`."""
+        if trainer.is_global_zero:
+            for logger in trainer.loggers:
+                logger.after_save_checkpoint(weakref.proxy(self))
+
+
+def lightnings_checkpoints(callbacks: Iterable[Callback]) -> list[ModelCheckpoint]:
+    """Returns the ModelCheckpoints that save by Lightning's own rules."""
+    candidates = (x for x in callbacks if not isinstance(x, ModelCheckpointInterface))
+    return [x for x in candidates if isinstance(x, ModelCheckpoint)]

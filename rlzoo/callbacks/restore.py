@@ -1,0 +1,41 @@
+"""The callback of `resume=weights`."""
+
+from typing import Any
+
+from lightning import Callback, LightningModule, Trainer
+
+from rlzoo.algos.base.module import PolicyModule
+from rlzoo.learning.group_schedules import FROZEN_UPDATES, GroupSchedules
+from rlzoo.learning.optimization import advance_schedule
+
+
+class Restore(Callback):
+    """Restores from a checkpoint the position in the data, the counts, the outputs and the frozen
+    models that have moved.
+
+    Strategy and number of ranks may differ from those of the checkpoint. The trained weights are
+    loaded when the models are built, the optimizer starts anew, and its schedule continues.
+
+    Args:
+        state: of the checkpoint, see `rlzoo.models.checkpoints.read_state`.
+    """
+
+    def __init__(self, state: dict[str, Any]) -> None:
+        self.state = state
+
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        data: Any = vars(trainer)["datamodule"]
+        data.load_state_dict(self.state[type(data).__qualname__], exact=False)
+        for callback in vars(trainer)["callbacks"]:
+            callback.on_load_checkpoint(trainer, pl_module, self.state)
+            if callback.state_key in self.state["callbacks"]:
+                callback.load_state_dict(self.state["callbacks"][callback.state_key])
+        assert isinstance(pl_module, PolicyModule)
+        pl_module.frozen.load_moved_models(self.state)
+        for config in trainer.lr_scheduler_configs:
+            if isinstance(config.scheduler, GroupSchedules):
+                config.scheduler.advance(pl_module.ledger.updates, self.state.get(FROZEN_UPDATES))
+            else:
+                advance_schedule(config.scheduler, pl_module.ledger.updates)
+        # The state is mapped from a file that will be removed.
+        self.state = {}
