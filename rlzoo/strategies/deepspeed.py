@@ -4,7 +4,7 @@ import math
 import os
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from rlzoo.errors import import_optional
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
-from rlzoo.models.gather import track_prefetches
+from rlzoo.models.gather import is_partitioned, track_prefetches
 from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
@@ -109,6 +109,7 @@ class DeepSpeed(DeepSpeedStrategy):
         import deepspeed
 
         parameters = [p for p in model.parameters() if p.requires_grad]
+        match_sharded_dtype(parameters)
         engine, zero_optimizer, _, _ = deepspeed.initialize(
             args=Namespace(device_rank=self.local_rank),  # a CPU has no index
             config=self.config,
@@ -192,6 +193,17 @@ class DeepSpeed(DeepSpeedStrategy):
             self.backward(loss, None)
         engine.set_gradient_accumulation_boundary(True)
         return super().training_step(last, batch_idx)
+
+
+def match_sharded_dtype(parameters: Sequence[nn.Parameter]) -> None:
+    """Gives trained parameters, such as a critic's head, the dtype of those that ZeRO-3 has sharded
+    while they loaded. Its optimizer takes one dtype, and it converts none if some are sharded."""
+    sharded = next(filter(is_partitioned, parameters), None)
+    if sharded is None:
+        return
+    for parameter in parameters:
+        if not is_partitioned(parameter):
+            parameter.data = parameter.data.to(sharded.dtype)
 
 
 def partition_norms(optimizer: Any) -> list[Tensor]:
