@@ -56,6 +56,7 @@ def upgrade_algorithm_state(state: dict[str, Any]) -> None:
     state.setdefault("policy_origin", {})
     state.setdefault("first_gap", None)
     state.setdefault("splits_groups", True)
+    state.setdefault("fuses_bfloat16_norms", False)
 
 
 def upgrade_data_state(state: dict[str, Any]) -> None:

@@ -27,7 +27,7 @@ from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.gpu_kernels import as_on_gpu
 from rlzoo.models.checks import AUTO, replaced_attribute
 from rlzoo.models.cpu import is_wide
-from rlzoo.models.fused import ROTARY, families_of, fuse_layers
+from rlzoo.models.fused import ROTARY, families_of, fuse_layers, use_bfloat16_norms
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import (
     disable_noise,
@@ -57,6 +57,7 @@ class Layers:
     config: PretrainedConfig = field(compare=False)
     lora: Mapping[str, Any] = field(compare=False)  # of a setting that has adapters
     has_remote_code: bool = False
+    fuses_bfloat16_norms: bool = True  # A run of a released version does not.
 
 
 def layers_of(
@@ -142,6 +143,7 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
     remove_values(model)
     if setting.recompute:
         enable_checkpointing(model, setting)
+    use_bfloat16_norms(model, layers.fuses_bfloat16_norms)
     distinct.skip_repeated()
     measure = functools.partial(measure_rows, model, distinct, setting, gradient, layers.longest)
     with fast_paths(model, setting):

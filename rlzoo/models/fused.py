@@ -1,8 +1,9 @@
 """Layers of transformers' models with less memory traffic, which limits their speed on a GPU.
 
-Under autocast, hidden states are float32 and matrix products half precision. Llama's code, which
-most families have copied, takes many kernels to normalize, cast and rotate them. These functions
-take few, with equal results up to rounding.
+Under autocast, hidden states are float32 and matrix products half precision. With weights in
+bfloat16, as under ZeRO, FSDP and LoRA, hidden states are bfloat16 too. Llama's code, which most
+families have copied, takes many kernels to normalize, cast and rotate them. These functions take
+few, with equal results up to rounding.
 """
 
 import inspect
@@ -15,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers.models.llama import modeling_llama as llama
 
-from rlzoo.models.vocabulary import product_dtype
+from rlzoo.models.vocabulary import full_precision, product_dtype
 
 JOINT_INPUTS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
 
@@ -76,6 +77,16 @@ def unfuse_layers(model: nn.Module) -> None:
             setattr(owner, name, getattr(owner, name).args[0])
 
 
+def use_bfloat16_norms(model: nn.Module, enabled: bool) -> None:
+    """Sets whether `fuse_layers` also serves the norms of a model whose weights are bfloat16.
+
+    It does by default, and may be called before or after this function.
+    """
+    for module in model.modules():
+        if hasattr(module, "variance_epsilon"):
+            vars(module)["fuses_bfloat16"] = enabled
+
+
 def place_of_rotation(family: Any) -> tuple[Any, str]:
     """The object and its attribute that hold a family's rotary embedding. A module of the package
     `kernels` must stay in the family: pickled models refer to it."""
@@ -95,11 +106,24 @@ def is_partial_of(candidate: Any, function: Any) -> bool:
 
 
 def rms_norm(norm: Any, hidden: Tensor) -> Tensor:
-    """`forward` of an RMS norm: one kernel if all is float32."""
-    if hidden.dtype == norm.weight.dtype == torch.float32:
+    """Computes `forward` of an RMS norm, in one kernel if there is one for its dtypes.
+
+    In bfloat16 that kernel rounds once, where Llama's code rounds before and after the weight.
+    """
+    if not has_norm_kernel(norm, hidden):
+        result: Tensor = type(norm).forward(norm, hidden)
+        return result
+    # Autocast would convert input and weight to float32.
+    with full_precision(hidden):
         return F.rms_norm(hidden, hidden.shape[-1:], norm.weight, norm.variance_epsilon)
-    result: Tensor = type(norm).forward(norm, hidden)
-    return result
+
+
+def has_norm_kernel(norm: Any, hidden: Tensor) -> bool:
+    if hidden.dtype != norm.weight.dtype:
+        return False
+    if hidden.dtype == torch.bfloat16:
+        return hidden.is_cuda and getattr(norm, "fuses_bfloat16", True)
+    return hidden.dtype == torch.float32
 
 
 def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -112,8 +136,14 @@ def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
 def rotary(
     original: Any, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1
 ) -> Any:
-    """`apply_rotary_pos_emb`; under autocast rounded once, to the dtype that attention takes."""
-    if product_dtype(cos) == cos.dtype:
+    """Computes `apply_rotary_pos_emb`; under autocast rounded once, to the dtype of attention.
+
+    In bfloat16 the results are exactly those of the original, since engines and other models of
+    the process share this function. Most of the saving is in the backward pass there.
+    """
+    is_bfloat16 = q.dtype == k.dtype == cos.dtype == torch.bfloat16
+    has_gradient = q.requires_grad or k.requires_grad
+    if product_dtype(cos) == cos.dtype and not (is_bfloat16 and has_gradient):
         return original(q, k, cos, sin, unsqueeze_dim)
     cos, sin = (x.unsqueeze(unsqueeze_dim) for x in (cos, sin))
     return [Rotation.apply(x, cos, sin) for x in (q, k)]  # type: ignore[no-untyped-call]
@@ -135,11 +165,13 @@ class Rotation(torch.autograd.Function):
 
 
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
-    """[..., D] with each pair (x[i], x[i + D/2]) rotated, computed in float32.
+    """[..., D] with each pair (x[i], x[i + D/2]) rotated, computed in the dtype of `cos`.
 
     Args:
         cos, sin: [..., D] of the angles, with two equal halves.
     """
+    if x.dtype == cos.dtype == dtype == torch.bfloat16:
+        return rotate_bfloat16(x, cos, sin)
     result = torch.empty_like(x, dtype=dtype)
     one, other = x.chunk(2, -1)
     cos, _ = cos.chunk(2, -1)
@@ -147,4 +179,14 @@ def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
     first, second = result.chunk(2, -1)
     torch.addcmul(one * cos, other, sin, value=-1, out=first)
     torch.addcmul(other * cos, one, sin, out=second)
+    return result
+
+
+def rotate_bfloat16(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    """Computes `rotate` as Llama's code rounds it: each product, and then their sum."""
+    half = x.shape[-1] // 2
+    result = x * cos
+    crossed = x * sin
+    result[..., :half].sub_(crossed[..., half:])
+    result[..., half:].add_(crossed[..., :half])
     return result

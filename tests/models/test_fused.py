@@ -3,6 +3,7 @@
 import copy
 import pickle
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -65,11 +66,18 @@ def test_results_are_equal_up_to_rounding(family, num_norms, monkeypatch):
         assert (actual - expected).norm() < 1.3 * (plain - expected).norm()
 
 
-def test_weights_in_half_precision_have_the_same_results(monkeypatch):
-    policy = make_policy("qwen2", monkeypatch).to(torch.bfloat16)
-    expected = scores_and_gradient(policy, half=False)
+@pytest.mark.quick("qwen2-False")
+@pytest.mark.sweep
+@pytest.mark.parametrize("autocast", [False, True])
+@pytest.mark.parametrize("family", ["qwen2", "qwen3", "gemma2", "hunyuan_v1_dense"])
+def test_rotation_in_bfloat16_has_the_same_results(family, autocast, monkeypatch):
+    """A CPU has no kernel for norms in bfloat16, so they stay as they are."""
+    policy = make_policy(family, monkeypatch).to(torch.bfloat16)
+    expected = scores_and_gradient(policy, autocast)
     fuse_layers(policy)
-    assert all(map(torch.equal, scores_and_gradient(policy, half=False), expected))
+    with mock.patch.object(fused, "rotate", wraps=fused.rotate) as rotate:
+        assert all(map(torch.equal, scores_and_gradient(policy, autocast), expected))
+    assert rotate.called
 
 
 def test_copies_have_their_own_weights(monkeypatch):

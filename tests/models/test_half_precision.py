@@ -13,12 +13,12 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.models.fast_paths import FastPath, choose_fast_paths
-from rlzoo.models.fused import unfuse_layers
+from rlzoo.models.fused import fuse_layers, unfuse_layers
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt, Rollouts, collate
-from tests.helpers.devices import on_each_device
+from tests.helpers.devices import CUDA, on_each_device
 
 TEMPERATURE = 0.9
 COUNT, GROUP = 64, 8  # responses in all, of a prompt
@@ -107,6 +107,31 @@ def test_log_probs_and_gradients_are_those_of_float32_on_a_cpu(
     assert gap < (0.02 if half else 1e-5)
     assert cosine > (0.999 if half else 0.999999)
     assert longer == pytest.approx(1, abs=0.02 if half else 1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("device", [CUDA])
+@pytest.mark.parametrize("autocast", [False, True], ids=["as_zero", "as_fsdp_and_lora"])
+def test_fused_bfloat16_layers_are_as_exact_as_plain_ones(
+    device, autocast, policies, rollouts, record_property
+):
+    policy = copy.deepcopy(policies["packed"])
+    for weight in policy.parameters():
+        weight.data = weight.data.bfloat16().float()
+    unfuse_layers(policy)
+    expected = scored(policy, rollouts, "cpu", half=False)
+    # The frequencies of the rotation are a buffer, and stay in float32 as they do in a run.
+    for weight in policy.parameters():
+        weight.data = weight.data.bfloat16()
+    plain = scored(policy, rollouts, device, autocast)
+    fuse_layers(policy)
+    fused = scored(policy, rollouts, device, autocast)
+    unfuse_layers(policy)  # the rotation is shared with the models of other tests
+    for i, name in enumerate(["logprobs", "gradient"]):
+        ratio = float((fused[i] - expected[i]).norm() / (plain[i] - expected[i]).norm())
+        record_property(f"fused_{name}_error_ratio_{'autocast' if autocast else 'bf16'}", ratio)
+        assert not torch.equal(fused[i], plain[i])
+        assert ratio < 1.3
 
 
 @on_each_device

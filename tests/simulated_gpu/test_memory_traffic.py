@@ -12,19 +12,21 @@ from rlzoo.models import logprobs
 from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fused import fuse_layers
 from rlzoo.models.logprobs import response_scores
-from rlzoo.types import BatchRow, collate
+from rlzoo.types import BatchRow, RolloutBatch, collate
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.elementwise import ByteCounter
 from tests.strategies.steps import Case, fit
 
 WIDTH = 768  # half of Qwen2.5-1.5B, with its other proportions
 LAYER_FORWARD, LAYER_BACKWARD = 125, 230  # per token, layer and element of the width; bf16-mixed
+BFLOAT16_LAYER = 400  # the same for both passes together, with weights in bfloat16
 LOGIT = 56  # per token and element of the vocabulary, forward and backward, at any temperature
 
 
 @functools.cache
 def traffic(layers: int, vocabulary: int, tokens: int) -> torch.Tensor:
-    """[2] bytes of a forward and a backward pass over two responses."""
+    """Returns [3, 2] bytes of a forward and a backward pass over two responses: with float32
+    weights under autocast, and with bfloat16 weights without and with it."""
     config = Qwen2Config(
         vocab_size=vocabulary,
         hidden_size=WIDTH,
@@ -39,7 +41,14 @@ def traffic(layers: int, vocabulary: int, tokens: int) -> torch.Tensor:
     batch = collate([BatchRow((1,), ids) for _ in range(2)]).to("cuda")
     policy = policy.cuda()
     fuse_layers(policy)
-    with ByteCounter() as forward, torch.autocast("cuda", torch.bfloat16):
+    mixed = count_bytes(policy, batch, autocast=True)
+    policy.zero_grad()
+    policy.bfloat16()
+    return torch.stack([mixed, *(count_bytes(policy, batch, x) for x in (False, True))])
+
+
+def count_bytes(policy: Qwen2ForCausalLM, batch: RolloutBatch, autocast: bool) -> torch.Tensor:
+    with ByteCounter() as forward, torch.autocast("cuda", torch.bfloat16, enabled=autocast):
         scores = response_scores(policy, batch, 0.7).logprobs
     with ByteCounter() as backward:
         scores.sum().backward()
@@ -47,16 +56,19 @@ def traffic(layers: int, vocabulary: int, tokens: int) -> torch.Tensor:
 
 
 def per_token(more: tuple[int, int], fewer: tuple[int, int]) -> torch.Tensor:
-    """[2] bytes that each token costs more in a model with other (layers, vocabulary)."""
+    """Returns [3, 2] bytes that each token costs more with other (layers, vocabulary)."""
     differences = [traffic(*more, tokens) - traffic(*fewer, tokens) for tokens in (64, 32)]
     return (differences[0] - differences[1]) / 32
 
 
 def check_traffic() -> None:
     logprobs.MAX_STORED_LOGITS = 0  # as in a microbatch of real size
-    forward, backward = (per_token((2, 64), (1, 64)) / WIDTH).tolist()
+    layer = per_token((2, 64), (1, 64)) / WIDTH
+    print(f"A layer moves {layer.sum(1).round().tolist()} bytes per token and unit of width.")
+    forward, backward = layer[0].tolist()
     assert forward <= LAYER_FORWARD and backward <= LAYER_BACKWARD, (forward, backward)
-    logit = float(per_token((1, 4160), (1, 64)).sum()) / 4096
+    assert layer[1:].sum(1).max() <= BFLOAT16_LAYER, layer
+    logit = float(per_token((1, 4160), (1, 64))[0].sum()) / 4096
     assert logit <= LOGIT, logit
 
 

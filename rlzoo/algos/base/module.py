@@ -46,6 +46,7 @@ from rlzoo.models.cpu import is_wide, limit_kernel_caches
 from rlzoo.models.freeing import return_memory_when_freed
 from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.frozen import FrozenModels
+from rlzoo.models.fused import use_bfloat16_norms
 from rlzoo.models.gather import float_buffers, load_full_state, restore_buffers
 from rlzoo.models.images import expect_images
 from rlzoo.models.initial_critic import warn_of_dropped_critic
@@ -184,6 +185,8 @@ class PolicyModule(lightning.LightningModule):
         self._may_build_early = False  # true from the start of a Trainer until the models are built
         self.float_buffers: dict[str, Tensor] = {}  # before a strategy converts them
         self.restored_weights: Callable[[], dict[str, Tensor]] | None = None  # of a checkpoint
+        # A resumed run keeps its norms, since the fused ones round differently.
+        self.fuses_bfloat16_norms = True
         self.divisor = 1.0  # of the current update; 0 if nothing trains
 
     # --- hooks ------------------------------------------------------------------------------
@@ -240,6 +243,7 @@ class PolicyModule(lightning.LightningModule):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = self.hparams_record.for_checkpoint()
         checkpoint[ORIGIN] = self.policy_origin
+        checkpoint["fuses_bfloat16_norms"] = self.fuses_bfloat16_norms
         configs = getattr(self._trainer, "lr_scheduler_configs", ())
         checkpoint[FROZEN_UPDATES] = count_frozen_updates(x.scheduler for x in configs)
         if self.auto_lr is not None:
@@ -252,6 +256,10 @@ class PolicyModule(lightning.LightningModule):
         if self.auto_lr is not None and self._trainer is not None:  # not `load_from_checkpoint`
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
+        if self.is_built and self._trainer is not None:
+            self.fuses_bfloat16_norms = checkpoint["fuses_bfloat16_norms"]
+            # DeepSpeed and FSDP restore a checkpoint after `on_fit_start`.
+            self._switch_bfloat16_norms()
         saved = checkpoint.get(QUANTIZATION, {}).get("type")
         if self.is_built and saved != quantization_of(self):
             raise UserError(
@@ -402,6 +410,7 @@ class PolicyModule(lightning.LightningModule):
         restore_buffers(self, self.float_buffers)
         for model in self.frozen.values():
             model.to(self.device)  # type: ignore[arg-type]
+        self._switch_bfloat16_norms()
         if self.device.type == "cpu" and is_wide(self.policy):
             release_at_end(self.trainer)  # an override may have replaced `configure_callbacks`
             limit_kernel_caches()
@@ -411,6 +420,13 @@ class PolicyModule(lightning.LightningModule):
                 warn_of_lost_updates(optimizer)
             if self.traits.loads_critic is None and self.trainer.ckpt_path is None:
                 warn_of_dropped_critic(self.policy_source)
+
+    def _switch_bfloat16_norms(self) -> None:
+        """Gives all models the run's norms. A run in float32 fuses none of a bfloat16 teacher."""
+        has_bfloat16_weights = next(self.policy.parameters()).dtype == torch.bfloat16
+        is_bfloat16 = has_bfloat16_weights or self.trainer.precision.startswith("bf16")
+        for model in (self, *self.frozen.values()):
+            use_bfloat16_norms(model, self.fuses_bfloat16_norms and is_bfloat16)
 
     # --- optimizer --------------------------------------------------------------------------
 
