@@ -3,7 +3,7 @@ _target_: rlzoo.samplers.GVM
 alpha: 1.0e-3          # limits the budgets of prompts with a very low accept rate; paper
 beta: 2.0              # exponent of the same term, at least 2; paper
 n_min: auto            # smallest budget of a prompt; auto: its pilots, or half the mean budget if they reach the mean budget; paper: 0
-n_max: 16              # largest budget of a prompt; paper: no limit (null)
+n_max: auto            # largest budget of a prompt; auto: 16, or twice the mean budget if that reaches 16; paper: no limit (null)
 unsolved: posterior    # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated accept rate)
 power: 0.5             # exponent of the budgets; below 1 they differ less; paper: 1
 shrink: 2.0            # weight of the mean over all prompts in each prompt's estimates, in pilots; paper: 0

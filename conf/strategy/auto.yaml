@@ -1,4 +1,4 @@
-# DDP for several processes, nothing for one
+# DDP for several processes, nothing for one; on GPUs, DeepSpeed or FSDP if DDP does not fit
 _target_: rlzoo.strategies.auto
 devices: ${trainer.devices}  # processes of a machine
 nodes: ${trainer.num_nodes}  # machines

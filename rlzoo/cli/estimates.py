@@ -1,20 +1,10 @@
-"""What `plan=true` knows without loading anything: models' sizes, and the seconds of a GPU."""
+"""What `plan=true` knows without loading anything: the sizes of the recipes' models."""
 
 from typing import Any
 
 from transformers import AutoConfig, PretrainedConfig
 
-from rlzoo.models.flops import Gpu
 from rlzoo.models.loading import load_config
-
-TRAINING_EFFICIENCY = 0.4  # of the data sheet's speed; assumed, not measured (docs/scale.md)
-
-
-def passing_seconds(operations: float, gpu: Gpu, devices: int) -> float:
-    """Seconds that the trainer needs for these operations on all devices."""
-    assert gpu.peak is not None
-    return operations / (TRAINING_EFFICIENCY * gpu.peak * devices)
-
 
 # Published config.json of the recipes' models, so that `plan=true` needs no hub. A run reads the
 # model's own file.

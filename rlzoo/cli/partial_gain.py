@@ -72,14 +72,8 @@ def is_set(cfg: DictConfig) -> bool:
     return cfg.datamodule.get("partial_rollout_tokens") is not None
 
 
-def reread_tokens(prompt: float, mean: float, segment_tokens: int) -> float:
-    """Tokens that the engine reads again for a mean response: at each cut the prompt, and on
-    average half of the response."""
-    return mean / segment_tokens * (prompt + mean / 2)
-
-
 def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
-    """A line of `plan=true`.
+    """Returns a line of `plan=true`, whose advice follows the middle length.
 
     Args:
         speedups: of a rollout step at each mean length, the shortest first; empty if unknown.
@@ -89,7 +83,7 @@ def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
         return f"trial=true measures whether {setting} makes a rollout step faster."
     factors = ", ".join(f"{speedup:.1f}" for speedup in speedups)
     gain = f"With {setting}, a rollout step is {factors} times as fast at these lengths"
-    if speedups[0] >= MIN_SPEEDUP:
+    if speedups[len(speedups) // 2] >= MIN_SPEEDUP:
         return f"{gain}; the hours include that." if is_set(cfg) else f"{gain}: add it."
     return f"{gain}: leave it out."
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from lightning import Callback
 from omegaconf import DictConfig
 
-from rlzoo.cli.plan import Work
+from rlzoo.cli.plan_work import Work
 from rlzoo.config.assembly.checks import staleness_obstacle
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.runs import read_run

@@ -23,7 +23,8 @@ from rlzoo.cli.partial_gain import (
     trial_advice,
     trial_note,
 )
-from rlzoo.cli.plan import Work, count_work, table
+from rlzoo.cli.plan_tables import table
+from rlzoo.cli.plan_work import Work, count_work
 from rlzoo.cli.staleness_trial import (
     Outlook,
     StalenessCheck,
@@ -52,6 +53,7 @@ from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.progress import format_count
 from rlzoo.loop.launch.training import train
 from rlzoo.loop.rollout import RolloutLoop
+from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.memory.workload import on_gpu
 from rlzoo.rewards.incentives.watch import IncentiveWatch, describe_harm
 from rlzoo.rollouts.datamodule import RolloutDataModule
@@ -282,12 +284,15 @@ def try_run(cfg: DictConfig) -> None:
     trial = Trial(segment_tokens, is_whole and not truncates_early, truncates_early)
     staleness = StalenessCheck(whole, sampler)
 
-    def resolve_whole(algo: Algorithm) -> None:
-        fit_memory(whole, size=size, algo=algo)
+    def resolve_whole(reduced: DictConfig, algo: Algorithm) -> None:
+        forecast = fit_memory(whole, size=size, algo=algo)
+        # The trial has the run's layout, though its own settings might allow another.
+        reduced.strategy = whole.strategy
+        replace_auto(reduced, dict.fromkeys(TENSOR_PARALLEL, forecast.inputs.engine.parallel))
         if has_automatic_limit(cfg) and algo.extends_rollouts:
             limit_own_responses(whole)
 
-    train(step, [trial, staleness], check_algorithm=resolve_whole)
+    train(step, [trial, staleness], prepare=resolve_whole)
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # so that the next trial may replace this one

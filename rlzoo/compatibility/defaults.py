@@ -24,6 +24,9 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
 }
 # These arguments of an algorithm have the default "auto". Released versions acted as these values.
 RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
+# These settings have the default "auto". A stored result with the released default stays valid, and
+# a resumed run acts as it did.
+BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
 RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
 
 

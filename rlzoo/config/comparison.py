@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
-from rlzoo.compatibility.defaults import RELEASED_ARGUMENTS
+from rlzoo.compatibility.defaults import BECAME_AUTO, RELEASED_ARGUMENTS
 from rlzoo.compatibility.digests import have_same_parts
 from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.config.composition import IMPORT_PATH
@@ -112,6 +112,8 @@ class SettingComparison:
                 continue
             if key == "algo" and pair == (MISSING, RELEASED_ARGUMENTS.get(name)):
                 continue  # The run acts as it did before this argument existed.
+            if name in BECAME_AUTO and pair == (BECAME_AUTO[name], "auto"):
+                continue
             is_member = is_collection and any(map(is_node, pair))
             if (name in old and name in new) or is_member or (self.are_alike and has_same_target):
                 yield from self.of_values(child, *pair)

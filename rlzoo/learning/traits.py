@@ -17,6 +17,7 @@ class Traits(NamedTuple):
     loads_critic: bool | None = None  # that of `init_from`; None drops it with a warning
     compares_distributions: bool = False  # whether teachers run in each training pass
     average_rate: float | None = None  # by which frozen["average"] follows the policy in each step
+    is_own_teacher: bool = False  # Whether a model of the policy's size scores with hints.
 
 
 class Described(Protocol):

@@ -8,8 +8,10 @@ from typing import Any
 from lightning import LightningDataModule, LightningModule, Trainer
 
 from rlzoo.callbacks.state import DataPosition
+from rlzoo.config.assembly.layout_limits import REFUSED_UNDER_DEEPSPEED
 from rlzoo.loop.trainer_checks import refuse, zero_stage
 from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.utils.introspection import overrides as overrides
 
 log = logging.getLogger(__name__)
 
@@ -23,13 +25,6 @@ REFUSED_HOOKS = {
         " Trainer(gradient_clip_val=...), or change the gradients in `on_before_optimizer_step`."
     ),
     "configure_sharded_model": "Build models in `build_models`.",
-}
-REFUSED_UNDER_DEEPSPEED = {
-    "training_step": (
-        "DeepSpeed calls it for each microbatch. Change the loss in `total_loss`, and log there or"
-        " in `on_train_batch_end`."
-    ),
-    "backward": "DeepSpeed runs the backward pass itself. Change the loss in `total_loss`.",
 }
 ONE_OPTIMIZER = (
     "An update is one step of one optimizer. Change the loss in `total_loss`, and give parts of the"
@@ -48,14 +43,6 @@ def user_classes(instance: object) -> list[type]:
     """The classes of an object that belong neither to rlzoo nor to the libraries below it."""
     libraries = ("rlzoo", "lightning", "torch", "abc", "typing", "builtins")
     return [x for x in type(instance).__mro__ if x.__module__.partition(".")[0] not in libraries]
-
-
-def overrides(instance: object, hook: str) -> bool:
-    """Whether a hook is defined by a class outside of rlzoo and Lightning."""
-    for kind in type(instance).__mro__:
-        if hook in vars(kind):
-            return kind.__module__.partition(".")[0] not in ("rlzoo", "lightning")
-    return False
 
 
 def call_if_overridden(instance: object, hook: str, *args: Any) -> None:

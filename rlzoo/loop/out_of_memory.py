@@ -112,8 +112,7 @@ class MemoryGuard:
         if tokens := reductions.tokens_per_microbatch:
             algo.tokens_per_microbatch = min(tokens, algo.tokens_per_microbatch)
         if reductions.gradient_checkpointing:
-            for model in trained_models(algo):
-                set_checkpointing(model, True, "The policy")
+            self.enable_checkpointing()
         if reductions.offload_trainer and self.can_offload:
             self.run.offload = Offload(algo, self.run.engine, self.run.prefetches)
         if reductions.max_rows and self.engine_rows:
@@ -122,6 +121,10 @@ class MemoryGuard:
         if algo.trainer.is_global_zero:
             log.warning(f"{reason}, so it goes on with {reductions}.")
 
+    def enable_checkpointing(self) -> None:
+        for model in trained_models(self.algo):
+            set_checkpointing(model, True, "The policy")
+
     def next_reduction(self, failed_tokens: float = math.inf) -> Reductions | None:
         """The next one for the trainer's passes; None if there is none left.
 
@@ -129,7 +132,7 @@ class MemoryGuard:
             failed_tokens: of the microbatch that did not fit; larger sizes would not split it.
         """
         _, *smaller = self.leeway.microbatch_sizes(self.algo.tokens_per_microbatch)
-        if smaller and self.leeway.auto_tokens:
+        if smaller and self.shrinks_microbatches:
             splitting = (tokens for tokens in smaller if tokens < failed_tokens)
             return Reductions(tokens_per_microbatch=next(splitting, smaller[-1]))
         if self.can_checkpoint:
@@ -148,6 +151,12 @@ class MemoryGuard:
     @property
     def can_checkpoint(self) -> bool:
         return self.leeway.auto_checkpointing and self.lacks_checkpointing
+
+    @property
+    def shrinks_microbatches(self) -> bool:
+        """Whether smaller microbatches are the next reduction, if there are any."""
+        checkpoints_first = self.leeway.checkpoints_first and self.can_checkpoint
+        return self.leeway.auto_tokens and not checkpoints_first
 
     @property
     def can_offload(self) -> bool:

@@ -99,7 +99,7 @@ def fit_update(guard: MemoryGuard) -> None:
     problem = (
         f"The run's largest update does not fit the GPU in microbatches of {sizes[0]:,} tokens"
     )
-    if tokens and guard.leeway.auto_tokens:
+    if tokens and guard.shrinks_microbatches:
         guard.reduce(Reductions(tokens_per_microbatch=tokens), problem)
     elif guard.can_checkpoint:
         guard.reduce(Reductions(gradient_checkpointing=True), problem)

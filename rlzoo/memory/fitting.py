@@ -10,6 +10,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.memory import formulas
 from rlzoo.memory.forecast import (
     MAX_ROWS,
+    TENSOR_PARALLEL,
     DoesNotFit,
     Forecast,
     device_bytes,
@@ -27,6 +28,7 @@ from rlzoo.memory.inputs import (
     decoder_memory,
     engine_memory,
     reward_model_bytes,
+    with_tensor_parallel,
 )
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.flops import installed_gpu
@@ -88,11 +90,7 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
     devices = engine.max_parallel
     if engine.has_share and devices > engine.parallel and inputs.shape.heads % devices == 0:
         text = f"{engine.key}.tensor_parallel={devices} {fixed}".strip()
-        part = engine.parallel / devices
-        spread = engine._replace(
-            weights=part * engine.weights, row=part * engine.row, parallel=devices, share=None
-        )
-        yield text, automatic._replace(engine=spread)
+        yield text, with_tensor_parallel(automatic, devices)
     yield from smaller_trainers(automatic)
 
 
@@ -129,7 +127,7 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
         if smaller.setting.quantized and holds_whole_copy(inputs):
             text += "engine=transformers "  # which shares the trainer's weights in 4 bits
             decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest_generated)
-            smaller = smaller._replace(engine=decoder)
+            smaller = smaller._replace(engine=decoder, step=None)
         if text or recompute:
             yield f"{text}{recompute}".strip(), smaller
 
@@ -171,3 +169,4 @@ def resolve_engine_auto(cfg: Node) -> None:
         values = {"max_rows": max(1, min(MAX_ROWS, rows)), "gpu_memory_share": share}
         replace_auto(cfg, {f"{engine.key}.{name}": value for name, value in values.items()})
         replace_auto(cfg, {f"{engine.key}.device": device})
+    replace_auto(cfg, dict.fromkeys(TENSOR_PARALLEL, 1))

@@ -16,7 +16,13 @@ from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
 from rlzoo.memory.activations import measure_activations
 from rlzoo.memory.inputs import CONTEXT, ENGINE_WORK, SLACK, MemoryInputs
-from rlzoo.memory.speed import GenerationWork, OffloadTimes, decoding_seconds, moving_seconds
+from rlzoo.memory.speed import (
+    GenerationWork,
+    OffloadTimes,
+    decoding_seconds,
+    microbatch_seconds,
+    moving_seconds,
+)
 from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
@@ -28,11 +34,15 @@ FILE = "forecast.json"
 MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}  # of a microbatch; larger ones are not faster
 WIDE_CPU_TOKENS = 2_048  # the same for a wide model on a CPU, whose caches favour small ones
 ENOUGH_TOKENS = 8_192  # of a microbatch that keeps a GPU busy
+# A sharded trainer needs no gradient checkpointing if this share of the memory stays free without
+# it. Its ranks cannot repeat a pass that has run out of memory.
+FREE_SHARE = 0.2
 TOKENS_STEP = 1_024  # an automatic microbatch is a multiple of this
 MAX_ROWS = 1_024  # that engine=transformers decodes at once; more are not faster
 MIN_PART = 5e7  # bytes; smaller parts are not printed
 SWAP = 1.5  # times a machine's memory above which a CPU run is refused; below it may swap
 PHASES = ("training", "sampling", "syncing", "planning")
+TENSOR_PARALLEL = ("engine.tensor_parallel", "engine.vllm.tensor_parallel")
 UNKNOWN_TEACHER = "algo.teacher as large as the policy, since its size is unknown"
 UNKNOWN_OPTIMIZER = "optimizer states as if AdamW's, so nothing is refused"
 UNKNOWN_LAYERS = "activations as if Llama's, since its layers need data, so nothing is refused"
@@ -57,6 +67,7 @@ class Forecast(NamedTuple):
     available: float = 0  # bytes that the trainer leaves to the engine
     offloaded: float = 0  # bytes of the trainer in host memory during generation
     offload_times: OffloadTimes | None = None  # if the run fits either way, and they were compared
+    layout_line: str = ""  # For `plan=`: what `auto` has chosen, and why.
 
     @property
     def cache(self) -> float:
@@ -97,11 +108,18 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
     times = OffloadTimes(
         resident=generation_seconds(resident, inputs.step, inputs.gpu),
         offloaded=generation_seconds(offloaded, inputs.step, inputs.gpu),
-        moving=moving_seconds(offloaded.offloaded, inputs.engine.parallel * inputs.engine.weights),
+        moving=offloading_seconds(offloaded),
     )
     taken = inputs.queued + formulas.host_average(inputs.shape, inputs.setting)
     offloads = times.is_clear_gain and offloaded.offloaded + taken <= inputs.spare_host
     return (offloaded if offloads else resident)._replace(offload_times=times)
+
+
+def offloading_seconds(forecast: Forecast) -> float:
+    """Returns the estimated seconds of a rollout step that `offload_trainer` costs."""
+    engine = forecast.inputs.engine
+    weights = engine.parallel * engine.weights
+    return moving_seconds(forecast.offloaded, weights) if forecast.offloaded else 0
 
 
 def generation_seconds(forecast: Forecast, work: GenerationWork, gpu: Gpu) -> float:
@@ -119,8 +137,7 @@ def generation_seconds(forecast: Forecast, work: GenerationWork, gpu: Gpu) -> fl
 
 def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     """Forecasts each phase of a run; `auto` becomes the largest value that fits."""
-    if inputs.auto_recompute and fits_without_recomputing(inputs):
-        inputs = inputs._replace(setting=inputs.setting._replace(recompute=False))
+    inputs = resolve_recompute(inputs)
     shape = inputs.shape
     setting = inputs.setting
     engine = inputs.engine
@@ -185,16 +202,31 @@ def tensor_bytes(inputs: MemoryInputs) -> float:
     return usable_bytes(inputs) - beside
 
 
-def fits_without_recomputing(inputs: MemoryInputs) -> bool:
-    """Whether a run needs no gradient checkpointing, which costs a quarter more compute.
+def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
+    """Turns `gradient_checkpointing=auto` off where a run needs none, since it costs a quarter of
+    an update. It stays on beside an engine that never sleeps, which needs the memory."""
+    setting = inputs.setting
+    is_sharded = setting.sharding != "ddp"
+    if not (inputs.auto_recompute and setting.recompute and inputs.engine.sleeps):
+        return inputs
+    if is_sharded and setting.compute_dtype == "float32":
+        return inputs
+    without = inputs._replace(
+        setting=setting._replace(recompute=False), free_share=FREE_SHARE if is_sharded else 0
+    )
+    if not fits_training(without, largest_microbatch(inputs, inputs.tokens or ENOUGH_TOKENS)):
+        return inputs
+    # Shards are exchanged for each microbatch, so over a slow link smaller ones can cost more.
+    if is_sharded and inputs.gpu is not None:
+        return min(without, inputs, key=token_seconds)
+    return without
 
-    It stays on if more microbatches would cost time: sharded weights or gradients are exchanged
-    for each of them. It also does beside an engine that never sleeps, which needs the memory.
-    """
-    setting = inputs.setting._replace(recompute=False)
-    tokens = largest_microbatch(inputs, inputs.tokens or ENOUGH_TOKENS)
-    has_room = setting.sharding == "ddp" and inputs.engine.sleeps
-    return has_room and fits_training(inputs._replace(setting=setting), tokens)
+
+def token_seconds(inputs: MemoryInputs) -> float:
+    """Returns the estimated seconds to train on a token, in the largest microbatches that fit."""
+    assert inputs.gpu is not None
+    tokens = largest_microbatch(inputs, inputs.tokens or fitting_tokens(inputs))
+    return microbatch_seconds(inputs.shape, inputs.setting, inputs.gpu, tokens) / tokens
 
 
 def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
@@ -206,7 +238,9 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
         if engine.share is not None:
             engine_bytes = engine.share * inputs.total
     parts = formulas.training(inputs.shape, inputs.setting, inputs.activations, tokens)
-    return sum(parts.values()) <= tensor_bytes(inputs) - engine_bytes
+    free = 0 if inputs.setting.recompute else inputs.free_share * inputs.total
+    slack = inputs.total - usable_bytes(inputs)
+    return sum(parts.values()) <= tensor_bytes(inputs) - engine_bytes - max(0, free - slack)
 
 
 def fitting_tokens(inputs: MemoryInputs) -> int:

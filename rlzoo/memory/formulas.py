@@ -66,6 +66,11 @@ class Shape(NamedTuple):
         return self.parameters - self.experts * math.pow(1 - self.expert_share, tokens)
 
     @property
+    def key_heads(self) -> int:
+        """The number of heads of keys and values."""
+        return self.keys * self.heads // self.queries
+
+    @property
     def head(self) -> int:
         """Parameters of the output head."""
         return self.vocabulary * self.width
@@ -96,6 +101,7 @@ class Setting(NamedTuple):
     quantized: bool = False  # the frozen linear layers have 4 bits
     average: bool = False  # a frozen copy of the policy that is its moving average
     distributions: bool = False  # the loss compares those of policy and teacher
+    nodes: int = 1  # The ranks are on so many machines.
 
     @property
     def models(self) -> int:

@@ -64,6 +64,7 @@ class EngineMemory(NamedTuple):
     key: str = "engine"  # where the engine's settings are
     parallel: int = 1  # devices per engine
     max_parallel: int = 1  # devices of a machine
+    is_parallel_auto: bool = False  # Whether `tensor_parallel` is "auto".
     has_share: bool = False
     share: float | None = None  # gpu_memory_share; None: auto
     rows: int | None = None  # max_rows; None: auto
@@ -121,11 +122,13 @@ class MemoryInputs(NamedTuple):
     tower: float = 0  # bytes of the unsharded copy of the vision tower that encodes images
     has_agent: bool = False  # see `Workload`
     step: GenerationWork | None = None  # of an engine in a typical rollout step, if it is vLLM
-    gpu: Gpu | None = None  # whose speed `offload_trainer=auto` assumes; None: it ignores time
+    gpu: Gpu | None = None  # The choices of `auto` assume its speed; with None they ignore time.
     spare_host: float = math.inf  # bytes of host memory that a rank may take only to save time
     queued: float = 0  # most bytes of host memory for a rank's responses to later rollout steps
     is_integrated: bool = False  # see `Hardware`
     longest_validated: int = 0  # tokens of the longest prompt and response of validation
+    free_share: float = 0  # Microbatches without gradient checkpointing leave this share free.
+    parallel_sizes: tuple[int, ...] = ()  # The values that `tensor_parallel=auto` may take.
 
     @property
     def longest_generated(self) -> int:
@@ -238,7 +241,7 @@ def with_generation(
     if obstacle and offload is True:
         raise cannot_offload(obstacle)
     is_vllm = engine.max_num_seqs > 0
-    return inputs._replace(
+    inputs = inputs._replace(
         offload_trainer=None if offload == "auto" else offload,
         can_offload=obstacle is None,
         engine=engine,
@@ -250,6 +253,10 @@ def with_generation(
         queued=generation.max_staleness * generated / ranks * inputs.longest * QUEUED_TOKEN,
         step=typical_step(generation, workload, ranks / engine.parallel) if is_vllm else None,
     )
+    if not engine.is_parallel_auto:
+        return inputs
+    inputs = inputs._replace(parallel_sizes=generation.parallel_sizes)
+    return with_tensor_parallel(inputs, generation.tensor_parallel)
 
 
 def typical_step(generation: Generation, workload: Workload, num_engines: float) -> GenerationWork:
@@ -258,7 +265,21 @@ def typical_step(generation: Generation, workload: Workload, num_engines: float)
         responses=generation.responses_per_step / num_engines,
         prompt=PROMPT_LENGTH * workload.max_prompt_tokens,
         mean=RESPONSE_LENGTH * limit,
-        longest=segment_length(limit, generation.partial_rollout_tokens, generation.max_staleness),
+        longest=limit,
+        segment=segment_length(limit, generation.partial_rollout_tokens, generation.max_staleness),
+        group=generation.responses_per_prompt,
+    )
+
+
+def with_tensor_parallel(inputs: MemoryInputs, size: int) -> MemoryInputs:
+    """Returns the inputs of the same run with so many GPUs for each vLLM engine."""
+    engine = inputs.engine
+    if inputs.step is None or size == engine.parallel:
+        return inputs
+    part = engine.parallel / size
+    return inputs._replace(
+        engine=engine._replace(weights=part * engine.weights, row=part * engine.row, parallel=size),
+        step=inputs.step._replace(responses=inputs.step.responses / part),
     )
 
 
@@ -303,6 +324,7 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         fused=bool(optimizer_arguments(algo).get("fused")),
         moments=MOMENTS["AdamW"] if moments is None else moments,
         device="cuda" if hardware.on_gpu else "cpu",
+        nodes=hardware.num_nodes,
     )
 
 
@@ -311,14 +333,18 @@ def optimizer_arguments(algo: Trainable) -> dict[str, Any]:
     return factory.keywords if isinstance(factory, partial) else {}
 
 
-def optimizer_moments(algo: Trainable) -> int | None:
-    """Bytes per parameter of the optimizer's state; None if its class is unknown, as it is for a
-    subclass with its own `configure_optimizers`."""
+def optimizer_name(algo: Trainable) -> str:
+    """Returns the name of the optimizer's class; an empty one for a subclass with its own
+    `configure_optimizers`."""
     if not algo.configure_optimizers.__module__.startswith("rlzoo."):
-        return None
+        return ""
     factory = algo.optimizer_factory
-    optimizer = factory.func if isinstance(factory, partial) else factory
-    moments = MOMENTS.get(getattr(optimizer, "__name__", ""))
+    return getattr(factory.func if isinstance(factory, partial) else factory, "__name__", "")
+
+
+def optimizer_moments(algo: Trainable) -> int | None:
+    """Returns the bytes per parameter of the optimizer's state; None if its class is unknown."""
+    moments = MOMENTS.get(optimizer_name(algo))
     return 4 if moments == 0 and optimizer_arguments(algo).get("momentum") else moments
 
 
@@ -392,7 +418,9 @@ def engine_memory(
     size = (
         4 if node["dtype"] == "float32" or (node["dtype"] == "auto" and not hardware.on_gpu) else 2
     )
-    weights = size * shape.parameters / node["tensor_parallel"]
+    is_parallel_auto = node["tensor_parallel"] == "auto"
+    parallel = 1 if is_parallel_auto else node["tensor_parallel"]
+    weights = size * shape.parameters / parallel
     if not hardware.on_gpu:
         cache = (node["kv_cache_gb"] or 1.0) * 2**30
         return EngineMemory(weights, cache, key=key, rows=0, sleeps=False)
@@ -400,7 +428,8 @@ def engine_memory(
         weights=weights,
         work=ENGINE_WORK,
         key=key,
-        parallel=node["tensor_parallel"],
+        parallel=parallel,
+        is_parallel_auto=is_parallel_auto,
         max_parallel=hardware.devices,
         max_num_seqs=node["max_num_seqs"] or MAX_NUM_SEQS,
         converted=2 * size * shape.layer,
@@ -409,7 +438,7 @@ def engine_memory(
     if node["kv_cache_gb"] is not None:
         return engine._replace(work=ENGINE_WORK + node["kv_cache_gb"] * 2**30, rows=0)
     return engine._replace(
-        row=formulas.paged_response(shape, longest, size) / node["tensor_parallel"],
+        row=formulas.paged_response(shape, longest, size) / parallel,
         has_share=True,
         share=None if node["gpu_memory_share"] == "auto" else float(node["gpu_memory_share"]),
     )

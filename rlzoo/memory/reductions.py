@@ -1,5 +1,6 @@
 """What a run gives up when it has less memory than the forecast assumed, and in which order:
-smaller microbatches, then gradient checkpointing, then the trainer in host memory.
+smaller microbatches, then gradient checkpointing, then the trainer in host memory. A sharded run
+that began without gradient checkpointing turns it on first.
 
 Only settings that are `auto` change. `rlzoo.loop.out_of_memory` applies the reductions.
 """
@@ -66,6 +67,7 @@ class Leeway(NamedTuple):
     min_tokens: int = MIN_TOKENS  # that always share a microbatch: a sequence, or a pair
     update_tokens: float = math.inf  # of a rank's largest update
     has_agent: bool = False  # whose prompts are not those of the data
+    checkpoints_first: bool = False  # Whether checkpointing comes before smaller microbatches.
 
     def allowed(self, reductions: Reductions) -> Reductions:
         """The reductions without those of settings that the user has set."""
@@ -109,6 +111,7 @@ def leeway_of(forecast: Forecast) -> Leeway:
         min_tokens=inputs.unsplit,
         update_tokens=inputs.update_tokens,
         has_agent=inputs.has_agent,
+        checkpoints_first=inputs.free_share > 0,
     )
 
 

@@ -1,17 +1,36 @@
-"""Estimates from data sheets how long vLLM decodes with a cache of some size, and how long the
-trainer takes to make room for a larger one."""
+"""Estimates from data sheets how long vLLM decodes with a cache of some size, how long the trainer
+computes, and how long it takes to make room for a larger cache. Nothing was measured."""
 
+import functools
 import math
 from typing import NamedTuple
 
-from rlzoo.memory.formulas import Shape, paged_token, state_bytes
-from rlzoo.models.flops import Gpu
+from rlzoo.memory.communication import (
+    HOST_BANDWIDTH,
+    engine_exchange_seconds,
+    link_bandwidth,
+    ring_seconds,
+    trainer_traffic,
+    waiting_seconds,
+)
+from rlzoo.memory.formulas import Setting, Shape, paged_token, state_bytes
+from rlzoo.memory.scheduler import Request, Schedule, response_lengths, schedule
+from rlzoo.models.flops import GPUS, Gpu
 
-# Assumptions of docs/scale.md; none was measured
-DECODING_EFFICIENCY = 0.5  # of the data sheet's speed
-HOST_BANDWIDTH = 10e9  # bytes per second between a GPU and host memory that is not pinned
-PROMPT_LENGTH = 0.25  # mean length of a prompt, as a share of the maximum length
-RESPONSE_LENGTH = 0.5  # the same for a response, where a single estimate is needed
+# These two reproduce a decoding step of Llama-3.1-8B on an H100 in vLLM's blog of 2026-04-22:
+# 6.44 ms, and 43.7 ns for each token in the cache.
+MEMORY_EFFICIENCY = 0.9  # The share of the data sheet's bandwidth.
+LAYER_SECONDS = 45e-6  # The fixed cost of a layer's kernels, which more GPUs do not divide.
+# The rest is assumed.
+ENGINE_EFFICIENCY = 0.6  # The share of the data sheet's operations in the engine's products.
+TRAINING_EFFICIENCY = 0.4  # The same share in the trainer's whole passes.
+GENERATION_MARGIN = 1.5  # Seeds, log-probs and Python make a run so much slower than a benchmark.
+PROMPT_LENGTH = 0.25  # The mean length of a prompt, as a share of the maximum length.
+RESPONSE_LENGTH = 0.5  # The same for a response, where a single estimate is needed.
+# A response wastes one of vLLM's blocks: half at the end of its prompt, and half at its own end.
+BLOCK_TOKENS = 16
+# The scheduler is followed for at most so many responses. Each further one adds an equal time.
+MAX_SCHEDULED = 2048
 # Offloading is a clear gain if it saves at least
 MIN_SAVING_PER_MOVING = 2.0  # times the seconds that it costs,
 MIN_SAVED_SHARE = 0.1  # and, net, this share of the seconds of decoding.
@@ -24,6 +43,8 @@ class GenerationWork(NamedTuple):
     prompt: float  # mean tokens of a prompt
     mean: float  # mean tokens of a response
     longest: int  # tokens of the longest response
+    segment: int | None = None  # See `segment_length`; None generates whole responses.
+    group: float = 1  # So many responses share a prompt in the cache.
 
 
 class OffloadTimes(NamedTuple):
@@ -40,8 +61,14 @@ class OffloadTimes(NamedTuple):
         return is_worth_moving and saved - self.moving >= MIN_SAVED_SHARE * self.resident
 
 
+def with_known_speed(gpu: Gpu) -> Gpu:
+    """Gives a GPU without a data sheet the speed of an H100, without NVLink. It is a fast one, so
+    that the time which a larger cache saves is not overrated."""
+    return GPUS["h100"]._replace(nvlink=None) if gpu.peak is None else gpu
+
+
 def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
-    """Tokens of the longest response that one rollout step has to wait for. With `max_staleness`,
+    """Returns the tokens of a response that one rollout step has to wait for. With `max_staleness`,
     a response is decoded during all the steps for which it is under way.
 
     Args:
@@ -51,34 +78,99 @@ def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness
 
 
 def responses_at_once(work: GenerationWork, shape: Shape, cache: float, rows: int) -> float:
-    """How many responses of the mean length vLLM decodes together; see `decoding_seconds`."""
-    response = paged_token(shape, 2) * (work.prompt + work.mean) + state_bytes(shape)
+    """Returns how many responses of the mean length fit into vLLM's cache and batch together."""
+    response = paged_token(shape, 2) * (work.prompt / work.group + work.mean) + state_bytes(shape)
     return max(1.0, min(rows, cache / max(1.0, response)))
+
+
+def segments(work: GenerationWork) -> list[Request]:
+    """Returns what a typical rollout step generates, without prompts: each response from its start,
+    and from each of its cuts."""
+    size = work.segment or work.longest
+    lengths = response_lengths(math.ceil(work.responses), work.mean, work.longest)
+    starts = reversed(range(0, work.longest, size))
+    return [Request(x, min(size, length - x)) for x in starts for length in lengths if length > x]
+
+
+@functools.lru_cache(maxsize=256)
+def engine_schedule(work: GenerationWork, shape: Shape, cache: float, rows: int) -> Schedule:
+    """Returns the decoding steps and recomputed tokens of vLLM with so many bytes of cache."""
+    token_bytes = max(1, paged_token(shape, 2))
+    fixed = round(work.prompt / work.group + state_bytes(shape) / token_bytes) + BLOCK_TOKENS
+    requests = [Request(fixed + x.cached, x.new) for x in segments(work)]
+    return schedule(requests, cache / token_bytes, rows)
 
 
 def decoding_seconds(
     work: GenerationWork, shape: Shape, gpu: Gpu, *, devices: int, cache: float, rows: int
 ) -> float:
-    """Seconds that an engine needs to generate, with weights and cache in bfloat16.
-
-    Each decoding step reads the weights that its active rows use, and their keys and values. It
-    reads and writes their recurrent states. There are as many steps as the longest response has
-    tokens, or more if not all rows fit at once.
+    """Returns the seconds that an engine needs to generate, with weights and cache in bfloat16.
 
     Args:
         devices: GPUs of the engine.
         cache: bytes of its cache over all GPUs.
         rows: largest number of responses that are decoded at once.
     """
-    at_once = responses_at_once(work, shape, cache, rows)
-    steps = max(work.responses * work.mean / at_once, work.longest)
-    active = work.responses * work.mean / steps
-    row_bytes = paged_token(shape, 2) * (work.prompt + work.mean / 2) + 2 * state_bytes(shape)
-    bytes_moved = 2 * shape.used_by(max(1.0, active)) + active * row_bytes
-    operations = 2 * shape.active * active
     assert gpu.bandwidth is not None and gpu.peak is not None
-    step_seconds = max(bytes_moved / gpu.bandwidth, operations / gpu.peak)
-    return steps * step_seconds / devices / DECODING_EFFICIENCY
+    most = max(MAX_SCHEDULED, 4 * rows)
+    if work.responses > most:
+        seconds_of = functools.partial(decoding_seconds, devices=devices, cache=cache, rows=rows)
+        half, whole = (seconds_of(work._replace(responses=x), shape, gpu) for x in (most / 2, most))
+        return whole + (work.responses - most) * (whole - half) / (most / 2)
+    # More GPUs than heads of keys and values hold copies of these heads.
+    copies = max(1.0, devices / shape.key_heads)
+    steps, recomputed = engine_schedule(work, shape, cache / copies, rows)
+    seconds = sum(count * batch_seconds(shape, gpu, devices, x) for x, count in steps.items())
+    # A rollout step waits for the longest response of all engines.
+    tail = max(0, min(work.longest, work.segment or work.longest) - steps.total())
+    seconds += tail * batch_seconds(shape, gpu, devices, 1)
+    requests = segments(work)
+    context = sum(x.new * (work.prompt + x.cached + x.new / 2) for x in requests)
+    states = 2 * state_bytes(shape) * sum(x.new for x in requests)
+    cache_reads = copies * paged_token(shape, 2) * context + states
+    seconds += cache_reads / devices / (MEMORY_EFFICIENCY * gpu.bandwidth)
+    prefilled = recomputed + sum(work.prompt / work.group + x.cached for x in requests)
+    seconds += product_seconds(shape, gpu, devices, prefilled)
+    seconds += engine_exchange_seconds(shape, gpu, devices, prefilled)
+    return GENERATION_MARGIN * seconds
+
+
+def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
+    """Returns the seconds of a decoding step for so many responses, without reading their cache."""
+    assert gpu.bandwidth is not None
+    weights = shape.used_by(batch) - (0 if shape.tied else shape.head)  # without the embedding
+    reading = 2 * weights / devices / (MEMORY_EFFICIENCY * gpu.bandwidth)
+    layers = shape.layers * LAYER_SECONDS + max(
+        reading, product_seconds(shape, gpu, devices, batch)
+    )
+    logits = ring_seconds(2 * shape.vocabulary * batch, devices, link_bandwidth(gpu))
+    return layers + engine_exchange_seconds(shape, gpu, devices, batch) + logits
+
+
+def product_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> float:
+    """Returns the seconds that an engine multiplies so many tokens with the weights."""
+    assert gpu.peak is not None
+    return 2 * shape.active * tokens / devices / (ENGINE_EFFICIENCY * gpu.peak)
+
+
+def passing_seconds(operations: float, gpu: Gpu, devices: int) -> float:
+    """Returns the seconds that the trainer needs for these operations on all devices."""
+    assert gpu.peak is not None
+    return operations / (TRAINING_EFFICIENCY * gpu.peak * devices)
+
+
+def update_passes(setting: Setting) -> int:
+    """Returns the operations of an update, as a multiple of the policy's forward pass."""
+    backward = 2 if setting.adapters is None else 1  # Frozen weights have no gradient.
+    return setting.models * (1 + backward + setting.recompute)
+
+
+def microbatch_seconds(shape: Shape, setting: Setting, gpu: Gpu, tokens: int) -> float:
+    """Returns the seconds of a rank's passes over a microbatch, with their communication."""
+    computing = passing_seconds(2 * shape.active * tokens * update_passes(setting), gpu, 1)
+    traffic = trainer_traffic(shape, setting)
+    size = setting.models * (traffic.forward + traffic.backward)
+    return computing + waiting_seconds(size, computing, setting, gpu)
 
 
 def moving_seconds(offloaded: float, weights: float) -> float:

@@ -9,6 +9,7 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 
 from rlzoo.learning.traits import Described
+from rlzoo.logs.limits import AddedResponses
 from rlzoo.memory.formulas import Sharding
 from rlzoo.types import OptimizerFactory
 from rlzoo.utils.targets import Node, is_kind, target_of
@@ -47,6 +48,19 @@ class Generation(NamedTuple):
     offload_trainer: bool | Literal["auto"] = "auto"
     max_staleness: int = 0
     max_oversampling: int = 1  # see `Sampler`
+    responses_per_prompt: int = 1
+    # The value that `engine.tensor_parallel=auto` has taken, and those that it may take.
+    tensor_parallel: int = 1
+    parallel_sizes: tuple[int, ...] = (1,)
+
+
+class ScoringPasses(Protocol):
+    """What the forecast reads of `LogprobPasses`."""
+
+    @property
+    def read_scores(self) -> tuple[str, ...]: ...
+
+    def unscored_updates(self, first: bool) -> int: ...
 
 
 class Trainable(Described, Protocol):
@@ -56,7 +70,15 @@ class Trainable(Described, Protocol):
     has_auto_microbatches: bool
     tokens_per_microbatch: int
 
+    @property
+    def extends_rollouts(self) -> bool: ...
+
+    @property
+    def logprob_passes(self) -> ScoringPasses: ...
+
     def configure_optimizers(self) -> object: ...
+
+    def estimate_added(self) -> AddedResponses | None: ...
 
 
 class Workload(NamedTuple):

@@ -63,21 +63,23 @@ class Gpu(NamedTuple):
     bandwidth: float | None = None  # bytes per second; None if it is unknown
     peak: float | None = None  # dense bfloat16 operations per second, with sums in float32
     is_integrated: bool = False  # whether its memory is that of the host
+    # Bytes per second in one direction. None if a machine's GPUs need not all be joined by NVLink.
+    nvlink: float | None = None
 
 
 GPUS = {
-    "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12),
+    "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12, nvlink=900e9),
     "gh200": Gpu("GH200", 101.5e9, 4.0e12, 989e12),  # 96 GB
     "gh200_144gb": Gpu("GH200", 153.0e9, 4.9e12, 989e12),
     # Its peak is derived from the published one of sparse FP4.
     "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True),
-    "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12),
-    "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12),
+    "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12, nvlink=900e9),
+    "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12, nvlink=450e9),
     "h100_pcie": Gpu("H100 PCIe", 85.0e9, 2.0e12, 756e12),
     "h100_nvl": Gpu("H100 NVL", 100.0e9, 3.9e12, 835e12),
-    "h100": Gpu("H100", 85.0e9, 3.35e12, 989e12),
-    "a100": Gpu("A100", 85.0e9, 2.0e12, 312e12),  # 80 GB
-    "a100_40gb": Gpu("A100", 42.3e9, 1.56e12, 312e12),
+    "h100": Gpu("H100", 85.0e9, 3.35e12, 989e12, nvlink=450e9),
+    "a100": Gpu("A100", 85.0e9, 2.0e12, 312e12, nvlink=300e9),  # 80 GB
+    "a100_40gb": Gpu("A100", 42.3e9, 1.56e12, 312e12, nvlink=300e9),
     "a40": Gpu("A40", 47.7e9, 0.696e12, 150e12),
     "a6000": Gpu("A6000", 51.0e9, 0.768e12, 155e12),
     "l40s": Gpu("L40S", 47.7e9, 0.864e12, 362e12),
@@ -90,6 +92,7 @@ GPUS = {
     "rtx_pro_6000": Gpu("RTX PRO 6000", 102.0e9, 1.792e12, 503.8e12),
 }
 OTHER_VERSIONS = r"\b(MIG|Laptop|Max-Q)\b"  # parts of GPUs, and slower ones
+PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"  # These versions have NVLink only with optional bridges.
 
 
 def find_gpu(name: str, memory: float = 0) -> Gpu:
@@ -98,7 +101,8 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
     if not gpus or re.search(OTHER_VERSIONS, name):
         return Gpu(name, memory)
     nearest = min(gpus, key=lambda gpu: (-len(gpu.name), abs(gpu.memory - memory)))
-    return nearest._replace(memory=memory)
+    nvlink = None if re.search(PLUG_IN_CARDS, name) else nearest.nvlink
+    return nearest._replace(memory=memory, nvlink=nvlink)
 
 
 def installed_gpu(memory: float) -> Gpu:

@@ -306,3 +306,11 @@ def unset_arguments(instance: object, cls: type) -> list[str]:
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()
     return [name for name in names if getattr(instance, name, None) == parameters[name].default]
+
+
+def overrides(instance: object, hook: str) -> bool:
+    """Returns whether a hook is defined by a class outside of rlzoo and Lightning."""
+    for kind in type(instance).__mro__:
+        if hook in vars(kind):
+            return kind.__module__.partition(".")[0] not in ("rlzoo", "lightning")
+    return False

@@ -3,7 +3,7 @@
 import pytest
 
 from rlzoo.cli import plan
-from rlzoo.cli.partial_gain import Gain, steady_groups, trial_advice, trial_note
+from rlzoo.cli.partial_gain import Gain, plan_note, steady_groups, trial_advice, trial_note
 from tests.config.composed import compose
 from tests.helpers.recorded import recorded_rollouts
 
@@ -24,6 +24,13 @@ def test_plan_advises_them_only_for_few_responses(responses, advice):
     assert line.startswith("With partial_rollout_tokens=768") and line.endswith(advice)
 
 
+def test_advice_follows_the_middle_length():
+    cfg = planned(256)
+    assert plan_note(cfg, 768, [1.3, 0.9, 0.9]).endswith("leave it out.")
+    assert plan_note(cfg, 768, [1.2, 1.3, 0.9]).endswith("add it.")
+
+
+@pytest.mark.slow
 def test_planned_hours_follow_the_setting():
     whole, cut = (plan.plan_run(planned(256, *options)) for options in ((), (SET,)))
     assert cut.speedups == whole.speedups

@@ -12,11 +12,11 @@ import yaml
 from transformers import AutoConfig
 
 from rlzoo.cli import plan
-from rlzoo.cli.estimates import SIZES, passing_seconds, read_config
+from rlzoo.cli.estimates import SIZES, read_config
 from rlzoo.config.schema import GPU_NAMES
 from rlzoo.engines.base import empty_model
 from rlzoo.memory.formulas import shape_of
-from rlzoo.memory.speed import GenerationWork, decoding_seconds
+from rlzoo.memory.speed import GenerationWork, decoding_seconds, passing_seconds
 from rlzoo.models.flops import GPUS, Gpu
 from tests.config.composed import compose
 from tests.helpers import warm
@@ -100,8 +100,8 @@ def test_a_plan_is_printed_and_leaves_nothing_behind(tmp_path):
         "Qwen/Qwen2.5-Math-7B on 8 x H100 of 85.0 GB, estimated: nothing is loaded.",
         "rollout steps 300 300 300",
         "tokens generated 1,060,000,000 2,110,000,000 4,220,000,000",
-        "total hours 12.6 21.7 46.6",
-        "total 62.1 78.5 80.7",
+        "total hours 13.4 23.1 48.1",
+        "total 59.8 78.5 80.7",
         "It fits.",
         "The run ends at limits.max_responses=1,228,800.",
     }, output
@@ -122,7 +122,7 @@ def test_a_plan_has_the_cost_of_a_teacher(tmp_path):
 def test_plan_of_a_run_that_does_not_fit_has_a_fix(tmp_path):
     options = ("model=qwen25_math_7b", "trainer=gpu8", "strategy=ddp", "plan=a40")
     output = warm.passed(tmp_path, *options, small=False)
-    assert "does not fit" in output and "strategy=" in output
+    assert "does not fit" in output and "The fastest layout that fits is strategy=" in output
     assert "updates, at most" in output and "hours" not in output
 
 
@@ -197,7 +197,9 @@ def test_generation_slows_with_fewer_rows_or_smaller_cache(shape):
         return decoding_seconds(drawn, shape, gpu, devices=1, cache=cache, rows=rows)
 
     assert seconds(rows=64) > seconds(cache=10e9) > seconds()
-    assert seconds(drawn._replace(longest=9000)) > 1.5 * seconds()
+    few = drawn._replace(responses=8)
+    assert seconds(few._replace(longest=9000)) > 1.5 * seconds(few)
+    assert seconds(drawn._replace(responses=8192)) == pytest.approx(4 * seconds(), rel=0.1)
 
 
 @pytest.mark.quick("mixtral")

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from rlzoo.cli.plan import Work
+from rlzoo.cli.plan_work import Work
 from rlzoo.cli.staleness_trial import simulated_steps
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run

@@ -98,7 +98,7 @@ def gpu_counts(cfg) -> dict[str, int]:
     """Several GPUs become two. Each node keeps two if they share an engine."""
     nodes = min(cfg.trainer.num_nodes, NODES)
     counts = {"trainer.num_nodes": nodes}
-    if (cfg.engine.get("tensor_parallel") or 1) > 1:
+    if cfg.engine.get("tensor_parallel") not in (None, "auto", 1):
         return counts | {"trainer.devices": GPUS, "engine.tensor_parallel": GPUS}
     return counts | {"trainer.devices": min(cfg.trainer.devices, GPUS // nodes)}
 

@@ -438,7 +438,7 @@ def test_update_on_an_h100_has_a_quarter_fewer_products(large, monkeypatch):
     [
         ("7B", ["+model.lora.r=16"]),
         ("1.5B", ["datamodule.max_response_tokens=32000"]),
-        ("1.5B", ["trainer.devices=8", "strategy=deepspeed_zero2"]),
+        ("7B", ["trainer.devices=8", "strategy=deepspeed_zero2"]),
         ("1.5B", ["engine=vllm", "engine.sleep_level=0"]),
     ],
 )

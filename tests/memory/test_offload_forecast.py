@@ -120,8 +120,9 @@ def test_plan_shows_the_choice_and_its_times():
 
 
 @pytest.mark.parametrize("offloads", [False, True])
-def test_resumed_run_keeps_its_choice(offloads, model):
-    inputs = timed(model, gpu=STARVED)
+@pytest.mark.parametrize("gpu", [STARVED, GPUS["h100"]], ids=["gains", "gains_nothing"])
+def test_resumed_run_keeps_its_choice(offloads, gpu, model):
+    inputs = timed(model, gpu=gpu)
     share = forecasts.forecast_phases(inputs, offloads).share
     resumed = forecast_resumed(inputs, {"engine": {"vllm": {"gpu_memory_share": share}}})
     assert (resumed.offloaded > 0, resumed.share) == (offloads, share)

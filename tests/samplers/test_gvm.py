@@ -105,6 +105,12 @@ def test_a_power_below_one_reduces_differences_of_budgets():
     assert published(power=0.5, n_max=None).budgets(rates, norms, 30) == [10, 20]
 
 
+@pytest.mark.parametrize(("mean", "largest"), [(8, 16), (15, 16), (16, 32), (64, 128)])
+def test_default_limit_leaves_room_above_the_mean(mean, largest):
+    budgets = published().budgets(np.ones(4), np.array([1.0, 1.0, 1.0, 99.0]), 4 * mean)
+    assert max(budgets) == published().bounds(4, 4 * mean)[1] == largest
+
+
 @given(
     st.lists(
         st.tuples(st.sampled_from([0.0, *EIGHTHS]), st.floats(0, 100)), min_size=1, max_size=30

@@ -93,6 +93,7 @@ class OPSD(Distillation):
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.reference = reference
         self.traits = self.traits._replace(
+            is_own_teacher=True,
             needs_reference_model=reference == "initial",
             average_rate=teacher_rate if reference == "average" else None,
         )

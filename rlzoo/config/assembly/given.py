@@ -35,7 +35,7 @@ SETTINGS_ONLY = Given()
 
 
 class Assumptions(NamedTuple):
-    """What `plan=true` assumes in place of looking at the machine, the hub and the data."""
+    """What a forecast knows of the machine, the hub and the data. `plan=true` assumes it."""
 
     device_bytes: float
     has_vllm: bool  # whether engine=auto is vLLM
@@ -43,3 +43,4 @@ class Assumptions(NamedTuple):
     data_size: DataSize | None
     gpu: Gpu | None = None  # None for a run on a CPU
     host_bytes: float = math.inf  # of a machine
+    has_deepspeed: bool = True

@@ -1,12 +1,25 @@
 """Forecasts the memory of a run, and gives the settings that depend on it their values."""
 
+import logging
 from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 import torch
+from transformers import PreTrainedModel
 
 from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.config.assembly.layout import (
+    LayoutSearch,
+    has_auto_strategy,
+    keeps_layout,
+    layout_line,
+    resumed_strategy,
+    strategy_settings,
+)
 from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
@@ -19,6 +32,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
 from rlzoo.memory.forecast import (
+    TENSOR_PARALLEL,
     Forecast,
     check_host_memory,
     check_memory,
@@ -29,13 +43,16 @@ from rlzoo.memory.forecast import (
     replace_auto,
 )
 from rlzoo.memory.inputs import SLACK, MemoryInputs, memory_inputs
+from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
-from rlzoo.models.flops import GPUS, Gpu, installed_gpu
+from rlzoo.models.flops import Gpu, installed_gpu
 from rlzoo.models.loading import load_config
+from rlzoo.utils.cluster import is_first
 from rlzoo.utils.values import value_at
 
+log = logging.getLogger(__name__)
+
 SPARE_HOST_SHARE = 0.5  # of a machine's memory, that trainers may take only to save time
-UNKNOWN_GPU = GPUS["h100"]  # a fast one, so that the time which offloading saves is not overrated
 
 
 def fit_memory(
@@ -45,7 +62,7 @@ def fit_memory(
     algo: Algorithm | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> Forecast:
-    """Forecasts a run, and replaces `auto` in the settings of its engine, algorithm and model.
+    """Forecasts a run, and replaces `auto` in its strategy, engine, algorithm and model.
 
     Uses the total memory of a device, never what is free, so that the same command gives the same
     run.
@@ -62,15 +79,13 @@ def fit_memory(
     trust = cfg.model.trust_remote_code
     images = workload.policy_options.get("images")
     model = empty_model(load_config(cfg.model.path, trust), trust, images)
-    total = device_bytes(workload.hardware)
-    has_vllm = why_not_vllm(workload.hardware.accelerator) is None
-    has_gpu = workload.hardware.on_gpu and torch.cuda.is_available()
-    gpu = installed_gpu(total) if has_gpu else None
-    workload = with_gpu(workload, gpu)
+    machine = this_machine(workload.hardware, size)
+    workload, line = resolve_layout(cfg, given, workload, model, machine, resumed)
+    if line and is_first():
+        log.info(line)
 
     def forecast_for(size: DataSize | None) -> Forecast:
-        inputs = memory_inputs(workload, model, total, has_vllm, size)
-        inputs = with_speed(inputs, workload.hardware, gpu, machine_bytes())
+        inputs = read_inputs(workload, model, machine._replace(data_size=size))
         return forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
 
     forecast = forecast_for(size)
@@ -88,7 +103,7 @@ def fit_memory(
     }
     if workload.generation is not None and workload.generation.engine is not None:
         # engine=auto also uses transformers if vLLM does not support the model, which shows later.
-        fallback = memory_inputs(workload, model, total, vllm=False, size=size)
+        fallback = memory_inputs(workload, model, machine.device_bytes, vllm=False, size=size)
         fallback_rows = forecast_phases(fallback, offloads=forecast.offloaded > 0).rows
         values |= {
             "engine.gpu_memory_share": forecast.share,
@@ -97,9 +112,72 @@ def fit_memory(
             "engine.transformers.max_rows": fallback_rows,
             "engine.device": setting.device,
             "engine.transformers.device": setting.device,
+            **dict.fromkeys(TENSOR_PARALLEL, forecast.inputs.engine.parallel),
         }
     replace_auto(cfg, values)
     return forecast
+
+
+def this_machine(hardware: Hardware, size: DataSize | None) -> Assumptions:
+    total = device_bytes(hardware)
+    has_gpu = hardware.on_gpu and torch.cuda.is_available()
+    return Assumptions(
+        device_bytes=total,
+        has_vllm=why_not_vllm(hardware.accelerator) is None,
+        read_config=load_config,
+        data_size=size,
+        gpu=installed_gpu(total) if has_gpu else None,
+        host_bytes=machine_bytes(),
+        has_deepspeed=find_spec("deepspeed") is not None,
+    )
+
+
+def read_inputs(workload: Workload, model: PreTrainedModel, machine: Assumptions) -> MemoryInputs:
+    inputs = memory_inputs(
+        workload,
+        model,
+        machine.device_bytes,
+        machine.has_vllm,
+        machine.data_size,
+        machine.read_config,
+    )
+    return with_speed(inputs, workload.hardware, machine.gpu, machine.host_bytes)
+
+
+def resolve_layout(
+    cfg: Settings,
+    given: Given,
+    workload: Workload,
+    model: PreTrainedModel,
+    machine: Assumptions,
+    resumed: Mapping[str, Any] | None = None,
+) -> tuple[Workload, str]:
+    """Replaces `strategy=auto` in the settings if the run shards.
+
+    Returns:
+        The workload in its layout, and a line that explains the choice; empty if there was none.
+    """
+    workload = with_gpu(workload, machine.gpu)
+    if not has_layouts(workload, machine):
+        return workload, ""
+    kept = resumed if resumed and keeps_layout(cfg, resumed) else None
+    is_auto = has_auto_strategy(cfg)
+    if is_auto and kept and (settings := resumed_strategy(kept)):
+        cfg.strategy = settings
+        workload = with_gpu(workload._replace(hardware=configured_hardware(cfg)), machine.gpu)
+    read = partial(read_inputs, model=model, machine=machine)
+    search = LayoutSearch(cfg, given, workload, model, machine, read)
+    if not is_auto and not search.inputs.engine.is_parallel_auto:
+        return workload, ""
+    layout, reasons = search.choose(is_auto) if kept is None else search.keep(kept)
+    if layout.sharding != workload.hardware.sharding:
+        cfg.strategy = strategy_settings(layout.strategy)
+    return search.workload_in(layout), layout_line(layout, reasons)
+
+
+def has_layouts(workload: Workload, machine: Assumptions) -> bool:
+    hardware = workload.hardware
+    return machine.gpu is not None and hardware.devices * hardware.num_nodes > 1
 
 
 def has_microbatches_of(resumed: Mapping[str, Any], forecast: Forecast) -> bool:
@@ -114,25 +192,26 @@ def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
 def with_speed(
     inputs: MemoryInputs, hardware: Hardware, gpu: Gpu | None, host_bytes: float
 ) -> MemoryInputs:
-    """Lets `offload_trainer=auto` choose by time, unless the Trainer would refuse to offload."""
+    """Lets `auto` choose by time, unless the Trainer would refuse to offload."""
     if gpu is None or hardware.saves_asynchronously:
         return inputs
     return inputs._replace(
-        gpu=UNKNOWN_GPU if gpu.peak is None else gpu,
+        gpu=with_known_speed(gpu),
         spare_host=SPARE_HOST_SHARE * host_bytes / hardware.devices,
     )
 
 
 def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Forecasts a run that keeps the engine's share and the microbatches with which it started,
-    also if a released version has chosen them."""
-    resident = forecast_phases(inputs, offloads=False)
-    share = value_at(resumed, f"{inputs.engine.key}.gpu_memory_share")
-    if isinstance(share, float) and resident.share is not None:
-        had_larger_share = share > resident.share
-        inputs = inputs._replace(spare_host=inputs.spare_host if had_larger_share else 0)
-    forecast = forecast_memory(inputs)
+    """Forecasts a run that keeps the engine's share, the microbatches and the gradient
+    checkpointing with which it started, also if a released version has chosen them."""
+    inputs = keep_recomputing(inputs, resumed)
+    forecast = forecast_with_share(inputs, resumed)
     tokens = value_at(resumed, "algo.tokens_per_microbatch")
+    may_be_unfused = inputs.layers.fuses_bfloat16_norms and inputs.setting.device == "cuda"
+    if may_be_unfused and isinstance(tokens, int) and tokens != forecast.tokens:
+        released = forecast_resumed(with_unfused_norms(inputs), resumed)
+        if released.tokens == tokens:
+            return released
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
     if inputs.setting.distributions and tokens != forecast.tokens:  # they did not count that loss
@@ -140,6 +219,33 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
         released = forecast_resumed(uncounted, resumed)
         return released if released.tokens == tokens else forecast
     return forecast
+
+
+def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
+    """Forecasts a run with the `offload_trainer` that the recorded share of its engine implies."""
+    share = value_at(resumed, f"{inputs.engine.key}.gpu_memory_share")
+    resident = forecast_phases(inputs, offloads=False)
+    if not isinstance(share, float) or resident.share is None:
+        return forecast_memory(inputs)
+    if share <= resident.share:
+        return forecast_memory(inputs._replace(spare_host=0))
+    offloaded = forecast_phases(inputs, offloads=True)
+    is_auto = inputs.offload_trainer is None and inputs.can_offload
+    return offloaded if is_auto and offloaded.share == share else forecast_memory(inputs)
+
+
+def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> MemoryInputs:
+    """Leaves gradient checkpointing on for a sharded run that had it, as all released ones did."""
+    had_it = value_at(resumed, "model.gradient_checkpointing") is not False
+    is_sharded = inputs.setting.sharding != "ddp"
+    if had_it and is_sharded and inputs.setting.recompute:
+        return inputs._replace(auto_recompute=False)
+    return inputs
+
+
+def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
+    """Returns the inputs for a run of a released version, whose norms store more."""
+    return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
 
 
 def released_tokens(inputs: MemoryInputs) -> int:
@@ -164,21 +270,28 @@ def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> No
 
 
 def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Forecast:
-    """Forecasts a run on an assumed device, whether or not it fits."""
+    """Forecasts a run on an assumed device, whether or not it fits, and resolves its layout."""
+    model = assumed_model(cfg, assumptions)
+    workload, line = resolve_layout(cfg, given, describe_workload(cfg, given), model, assumptions)
+    forecast = forecast_memory(read_inputs(workload, model, assumptions))
+    replace_auto(cfg, dict.fromkeys(TENSOR_PARALLEL, forecast.inputs.engine.parallel))
+    return forecast._replace(layout_line=line)
+
+
+def estimate_layouts(cfg: Settings, given: Given, assumptions: Assumptions) -> list[Forecast]:
+    """Forecasts a run in each layout that `auto` knows, if that passes the checks and fits."""
+    workload = with_gpu(describe_workload(cfg, given), assumptions.gpu)
+    if not has_layouts(workload, assumptions):
+        return []
+    model = assumed_model(cfg, assumptions)
+    read = partial(read_inputs, model=model, machine=assumptions)
+    return LayoutSearch(cfg, given, workload, model, assumptions, read).all_layouts()
+
+
+def assumed_model(cfg: Settings, assumptions: Assumptions) -> PreTrainedModel:
     trust = cfg.model.trust_remote_code
     config = assumptions.read_config(cfg.model.path, trust)
-    model = empty_model(config, trust, cfg.model.get("images"))
-    workload = with_gpu(describe_workload(cfg, given), assumptions.gpu)
-    inputs = memory_inputs(
-        workload,
-        model,
-        assumptions.device_bytes,
-        assumptions.has_vllm,
-        assumptions.data_size,
-        assumptions.read_config,
-    )
-    inputs = with_speed(inputs, workload.hardware, assumptions.gpu, assumptions.host_bytes)
-    return forecast_memory(inputs)
+    return empty_model(config, trust, cfg.model.get("images"))
 
 
 def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
@@ -222,4 +335,5 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         offload_trainer=data.get("offload_trainer", "auto"),
         max_staleness=data.get("max_staleness", 0),
         max_oversampling=(oversampling or 1) if sampler is None else sampler.max_oversampling,
+        responses_per_prompt=data.responses_per_prompt,
     )

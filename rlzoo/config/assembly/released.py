@@ -15,6 +15,7 @@ from rlzoo.compatibility.defaults import (
     released_gvm_settings,
     released_lr,
 )
+from rlzoo.config.assembly.layout import recorded_parallel
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments, recorded_lr
@@ -31,10 +32,12 @@ from rlzoo.config.subclasses import (
     inherited_keys,
     overridden_defaults,
 )
+from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.models.loading import load_config
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.targets import ancestors
+from rlzoo.utils.values import value_at
 
 
 def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
@@ -66,6 +69,15 @@ def keep_trainer_defaults(
     if data_state.get("has_released_sampler"):
         restore_sampler_settings(cfg, resumed.get("sampler") or {})
     restore_lr(cfg, resumed)
+    restore_layout(cfg, resumed)
+
+
+def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Gives `auto` the tensor parallelism and the gradient checkpointing of a Trainer's run."""
+    size = recorded_parallel(resumed)
+    replace_auto(cfg, dict.fromkeys(TENSOR_PARALLEL, 1 if cfg.trainer.devices % size else size))
+    if value_at(resumed, "model.gradient_checkpointing") is True:
+        replace_auto(cfg, {"model.gradient_checkpointing": True})
 
 
 def keep_released_arguments(

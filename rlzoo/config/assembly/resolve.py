@@ -2,7 +2,7 @@
 `trial=true` all call `resolve`, and nothing changes the settings afterwards."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from transformers import PretrainedConfig
@@ -35,6 +35,8 @@ from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.loading import load_config
 from rlzoo.utils.server_split import configured_split
 
+Prepare = Callable[[Settings, Algorithm], object]
+
 
 class Resolved(NamedTuple):
     """A run before its parts are built."""
@@ -52,6 +54,7 @@ def resolve(
     given: Given = SETTINGS_ONLY,
     resumed: Mapping[str, Any] | None = None,
     assumptions: Assumptions | None = None,
+    prepare: Prepare | None = None,
 ) -> Resolved:
     """Replaces the settings that depend on the model, the data and the machine by their values, in
     place, and makes them read-only. Constructs the algorithm, unless it is given.
@@ -60,6 +63,7 @@ def resolve(
         cfg: checked settings.
         resumed: the configuration in the run's checkpoint. Values that nobody sets are its.
         assumptions: of `plan=true`, which loads nothing and refuses no run.
+        prepare: gets the settings and the algorithm before the layout is chosen.
 
     Raises:
         UserError: the run does not fit into memory, or leaves too few GPUs for its servers.
@@ -77,6 +81,8 @@ def resolve(
         algo = build_algorithm(cfg, policy, pad_token_id)
     if is_limit_automatic and algo.extends_rollouts:
         limit_own_responses(cfg, resumed)
+    if prepare is not None:
+        prepare(cfg, algo)
     if assumptions is None:
         forecast = fit_memory(cfg, given, size, algo, resumed)
     else:

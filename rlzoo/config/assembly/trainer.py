@@ -13,8 +13,9 @@ from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import Resolved
+from rlzoo.config.assembly.run_config import make_config
 from rlzoo.config.descriptions import plain_items
-from rlzoo.config.settings import editable_copy
+from rlzoo.config.settings import add_settings, editable_copy, freeze
 from rlzoo.data.sizes import Sizes
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import escaped
@@ -25,7 +26,7 @@ from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.utils.values import plain_value
+from rlzoo.utils.values import plain_value, value_at
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 IN_PYTHON = (  # where the settings go that a message about memory names
@@ -106,6 +107,14 @@ def resolve_again(resolved: Resolved, given: Given) -> Resolved:
     cfg = editable_copy(resolved.settings)
     forecast = fit_memory(cfg, given, resolved.data_size)
     return resolved._replace(forecast=forecast, algo=cast(Algorithm, given.algo))
+
+
+def with_settings(resolved: Resolved, key: str, values: Mapping[str, Any]) -> Resolved:
+    """Returns a resolved run with other values in the node at a dotted key."""
+    cfg = editable_copy(resolved.settings)
+    add_settings(value_at(cfg, key), values)
+    freeze(cfg)
+    return resolved._replace(settings=cfg, config=make_config(cfg, resolved.algo))
 
 
 @contextmanager

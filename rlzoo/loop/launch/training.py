@@ -4,7 +4,7 @@ import copy
 import inspect
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,7 +40,7 @@ from rlzoo.config.assembly.released import (
     keep_released_settings,
     keep_trainer_defaults,
 )
-from rlzoo.config.assembly.resolve import Resolved, resolve
+from rlzoo.config.assembly.resolve import Prepare, Resolved, resolve
 from rlzoo.config.assembly.run_record import command_record
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.records import Record
@@ -91,13 +91,13 @@ MEMORY_REPORTS = 2  # Adam's states exist after the first rollout step only
 def train(
     cfg: DictConfig,
     callbacks: Sequence[Callback] = (),
-    check_algorithm: Callable[[Algorithm], object] | None = None,
+    prepare: Prepare | None = None,
 ) -> None:
     """Trains a policy. Everything about the run is written to `cfg.run_dir`.
 
     Args:
         callbacks: besides those of the configuration.
-        check_algorithm: gets the run's algorithm before the other parts are built.
+        prepare: gets the run's settings and algorithm before its layout is chosen.
 
     Raises:
         UserError: an error that the user can fix.
@@ -106,13 +106,13 @@ def train(
     cfg = copy.deepcopy(cfg)  # a program may change its own for the next run
     check_settings(cfg)
     adapt_to_rewards(cfg)
-    train_checked(cfg, callbacks, check_algorithm)
+    train_checked(cfg, callbacks, prepare)
 
 
 def train_checked(
     cfg: DictConfig,
     callbacks: Sequence[Callback] = (),
-    check_algorithm: Callable[[Algorithm], object] | None = None,
+    prepare: Prepare | None = None,
 ) -> None:
     """`train` for settings that have passed `check_start`. It may change them in place."""
     refuse_remote_run_dir(cfg.run_dir)
@@ -130,7 +130,7 @@ def train_checked(
             use_own_gpu(cfg)
             try:
                 with same_checkpoint_on_all_nodes(cfg):
-                    train_in(run_dir, cfg, callbacks, check_algorithm)
+                    train_in(run_dir, cfg, callbacks, prepare)
             finally:
                 if is_first() and cfg.report:
                     write_report_page(run_dir, cfg)
@@ -149,7 +149,7 @@ def train_in(
     run_dir: Path,
     cfg: DictConfig,
     others: Sequence[Callback],
-    check_algorithm: Callable[[Algorithm], object] | None,
+    prepare: Prepare | None,
 ) -> None:
     """`train`, once this process has the run directory to itself."""
     checkpoint, state = find_checkpoint(cfg.ckpt_path, run_dir)
@@ -161,13 +161,11 @@ def train_in(
         stored = resumed_settings(saved.config or saved.settings, checkpoint)
         keep_first_defaults(cfg, state, saved, stored)
         resumed_config = stored if saved.config else None
-    resolved = resolve(cfg, resumed=resumed_config)
+    resolved = resolve(cfg, resumed=resumed_config, prepare=prepare)
     keep_released_arguments(resolved.algo, saved, resolved.config)
     warn_unused(resolved.with_references, resolved.algo.lr_choice.is_default)
     warn_of_unused_hooks(cfg, type(resolved.algo))
     check_schedule(cfg, updates_per_step(resolved.algo))
-    if check_algorithm is not None:
-        check_algorithm(resolved.algo)
     record = command_record(resolved.config, resolved.algo, saved)
     before = None
     fork = None

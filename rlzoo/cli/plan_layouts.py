@@ -1,0 +1,73 @@
+"""What `plan=` says about the layouts of a run on several GPUs."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from rlzoo.cli.plan_hours import HoursEstimate
+from rlzoo.cli.plan_work import Work
+from rlzoo.memory.communication import NETWORK_BANDWIDTH, link_bandwidth
+from rlzoo.memory.forecast import Forecast
+from rlzoo.memory.layouts import Layout, layout_of
+from rlzoo.models.flops import Gpu
+
+NUM_SHOWN = 3
+MUCH_SLOWER = 1.2  # A run that takes more than so many times the fastest layout's hours is told.
+
+
+class LayoutHours(NamedTuple):
+    """The hours of a run in a layout, if its responses have a mean of so many tokens."""
+
+    layout: Layout
+    hours: float
+    mean: float
+
+
+def rank_layouts(
+    estimate: HoursEstimate, forecasts: Iterable[Forecast], work: Work
+) -> list[LayoutHours]:
+    """Returns the layouts of some forecasts, the fastest first."""
+    ranking = []
+    for forecast in forecasts:
+        hours = sum(estimate.by_phase(forecast, work).values())
+        ranking.append(LayoutHours(layout_of(forecast.inputs), hours, work.mean))
+    return sorted(ranking, key=lambda x: x.hours)
+
+
+def layout_rows(
+    ranking: Sequence[LayoutHours], forecast: Forecast, hours: float
+) -> Iterator[list[str]]:
+    """Yields the table of the fastest layouts, and of the run's own, which takes so many hours."""
+    own = layout_of(forecast.inputs)
+    shown = {x.layout: x.hours for x in ranking[:NUM_SHOWN]} | {own: hours}
+    decimals = 1 if min(shown.values()) >= 1 else 2
+    yield [f"fastest layouts, for responses of {ranking[0].mean:,.0f} tokens", "hours"]
+    for layout, total in sorted(shown.items(), key=lambda item: item[1]):
+        yield [f"{layout}  (this run)" if layout == own else str(layout), f"{total:,.{decimals}f}"]
+
+
+def layout_notes(
+    ranking: Sequence[LayoutHours], forecast: Forecast, hours: float | None, gpu: Gpu | None
+) -> Iterator[str]:
+    """Yields why `auto` has chosen the run's layout, and a better one if there is one.
+
+    Args:
+        hours: of the run; None if it does not fit, or if there is no estimate.
+    """
+    if forecast.layout_line:
+        yield forecast.layout_line
+    if not ranking or gpu is None:
+        return
+    best = ranking[0]
+    if hours is None:
+        yield f"The fastest layout that fits is {best.layout}."
+        return
+    if hours > MUCH_SLOWER * best.hours:
+        yield (
+            f"This run takes an estimated {hours / best.hours:.1f} times as long as with"
+            f" {best.layout}."
+        )
+    link = "PCIe" if gpu.nvlink is None else "NVLink"
+    speeds = f"{link_bandwidth(gpu) / 1e9:.0f} GB/s over {link}"
+    if forecast.inputs.setting.nodes > 1:
+        speeds += f", and {NETWORK_BANDWIDTH / 1e9:.0f} GB/s between machines"
+    yield f"Communication is assumed to reach {speeds}."

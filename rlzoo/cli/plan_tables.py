@@ -1,0 +1,57 @@
+"""The tables that `plan=` prints."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+
+from rlzoo.cli.plan_work import Work
+from rlzoo.memory.forecast import MIN_PART, NAMES, Forecast, gb
+
+ROWS = {
+    "tokens of a mean response": "mean",
+    "rollout steps": "steps",
+    "updates, at most": "updates",
+    "responses to train on": "responses",
+    "pilots": "pilots",
+    "responses of validation": "validated",
+}
+
+
+def work_rows(
+    works: Sequence[Work], by_phase: Sequence[Mapping[str, float]]
+) -> Iterator[list[str]]:
+    """Rows of the first table, with a column for each mean length."""
+    if not works:
+        return
+    for name, field in ROWS.items():
+        yield [name, *(f"{getattr(work, field):,.0f}" for work in works)]
+    if works[0].added:
+        yield ["added responses, at most", *(f"{work.added:,}" for work in works)]
+    tokens = [work.tokens for work in works]
+    yield ["tokens generated", *(f"{round(x, 2 - int(math.log10(x))):,.0f}" for x in tokens)]
+    for name in by_phase[0]:
+        yield [f"hours of {name}", *(f"{hours[name]:,.1f}" for hours in by_phase)]
+    if by_phase[0]:
+        yield ["total hours", *(f"{sum(hours.values()):,.1f}" for hours in by_phase)]
+
+
+def memory_rows(forecast: Forecast) -> Iterator[list[str]]:
+    """Rows of the second table: GB of a device, with a column for each phase."""
+    phases = {name: dict(getattr(forecast, name)) for name in forecast.phases}
+    for sizes in phases.values():
+        weights = min(forecast.inputs.engine.weights, sizes.get("engine", 0))
+        if weights:
+            sizes |= {"engine's weights": weights, "engine's cache": sizes.pop("engine") - weights}
+    yield ["GB of a device", *phases]
+    for part in dict.fromkeys(part for sizes in phases.values() for part in sizes):
+        if any(sizes.get(part, 0) >= MIN_PART for sizes in phases.values()):
+            yield [NAMES.get(part, part), *(gb(sizes.get(part, 0)) for sizes in phases.values())]
+    yield ["total", *(gb(size) for size in forecast.phases.values())]
+
+
+def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Aligned text, with a dot for 0."""
+    cells = [["." if cell in ("0", "0.0") else cell for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for first, *rest in cells:
+        columns = [cell.rjust(width) for cell, width in zip(rest, widths[1:], strict=True)]
+        yield "  ".join([first.ljust(widths[0]), *columns])

@@ -1,0 +1,130 @@
+"""Counts the rollout steps, responses and validations of a planned run."""
+
+import math
+from collections import Counter
+from typing import NamedTuple
+
+from omegaconf import DictConfig, OmegaConf
+
+from rlzoo.callbacks.validation import VALIDATION_SHARE, count_validations
+from rlzoo.config.placeholders import expected_length
+from rlzoo.config.source_nodes import data_nodes
+from rlzoo.logs.limits import AddedResponses
+
+QUESTIONS = {  # in the benchmarks of conf/eval
+    "gsm8k": 1319,
+    "math500": 500,
+    "math_lighteval": 5000,
+    "minerva": 272,
+    "olympiad": 675,
+    "aime24": 30,
+    "aime25": 30,
+    "amc23": 40,
+}
+
+
+class Work(NamedTuple):
+    """What a run does until its first limit, if its responses have some mean length."""
+
+    mean: float  # tokens of a response
+    steps: int  # rollout steps
+    updates: int  # at most: updates without a gradient are skipped
+    responses: int  # for training
+    plans: int  # of budgets
+    pilots: int  # responses
+    reused: int  # of the pilots, which are among `responses` too
+    validations: int
+    validated: int  # responses
+    ended_by: str | None  # the first limit; None if there is none and this is one epoch
+    added: int = 0  # responses that `extend_rollouts` generates
+    added_mean: float = 0.0  # new tokens of one
+    validated_length: float = 1.0  # of a response of validation, as a multiple of `mean`
+
+    @property
+    def tokens(self) -> float:
+        validated = self.validated * self.validated_length
+        whole_responses = self.responses + self.pilots - self.reused + validated
+        return self.mean * whole_responses + self.added_mean * self.added
+
+
+def count_work(
+    cfg: DictConfig,
+    mean: float,
+    num_validated: int | None = None,
+    updates: int | None = None,
+    added: AddedResponses | None = None,
+    context: int | None = None,
+) -> Work:
+    """The work of a run until its first limit.
+
+    Args:
+        mean: tokens of a response.
+        num_validated: questions of the validation set, if they were counted.
+        updates: of a rollout step; None reads the settings.
+        added: by the algorithm's `extend_rollouts`.
+        context: the model's positions, which limit the responses of validation too.
+    """
+    costs, length = expected_length(cfg, mean, updates, added)
+    steps, ended_by = length or (costs.steps_per_epoch, None)
+    plans = math.ceil(steps / costs.steps_per_epoch)
+    times, by_limit = validations(cfg, steps, costs.mean_responses, num_validated)
+    validated = by_limit.total()
+    most_tokens = sum(count * min(limit, context or limit) for limit, count in by_limit.items())
+    return Work(
+        mean=mean,
+        steps=steps,
+        updates=steps * costs.updates,
+        responses=steps * costs.responses,
+        plans=plans,
+        pilots=plans * costs.pilots,
+        reused=steps * costs.reused // costs.steps_per_epoch,
+        validations=times,
+        validated=validated,
+        ended_by=ended_by,
+        added=steps * costs.added,
+        added_mean=mean * added.length if added else 0.0,
+        validated_length=most_tokens / max(1, validated) / cfg.datamodule.max_response_tokens,
+    )
+
+
+def validations(
+    cfg: DictConfig, steps: int, per_step: float, prompts: int | None
+) -> tuple[int, Counter[int]]:
+    """How often a run is validated, first and last included, and the number of these responses for
+    each maximum length.
+
+    Args:
+        per_step: responses of a rollout step, pilots included.
+        prompts: of the validation set; None: as many as the configuration allows.
+    """
+    if OmegaConf.select(cfg, "callbacks.validation") is None:
+        return 0, Counter()
+    k = cfg.datamodule.val_responses
+    if prompts is None:
+        prompts = sum(
+            x.get("num_val") or x.get("val_prompts") or 0 for x in data_nodes(cfg).values()
+        )
+    limit = cfg.datamodule.get("val_max_response_tokens") or cfg.datamodule.max_response_tokens
+    # Each set has an interval (None for the default one), responses, and their maximum length.
+    costs: list[tuple[int | None, int, int]] = [(None, prompts * k, limit)]
+    for name, suite in suites(cfg).items():
+        responses = (questions(name, suite) or 0) * (suite.k or k)
+        costs.append((suite.every, responses, suite.max_response_tokens or limit))
+    interval = cfg.val_every
+    if interval == "auto":
+        cost = sum(cost for every, cost, _ in costs if every is None)
+        interval = math.ceil(cost * (1 - VALIDATION_SHARE) / VALIDATION_SHARE / per_step)
+    by_limit = Counter[int]()
+    for every, cost, tokens in costs:
+        by_limit[tokens] += count_validations(steps, interval if every is None else every) * cost
+    return count_validations(steps, interval), by_limit
+
+
+def suites(cfg: DictConfig) -> dict[str, DictConfig]:
+    """Benchmarks that a run is validated on, by name."""
+    return dict(OmegaConf.select(cfg, "callbacks.validation.suites") or {})
+
+
+def questions(name: str, suite: DictConfig) -> int | None:
+    """The size of a benchmark; None if only its file tells."""
+    return suite.data.get("num_test") or QUESTIONS.get(name)

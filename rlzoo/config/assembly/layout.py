@@ -1,0 +1,293 @@
+"""Resolves `strategy=auto` and `engine.tensor_parallel=auto` for a run on several GPUs.
+
+`rlzoo.memory.layouts` has the rules. The choice reads only the settings, the model's configuration
+and a machine's hardware, so equal machines agree without communication.
+"""
+
+import functools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import yaml
+from transformers import PreTrainedModel
+
+from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.layout_limits import (
+    SHARDED,
+    engine_features,
+    parallel_sizes,
+    strategy_obstacles,
+)
+from rlzoo.config.folder import conf_dir
+from rlzoo.config.settings import Settings
+from rlzoo.memory import layouts
+from rlzoo.memory.forecast import (
+    TENSOR_PARALLEL,
+    Forecast,
+    exceeding_phase,
+    forecast_memory,
+    gb,
+    generation_seconds,
+)
+from rlzoo.memory.formulas import Sharding
+from rlzoo.memory.inputs import MemoryInputs, with_tensor_parallel
+from rlzoo.memory.layouts import Candidate, Layout, layout_of
+from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
+from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
+from rlzoo.memory.workload import Workload
+from rlzoo.utils.values import value_at
+
+AUTO_STRATEGY = "rlzoo.strategies.auto"
+
+
+class Choice(NamedTuple):
+    """A layout, and why `auto` has taken it."""
+
+    layout: Layout
+    reasons: Sequence[str]
+
+
+class LayoutSearch:
+    """Forecasts a run in the layouts that it may have.
+
+    Args:
+        model: of the policy, on the meta device.
+        machine: has a GPU.
+        read_inputs: returns the inputs of the forecast for a workload on that machine.
+
+    Attributes:
+        inputs: of the run as it is set, with DDP and one GPU for each engine in place of `auto`.
+        obstacles: why the run cannot have a strategy.
+        untried: the run's features that have not run with tensor parallelism.
+        sizes: the values that `engine.tensor_parallel=auto` may take.
+    """
+
+    def __init__(
+        self,
+        cfg: Settings,
+        given: Given,
+        workload: Workload,
+        model: PreTrainedModel,
+        machine: Assumptions,
+        read_inputs: Callable[[Workload], MemoryInputs],
+    ) -> None:
+        assert machine.gpu is not None
+        self.cfg = cfg
+        self.workload = workload
+        self.model = model
+        self.machine = machine
+        self.gpu = with_known_speed(machine.gpu)
+        self.inputs_for = functools.cache(lambda x: read_inputs(with_sharding(workload, x)))
+        self.inputs = self.inputs_for(workload.hardware.sharding)
+        self.obstacles = strategy_obstacles(cfg, workload, machine.has_deepspeed)
+        self.untried: list[str] = []
+        self.sizes: tuple[int, ...] = (1,)
+        if self.inputs.step is not None:
+            has_environment = given.environment is not None or bool(cfg.get("environment"))
+            features = engine_features(cfg, workload, self.inputs, has_environment)
+            self.untried = [x for x in features if x not in layouts.RUN_WITH_TENSOR_PARALLELISM]
+            self.sizes = (1,) if self.untried else parallel_sizes(self.inputs)
+
+    def forecast(self, sharding: Sharding, size: int) -> Forecast:
+        return forecast_memory(with_tensor_parallel(self.inputs_for(sharding), size))
+
+    def fits(self, forecast: Forecast) -> bool:
+        offloaded = self.workload.hardware.devices * forecast.offloaded
+        return exceeding_phase(forecast) is None and offloaded <= self.machine.host_bytes
+
+    def fitting(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
+        """Returns the forecasts of the layouts that fit. FSDP first loads the whole model in each
+        process, so it is left out if that would fill the host, unless nothing else fits.
+
+        Args:
+            size: the GPUs of an engine; None tries those that `auto` may take.
+        """
+        sizes = self.sizes if size is None else (size,)
+        forecasts = [self.forecast(sharding, x) for sharding in shardings for x in sizes]
+        forecasts = [x for x in forecasts if self.fits(x) and (size or has_run(x))]
+        return [x for x in forecasts if not fills_host(x.inputs)] or forecasts
+
+    def allowed(self, shardings: Iterable[Sharding]) -> list[Sharding]:
+        return [sharding for sharding in shardings if sharding not in self.obstacles]
+
+    def all_layouts(self) -> list[Forecast]:
+        """Returns the forecasts of all layouts that pass the checks and fit, whatever is set."""
+        return self.fitting(self.allowed(layouts.SHARDINGS), None)
+
+    @property
+    def ddp_fits(self) -> bool:
+        """Whether the run fits as it is set. An unknown optimizer may have no states at all."""
+        inputs = self.inputs
+        if inputs.is_estimate:
+            inputs = inputs._replace(setting=inputs.setting._replace(moments=0))
+        return self.fits(forecast_memory(inputs))
+
+    def choose(self, has_auto_strategy: bool) -> Choice:
+        """Returns the layout for the settings that are `auto`; the run's own if none fits."""
+        engine = self.inputs.engine
+        size = None if engine.is_parallel_auto else engine.parallel
+        shards = has_auto_strategy and not self.ddp_fits
+        forecasts = self.fitting(self.allowed(SHARDED), size) if shards else []
+        forecasts = forecasts or self.fitting([self.inputs.setting.sharding], size)
+        if not forecasts:
+            reasons = [self.why_nothing_fits(size or self.sizes[-1])] if shards else []
+            return Choice(layout_of(self.inputs), reasons)
+        candidates = self.timed(forecasts)
+        chosen = layouts.choose(candidates, self.gpu.nvlink is not None)
+        reasons = self.strategy_reasons(chosen, candidates, shards) if has_auto_strategy else []
+        if engine.is_parallel_auto:
+            reasons.append(self.engine_reason(chosen, candidates))
+        return Choice(chosen.layout, reasons)
+
+    def keep(self, resumed: Mapping[str, Any]) -> Choice:
+        """Returns the layout of a resumed run, whose strategy is set. Its engine gets another
+        number of GPUs only if `auto` cannot take the recorded one."""
+        inputs = self.inputs
+        if inputs.engine.is_parallel_auto:
+            size = recorded_parallel(resumed)
+            if size not in self.sizes:
+                return self.choose(has_auto_strategy=False)
+            inputs = with_tensor_parallel(inputs, size)
+        return Choice(layout_of(inputs), ["the resumed run has it"])
+
+    def workload_in(self, layout: Layout) -> Workload:
+        workload = with_sharding(self.workload, layout.sharding)
+        if workload.generation is None:
+            return workload
+        generation = workload.generation._replace(
+            tensor_parallel=layout.engine_gpus, parallel_sizes=self.sizes
+        )
+        return workload._replace(generation=generation)
+
+    def timed(self, forecasts: Iterable[Forecast]) -> list[Candidate]:
+        """Estimates a rollout step whose responses have half of the maximum length."""
+        data = self.cfg.datamodule
+        step = StepSize(
+            responses=data.get("responses_per_step") or data.get("batch_size") or 1,
+            group=data.get("responses_per_prompt") or 1,
+            prompt=PROMPT_LENGTH * self.workload.max_prompt_tokens,
+            mean=RESPONSE_LENGTH * self.workload.max_response_tokens,
+        )
+        work = trainer_work(self.workload.algo, self.model, self.inputs, step)
+        candidates = []
+        for forecast in forecasts:
+            responses = forecast.inputs.step
+            generation = generation_seconds(forecast, responses, self.gpu) if responses else 0
+            trainer = sum(trainer_seconds(forecast, self.gpu, work).values())
+            candidates.append(
+                Candidate(layout_of(forecast.inputs), generation, generation + trainer)
+            )
+        return candidates
+
+    # --- the reasons ------------------------------------------------------------------------
+
+    def strategy_reasons(
+        self, chosen: Candidate, candidates: Sequence[Candidate], shards: bool
+    ) -> list[str]:
+        if not shards:
+            return ["DDP fits"]
+        if chosen.layout.sharding == "ddp":
+            return [self.obstacles.get("fsdp", "no sharded trainer fits")]
+        reasons = ["DDP does not fit"]
+        if chosen.layout.sharding != "fsdp":
+            return reasons
+        if with_zero := [x for x in candidates if x.layout.sharding != "fsdp"]:
+            other = layouts.choose(with_zero, self.gpu.nvlink is not None)
+            if other.layout.engine_gpus <= chosen.layout.engine_gpus or other.step > chosen.step:
+                gain = other.step / chosen.step
+                return [*reasons, f"FSDP is an estimated {gain:.1f} times as fast as DeepSpeed"]
+            return [*reasons, "DeepSpeed would leave one GPU too little room for an engine"]
+        return [*reasons, self.obstacles.get("zero3", "DeepSpeed does not fit")]
+
+    def engine_reason(self, chosen: Candidate, candidates: Sequence[Candidate]) -> str:
+        if not any(x.layout.engine_gpus == 1 for x in candidates):
+            return "the engine does not fit on one GPU"
+        if chosen.layout.engine_gpus > 1:
+            gain = layouts.generation_gain(chosen, candidates)
+            return f"tensor parallelism generates an estimated {gain:.1f} times as fast"
+        if self.untried:
+            return f"auto takes no tensor parallelism with {self.untried[0]}"
+        if self.gpu.nvlink is None:
+            return "these GPUs are not known to have NVLink"
+        return "tensor parallelism would gain too little"
+
+    def why_nothing_fits(self, size: int) -> str:
+        """Says what sharding would need, with so many GPUs for each engine."""
+        forecasts = [self.forecast(sharding, size) for sharding in self.allowed(SHARDED)]
+        if not forecasts:
+            return self.obstacles["fsdp"]
+        smallest = min(forecasts, key=needed_bytes)
+        return (
+            f"no layout fits: {layout_of(smallest.inputs)} would need"
+            f" {gb(needed_bytes(smallest))} GB of each GPU"
+        )
+
+
+def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
+    hardware = workload.hardware
+    if sharding == hardware.sharding:
+        return workload
+    return workload._replace(hardware=hardware._replace(sharding=sharding, offload=False))
+
+
+def has_run(forecast: Forecast) -> bool:
+    """Returns False for tensor parallelism with ZeRO-1, or with a trainer in host memory."""
+    inputs = forecast.inputs
+    is_offloaded = forecast.offloaded > 0 or inputs.setting.offload
+    is_usual = inputs.setting.sharding in layouts.SHARDINGS and not is_offloaded
+    return is_usual or inputs.engine.parallel == 1
+
+
+def fills_host(inputs: MemoryInputs) -> bool:
+    """Returns whether a rank of FSDP would load more than it may take of the host to save time."""
+    setting = inputs.setting
+    loaded = setting.models * setting.bytes_per_weight * inputs.shape.parameters
+    return setting.sharding == "fsdp" and loaded > inputs.spare_host
+
+
+def needed_bytes(forecast: Forecast) -> float:
+    """Returns the bytes of a GPU with which a run that does not fit would."""
+    beside_engine = sum(forecast.syncing.values()) - forecast.syncing.get("engine", 0)
+    return max(forecast.phases["training"], beside_engine + forecast.inputs.engine.minimum)
+
+
+def layout_line(layout: Layout, reasons: Sequence[str]) -> str:
+    return f"The layout is {layout}, because {', and '.join(reasons)}." if reasons else ""
+
+
+# --- the settings -------------------------------------------------------------------------------
+
+
+def has_auto_strategy(cfg: Settings) -> bool:
+    """Returns False in a program's Trainer too, whose settings have no strategy."""
+    return bool(value_at(cfg, "strategy._target_") == AUTO_STRATEGY)
+
+
+def strategy_settings(name: str) -> dict[str, Any]:
+    """Returns the settings of a file in conf/strategy that includes no other."""
+    text = (conf_dir() / "strategy" / f"{name}.yaml").read_text("utf-8")
+    return dict(yaml.safe_load(text))
+
+
+def resumed_strategy(resumed: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns the settings of a stored run's strategy; None if it did not shard. The class comes
+    from conf/, so that a checkpoint cannot name what is imported."""
+    stored = resumed.get("strategy") or {}
+    stage = stored.get("stage")
+    if stage in (1, 2, 3):
+        settings = strategy_settings(f"deepspeed_zero{stage}")
+        return settings | {"offload": stored.get("offload") is True}
+    is_fsdp = str(stored.get("_target_")).endswith(".FSDP")
+    return strategy_settings("fsdp") if is_fsdp else None
+
+
+def recorded_parallel(resumed: Mapping[str, Any]) -> int:
+    """Returns the GPUs of each engine in a stored run."""
+    sizes = (value_at(resumed, key) for key in TENSOR_PARALLEL)
+    return next((size for size in sizes if isinstance(size, int)), 1)
+
+
+def keeps_layout(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
+    """Returns False if `resume=weights` moves a run to another number of GPUs."""
+    counts = ("trainer.devices", "trainer.num_nodes")
+    return cfg.resume == "exact" or all(value_at(cfg, x) == value_at(resumed, x) for x in counts)

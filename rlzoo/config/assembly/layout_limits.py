@@ -1,0 +1,93 @@
+"""What keeps `auto` from a strategy or from tensor parallelism: the checks of a run's start, and
+combinations that have never run."""
+
+from lightning.pytorch.callbacks import WeightAveraging
+
+from rlzoo.memory.formulas import Sharding
+from rlzoo.memory.inputs import MemoryInputs, optimizer_name
+from rlzoo.memory.workload import Workload
+from rlzoo.models.lora.adapters import lora_settings
+from rlzoo.utils.introspection import overrides
+from rlzoo.utils.targets import Node, is_kind, is_node, target_of
+from rlzoo.utils.values import value_at
+
+# The hooks that an algorithm must not override under DeepSpeed, each with the advice of the error.
+REFUSED_UNDER_DEEPSPEED = {
+    "training_step": (
+        "DeepSpeed calls it for each microbatch. Change the loss in `total_loss`, and log there or"
+        " in `on_train_batch_end`."
+    ),
+    "backward": "DeepSpeed runs the backward pass itself. Change the loss in `total_loss`.",
+}
+# ZeRO steps flat partitions, which is right only if an optimizer treats each weight by itself.
+ELEMENTWISE_OPTIMIZERS = ("AdamW", "Adam", "SGD", "AdamW8bit", "Adam8bit")
+ZERO: tuple[Sharding, ...] = ("zero2", "zero3")
+SHARDED: tuple[Sharding, ...] = (*ZERO, "fsdp")
+
+
+def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> dict[Sharding, str]:
+    """Returns the strategies that a run cannot have, each with the first reason."""
+    algo = workload.algo
+    options = workload.policy_options
+    lora = options.get("lora")
+    has_expert_adapters = lora is not None and lora_settings(lora).get("experts")
+    offloads = workload.generation is not None and workload.generation.offload_trainer is True
+    is_elementwise = optimizer_name(algo) in ELEMENTWISE_OPTIMIZERS
+    hooks = [hook for hook in REFUSED_UNDER_DEEPSPEED if overrides(algo, hook)]
+    rules: list[tuple[object, tuple[Sharding, ...], str]] = [
+        (options.get("quantization"), SHARDED, "model.quantization needs DDP"),
+        (workload.hardware.saves_asynchronously, SHARDED, "asynchronous checkpoints need DDP"),
+        (offloads, SHARDED, "offload_trainer=true needs DDP"),
+        (not has_deepspeed, ZERO, "DeepSpeed is not installed"),
+        (hooks, ZERO, f"DeepSpeed refuses the algorithm's own {' and '.join(hooks)}"),
+        (not is_elementwise, ZERO, "DeepSpeed flattens weights, which this optimizer may not take"),
+        (overrides(algo, "setup"), ("zero3",), "ZeRO-3 has no policy yet in the algorithm's setup"),
+        (has_expert_adapters, ("zero3",), "ZeRO-3 refuses model.lora.experts"),
+        (averages_weights(cfg), ("zero3", "fsdp"), "WeightAveraging needs whole weights"),
+    ]
+    obstacles: dict[Sharding, str] = {}
+    for applies, shardings, reason in rules:
+        if applies:
+            obstacles = dict.fromkeys(shardings, reason) | obstacles
+    return obstacles
+
+
+def averages_weights(cfg: Node) -> bool:
+    targets = (target_of(node) for node in (cfg.get("callbacks") or {}).values() if is_node(node))
+    callbacks = (getattr(target, "instance", target) for target in targets)  # as in `find_sampler`
+    return any(is_kind(x, WeightAveraging) or isinstance(x, WeightAveraging) for x in callbacks)
+
+
+def engine_features(
+    cfg: Node, workload: Workload, inputs: MemoryInputs, has_environment: bool
+) -> list[str]:
+    """Returns the features of a run that change what vLLM holds, or how ranks call it."""
+    generation = workload.generation
+    assert generation is not None
+    setting = inputs.setting
+    options = value_at(cfg, f"{inputs.engine.key}.options") or {}
+    features = {
+        "tools and agents": has_environment,
+        "max_staleness": generation.max_staleness,
+        "replay": value_at(cfg, "datamodule.replay"),
+        "float32": setting.compute_dtype == "float32",
+        "LoRA": setting.adapters is not None,
+        "quantization": setting.quantized,
+        "a critic": setting.critic,
+        "partial rollouts": generation.partial_rollout_tokens,
+        "extend_rollouts": workload.algo.extends_rollouts,
+        "offload_trainer": generation.offload_trainer is True,
+        "images": inputs.tower,
+        "experts": inputs.shape.experts,
+        "recurrent layers": inputs.shape.row_states,
+        "speculative decoding": any(str(name).startswith("spec") for name in options),
+    }
+    return [name for name, value in features.items() if value]
+
+
+def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
+    """Returns the powers of two that split a machine's GPUs, the heads of keys and values, and the
+    MLP evenly."""
+    counts = (inputs.engine.max_parallel, inputs.shape.key_heads, inputs.shape.inner)
+    sizes = (2**power for power in range(inputs.engine.max_parallel.bit_length()))
+    return tuple(size for size in sizes if not any(count % size for count in counts))

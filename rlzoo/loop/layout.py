@@ -1,0 +1,97 @@
+"""Keeps the layout that `auto` has chosen the same on all machines, and across a Trainer's resume.
+
+A launcher reads the checkpoint before it chooses. A program's Trainer reads it only after the parts
+are built, so they are changed here, before the engine starts.
+"""
+
+from typing import Any
+
+from rlzoo.config.assembly.layout import recorded_parallel
+from rlzoo.config.assembly.memory import forecast_resumed, use_forecast, with_unfused_norms
+from rlzoo.config.assembly.trainer import with_settings
+from rlzoo.config.records import Record
+from rlzoo.engines.capabilities import capabilities
+from rlzoo.errors import UserError
+from rlzoo.loop.out_of_memory import MemoryGuard
+from rlzoo.memory.forecast import Forecast
+from rlzoo.memory.inputs import MemoryInputs, with_tensor_parallel
+from rlzoo.memory.layouts import layout_of
+from rlzoo.memory.offload import NoOffload, Offload
+from rlzoo.memory.reductions import leeway_of
+from rlzoo.models.checkpoints import run_state
+from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.values import value_at
+
+
+def describe_layout(inputs: MemoryInputs) -> str:
+    """Returns the settings that decide which collective calls a rank makes."""
+    text = str(layout_of(inputs))
+    if inputs.setting.sharding in ("zero3", "fsdp"):
+        text += f" model.gradient_checkpointing={str(inputs.setting.recompute).lower()}"
+    return text
+
+
+def check_same_layout(forecast: Forecast | None) -> None:
+    """Raises a UserError on all ranks if machines have chosen different layouts; collective."""
+    if forecast is None:
+        return
+    setting = forecast.inputs.setting
+    if setting.device != "cuda" or setting.nodes == 1:
+        return
+    layouts = dict.fromkeys(all_gather(describe_layout(forecast.inputs)))
+    if len(layouts) > 1:
+        raise UserError(
+            "The machines differ in their GPUs, their memory or their packages, so auto has chosen"
+            f" different layouts: {'; '.join(layouts)}. Set the one that needs the least memory."
+        )
+
+
+def keep_layout(guard: MemoryGuard, data: Any, checkpoint: dict[str, Any]) -> None:
+    """Gives a Trainer's run on GPUs the values that `auto` had in a checkpoint; collective."""
+    chosen: Forecast | None = getattr(data, "forecast", None)
+    if chosen is None or chosen.inputs.setting.device != "cuda":
+        return
+    recorded = Record.from_dict(run_state(checkpoint)["record"] or {}).settings
+    inputs = chosen.inputs
+    if inputs.auto_recompute and guard.algo.policy.supports_gradient_checkpointing:
+        # The forecast decides anew, as it does from a run's settings.
+        inputs = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
+    if not checkpoint.get("fuses_bfloat16_norms"):
+        inputs = with_unfused_norms(inputs)
+    if (size := recorded_parallel(recorded)) in inputs.parallel_sizes:
+        inputs = with_tensor_parallel(inputs, size)
+    resumed = forecast_resumed(inputs, recorded)
+    if any(all_gather(auto_values(resumed) != auto_values(chosen))):
+        change_layout(guard, data, resumed)
+
+
+def auto_values(forecast: Forecast) -> tuple[object, ...]:
+    inputs = forecast.inputs
+    return forecast.tokens, forecast.share, inputs.setting.recompute, inputs.engine.parallel
+
+
+def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
+    """Gives the parts and the record of a run the values of another forecast; collective."""
+    algo = guard.algo
+    run = guard.run
+    inputs = forecast.inputs
+    recorded = run.record["settings"]
+    use_forecast(forecast, algo, data)
+    algo.tokens_per_microbatch = min(all_gather(algo.tokens_per_microbatch))
+    guard.leeway = leeway_of(forecast)
+    if inputs.setting.recompute:
+        algo.policy_source.set_option("gradient_checkpointing", True)
+        recorded["model"]["gradient_checkpointing"] = True
+        guard.enable_checkpointing()
+    # engine=auto may have fallen back to transformers.
+    if inputs.step is not None and capabilities(run.engine).gpu_memory_share is not None:
+        values: dict[str, float] = {"tensor_parallel": inputs.engine.parallel}
+        if forecast.share is not None:
+            values["gpu_memory_share"] = forecast.share
+        vars(run.engine).update(values)
+        value_at(recorded, inputs.engine.key).update(values)
+        data.resolved = with_settings(data.resolved, inputs.engine.key, values)
+    data.resolved = data.resolved._replace(forecast=forecast)
+    run.offload = (
+        Offload(algo, run.engine, run.prefetches) if data.offloads_trainer else NoOffload()
+    )

@@ -1,0 +1,97 @@
+"""Estimates the seconds that the trainer takes of a rollout step, with a forecast's layout."""
+
+import math
+from typing import NamedTuple
+
+import torch
+from transformers import PreTrainedModel
+
+from rlzoo.learning.traits import needs_reference_model, updates_per_step
+from rlzoo.memory.communication import trainer_traffic, waiting_seconds
+from rlzoo.memory.forecast import Forecast, offloading_seconds
+from rlzoo.memory.inputs import MemoryInputs
+from rlzoo.memory.speed import passing_seconds, update_passes
+from rlzoo.memory.workload import Trainable
+from rlzoo.models.flops import Gpu, policy_flops
+
+
+class StepSize(NamedTuple):
+    """The responses of a rollout step, over all ranks."""
+
+    responses: float
+    group: int  # Responses to a prompt.
+    prompt: float  # Mean tokens of a prompt.
+    mean: float  # Mean tokens of a response.
+
+
+class TrainerWork(NamedTuple):
+    """What the trainer computes in a rollout step, in any layout, if all responses train."""
+
+    sequences: float
+    length: float  # Mean tokens of a sequence.
+    forward: float  # Operations of the policy's forward pass over a sequence.
+    scoring_passes: float  # Forward passes of the policy's size over all sequences.
+    teacher_passes: float  # The same for teachers, each weighted by its size beside the policy's.
+    epochs: int  # Training passes over all sequences.
+    updates: int  # Optimizer steps of an epoch.
+
+
+def trainer_work(
+    algo: Trainable, model: PreTrainedModel, inputs: MemoryInputs, step: StepSize
+) -> TrainerWork:
+    """Counts the passes of an algorithm.
+
+    Args:
+        model: of the policy; may be on the meta device.
+    """
+    setting = inputs.setting
+    active = inputs.shape.active
+    length = step.prompt + step.mean
+    training = policy_flops(model, torch.tensor([length]), torch.tensor([step.mean]))
+    sequences = step.responses
+    if algo.traits.responses_per_unit > 1:  # One pair of each prompt trains.
+        sequences *= algo.traits.responses_per_unit / step.group
+    elif (added := algo.estimate_added()) and added.trains:
+        sequences *= 1 + added.number
+    has_reference = needs_reference_model(algo)
+    teacher = sum(x.active for x in setting.teachers) / max(1, len(setting.teachers)) / active
+    if algo.traits.is_own_teacher:
+        has_reference = "ref_logprobs" in algo.logprob_passes.read_scores
+        teacher = 1
+    unscored = algo.logprob_passes.unscored_updates(first=False) / updates_per_step(algo)
+    return TrainerWork(
+        sequences=sequences,
+        length=length,
+        forward=training / 3 if training else 2 * active * length,
+        scoring_passes=1 - unscored + has_reference + setting.critic,
+        teacher_passes=teacher * (algo.passes if setting.distributions else 1),
+        epochs=algo.passes,
+        updates=algo.updates,
+    )
+
+
+def trainer_seconds(forecast: Forecast, gpu: Gpu, work: TrainerWork) -> dict[str, float]:
+    """Returns the seconds of a rollout step by phase, without generation."""
+    setting = forecast.inputs.setting
+    one_pass = passing_seconds(work.forward * work.sequences, gpu, setting.ranks)
+    seconds = {
+        "scoring": one_pass * work.scoring_passes,
+        "teacher": one_pass * work.teacher_passes,
+        "training": one_pass * work.epochs * update_passes(setting),
+    }
+    size = exchanged_bytes(forecast, work)
+    seconds["communication"] = waiting_seconds(size, sum(seconds.values()), setting, gpu)
+    seconds["offloading"] = offloading_seconds(forecast)
+    return seconds
+
+
+def exchanged_bytes(forecast: Forecast, work: TrainerWork) -> float:
+    """Returns the `Traffic` of a rollout step, in which smaller microbatches cost more."""
+    setting = forecast.inputs.setting
+    traffic = trainer_traffic(forecast.inputs.shape, setting)
+    update_tokens = work.sequences * work.length / setting.ranks / work.updates
+    microbatches = work.updates * math.ceil(update_tokens / forecast.largest)
+    epoch = microbatches * (traffic.forward + traffic.backward) + work.updates * traffic.update
+    scoring = microbatches * traffic.forward * (work.scoring_passes + work.teacher_passes)
+    weight_sync = traffic.forward
+    return setting.models * work.epochs * epoch + scoring + weight_sync

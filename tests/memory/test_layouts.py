@@ -1,0 +1,219 @@
+"""What `strategy=auto`, `engine.tensor_parallel=auto` and sharded checkpointing choose."""
+
+import itertools
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from rlzoo import GRPO
+from rlzoo.cli import plan
+from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.memory import (
+    describe_workload,
+    forecast_resumed,
+    read_inputs,
+    resolve_layout,
+    with_unfused_norms,
+)
+from rlzoo.engines.base import empty_model
+from rlzoo.errors import UserError
+from rlzoo.loop import layout as loop_layout
+from rlzoo.loop.out_of_memory import MemoryGuard
+from rlzoo.memory.forecast import exceeding_phase, forecast_memory
+from rlzoo.memory.layouts import Candidate, Layout, choose, layout_of
+from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.workload import configured_hardware
+from rlzoo.models.flops import GPUS
+from rlzoo.models.loading import load_config
+from tests.config.composed import compose
+from tests.memory.forecasts import LARGE
+
+# Few long responses, which several GPUs decode much faster than one
+FEW = ("datamodule.responses_per_step=64", "datamodule.max_response_tokens=8192")
+NODES = "trainer.num_nodes=8"
+ZERO3 = {"_target_": "os.system", "stage": 3}
+
+
+def random_candidates(generator):
+    layouts = [*itertools.product(("zero2", "zero3", "fsdp"), (1, 2, 4))]
+    candidates = []
+    for sharding, size in generator.sample(layouts, generator.randint(1, len(layouts))):
+        generation = generator.uniform(1, 3)
+        step = generation + generator.uniform(4, 5)
+        candidates.append(Candidate(Layout(sharding, size), generation, step))
+    return candidates
+
+
+def test_choice_follows_the_rules():
+    generator = random.Random(0)
+    outcomes = set()
+    for _ in range(500):
+        candidates = random_candidates(generator)
+        has_nvlink = generator.random() < 0.7
+        chosen = choose(candidates, has_nvlink)
+        sharding, size, _ = chosen.layout
+        single = {x.layout.sharding: x for x in candidates if x.layout.tensor_parallel == 1}
+        assert chosen == choose(candidates[::-1], has_nvlink)
+        assert all(chosen.step <= 1.1 * x.step for x in single.values())
+        if size > 1 and single:
+            own = single.get(sharding) or max(single.values(), key=lambda x: x.generation)
+            assert has_nvlink and own.generation >= 1.5 * chosen.generation
+        if sharding == "fsdp" and not has_nvlink and single:
+            assert all(x == chosen or x.step > 1.1 * chosen.step for x in single.values())
+        outcomes.add((sharding, size, has_nvlink and bool(single)))
+    assert len(outcomes) == 18
+
+
+@pytest.fixture(scope="module")
+def large():
+    return {name: empty_model(config) for name, config in LARGE.items()}
+
+
+def start(model, *overrides, gpu="h100", resumed=None, **machine):
+    """Returns the forecast of a run on eight GPUs, and the line about its layout."""
+    cfg = compose("model=hf", "model.path=somewhere", "trainer=gpu8", *overrides)
+    assumed = Assumptions(GPUS[gpu].memory, True, load_config, None, GPUS[gpu], 2e12)
+    assumed = assumed._replace(**machine)
+    workload = describe_workload(cfg)
+    workload, line = resolve_layout(cfg, Given(), workload, model, assumed, resumed)
+    assert workload.hardware == configured_hardware(cfg)
+    inputs = read_inputs(workload, model, assumed)
+    return forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed), line
+
+
+class OwnStep(GRPO):
+    def training_step(self, update, batch_idx):
+        return super().training_step(update, batch_idx)
+
+
+class OwnSetup(GRPO):
+    def setup(self, stage):
+        super().setup(stage)
+
+
+AVERAGING = "+callbacks.average._target_=lightning.pytorch.callbacks.WeightAveraging"
+CASES = {  # A model, its settings, its machine, the layout, and a part of the reason
+    "small": ("1.5B", (), {}, ("ddp", 1), "DDP fits"),
+    "large": ("7B", (), {}, ("zero2", 1), "DDP does not fit"),
+    "few_responses": ("7B", FEW, {}, ("zero2", 4), "generates an estimated"),
+    "no_nvlink": ("7B", FEW, {"gpu": "h100_pcie"}, ("zero2", 1), "NVLink"),
+    "tools": ("7B", (*FEW, "environment=calculator"), {}, ("zero2", 1), "tools"),
+    "staleness": ("7B", (*FEW, "datamodule.max_staleness=1"), {}, ("zero2", 1), "max_staleness"),
+    "set_engine": ("7B", (*FEW, "engine.vllm.tensor_parallel=1"), {}, ("zero2", 1), "DDP does"),
+    "set_strategy": ("7B", (*FEW, "strategy=fsdp"), {}, ("fsdp", 4), "generates an estimated"),
+    "zero1": ("7B", (*FEW, "strategy=deepspeed_zero1"), {}, ("zero1", 1), ""),
+    "no_deepspeed": ("7B", (), {"has_deepspeed": False}, ("fsdp", 1), "not installed"),
+    "own_step": ("7B", (f"algo._target_={__name__}.OwnStep",), {}, ("fsdp", 1), "training_step"),
+    "optimizer": (
+        "7B",
+        ("algo.optimizer._target_=torch.optim.RAdam",),
+        {},
+        ("fsdp", 1),
+        "flattens",
+    ),
+    "70B": ("70B", (NODES,), {}, ("zero3", 8), "does not fit on one GPU"),
+    "own_setup": ("70B", (NODES, f"algo._target_={__name__}.OwnSetup"), {}, ("fsdp", 8), "setup"),
+}
+REFUSED = {
+    "asynchronous": ("7B", ("callbacks.checkpoint.asynchronous=true",), "asynchronous"),
+    "offload": ("7B", ("datamodule.offload_trainer=true",), "offload_trainer=true needs DDP"),
+    "averaging": ("70B", (NODES, AVERAGING), "no layout fits: strategy=deepspeed_zero2"),
+    "one_node": ("70B", (), "no layout fits"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("small", "few_responses", "tools", "own_step")
+@pytest.mark.parametrize("case", CASES)
+def test_auto_takes_a_layout_that_fits(case, large):
+    name, settings, machine, expected, reason = CASES[case]
+    forecast, line = start(large[name], *settings, **machine)
+    assert layout_of(forecast.inputs) == Layout(*expected), line
+    assert exceeding_phase(forecast) is None
+    assert line.startswith(f"The layout is {Layout(*expected)}, because") and reason in line
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("asynchronous")
+@pytest.mark.parametrize("case", REFUSED)
+def test_auto_takes_no_layout_that_a_check_refuses(case, large):
+    name, settings, reason = REFUSED[case]
+    forecast, line = start(large[name], *settings)
+    assert forecast.inputs.setting.sharding == "ddp" and exceeding_phase(forecast)
+    assert reason in line
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("released")
+@pytest.mark.parametrize(
+    ("settings", "stored", "expected"),
+    [
+        pytest.param((), {"strategy": ZERO3}, ("zero3", 1), id="released"),
+        ((), {"strategy": ZERO3, "engine": {"tensor_parallel": 2}}, ("zero3", 2)),
+        (("strategy=fsdp",), {"engine": {"vllm": {"tensor_parallel": 2}}}, ("fsdp", 2)),
+        ((), {"strategy": {"_target_": "rlzoo.strategies.auto"}}, ("ddp", 1)),
+        (("resume=weights",), {"strategy": ZERO3, "trainer": {"devices": 4}}, ("zero2", 4)),
+    ],
+)
+def test_resumed_run_keeps_its_layout(settings, stored, expected, large):
+    forecast, _ = start(large["7B"], *FEW, *settings, resumed=stored)
+    assert layout_of(forecast.inputs) == Layout(*expected)
+
+
+@pytest.mark.slow
+def test_sharded_run_leaves_a_fifth_free_without_checkpointing(large):
+    forecast, _ = start(large["1.5B"], "strategy=deepspeed_zero3")
+    inputs = forecast.inputs
+    outcomes = set()
+    for total in range(20, 90, 4):
+        fresh = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
+        fresh = fresh._replace(total=total * 1e9)
+        smallest = fresh._replace(setting=inputs.setting, tokens=8192)
+        has_room = forecast_memory(smallest).phases["training"] <= 0.8 * fresh.total
+        chosen = forecast_memory(fresh)
+        assert chosen.inputs.setting.recompute != has_room
+        assert chosen.phases["training"] <= 0.8 * fresh.total or not has_room
+        outcomes.add(has_room)
+    assert outcomes == {False, True}
+    for recorded in (True, False):
+        resumed = forecast_resumed(fresh, {"model": {"gradient_checkpointing": recorded}})
+        assert resumed.inputs.setting.recompute == recorded
+    released = forecast_memory(with_unfused_norms(fresh._replace(auto_recompute=False, total=20e9)))
+    stored = {"algo": {"tokens_per_microbatch": released.tokens}}
+    assert forecast_resumed(fresh._replace(total=20e9), {}).tokens != released.tokens
+    assert forecast_resumed(fresh._replace(total=20e9), stored).tokens == released.tokens
+    policy = SimpleNamespace(supports_gradient_checkpointing=True, is_gradient_checkpointing=False)
+    algo = SimpleNamespace(policy=policy, tokens_per_microbatch=forecast.tokens)
+    guard = MemoryGuard(algo, SimpleNamespace(engine_name=None, record={}), None, forecast)
+    assert guard.next_reduction() == Reductions(gradient_checkpointing=True)
+    policy.is_gradient_checkpointing = True
+    assert guard.next_reduction() == Reductions(tokens_per_microbatch=forecast.tokens // 2)
+
+
+@pytest.mark.slow
+def test_slow_link_keeps_large_microbatches(large):
+    forecast, _ = start(large["1.5B"], "strategy=deepspeed_zero3", gpu="h100_pcie")
+    assert forecast.inputs.setting.recompute
+    assert not forecast_memory(forecast.inputs._replace(gpu=GPUS["h100"])).inputs.setting.recompute
+
+
+@pytest.mark.slow
+def test_machines_with_different_layouts_are_refused(large, monkeypatch):
+    forecast, _ = start(large["1.5B"], "trainer.num_nodes=2")
+    loop_layout.check_same_layout(forecast)
+    monkeypatch.setattr(loop_layout, "all_gather", lambda text: [text, "strategy=fsdp"])
+    with pytest.raises(UserError, match="strategy=ddp engine.tensor_parallel=1; strategy=fsdp"):
+        loop_layout.check_same_layout(forecast)
+
+
+@pytest.mark.slow
+def test_plan_names_a_much_faster_layout():
+    run = ("model=qwen25_math_7b", "trainer=gpu8", "plan=h100", FEW[0], "val_every=0")
+    own = ("strategy=deepspeed_zero2", "engine.vllm.tensor_parallel=1")
+    text = "\n".join(plan.plan_lines(compose(*run, *own)))
+    assert "strategy=deepspeed_zero2 engine.tensor_parallel=1  (this run)" in text
+    settings = text.partition("times as long as with ")[2].partition(".\n")[0]
+    assert text.count(settings) == 2  # It is in the table too.
+    copied = plan.plan_run(compose(*run, *settings.replace("engine.", "engine.vllm.").split()))
+    assert not copied.refusals and copied.middle_hours == copied.layouts[0].hours
