@@ -28,6 +28,7 @@ from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import make
 from rlzoo.models.paths import model_directory
 from rlzoo.utils.garbage import large_imports
+from rlzoo.utils.own_files import require_own, reserve, write_text
 from rlzoo.utils.values import (
     AtLeast0,
     AtLeast1,
@@ -261,9 +262,11 @@ def compare(cfg: DictConfig) -> None:
         raise UserError(f"{' '.join(comparison.notes)} Evaluate all models on the same files.")
     run_dir = Path("outputs/evaluation/comparison" if cfg.run_dir == "auto" else cfg.run_dir)
     make(run_dir)
+    names = [f"comparison.{suffix}" for suffix in (*SUFFIXES.values(), "json")]
+    require_own(run_dir, names, "run_dir")
     for kind, suffix in SUFFIXES.items():
-        (run_dir / f"comparison.{suffix}").write_text(format_comparison(comparison, kind), "utf-8")
-    write_json(run_dir / "comparison.json", all_pairs(comparison))
+        write_text(run_dir, f"comparison.{suffix}", format_comparison(comparison, kind))
+    write_json(reserve(run_dir, "comparison.json"), all_pairs(comparison))
     print(format_comparison(comparison, cfg.format), end="")
     if cfg.format == "markdown":
         print(f"\nAll files are in {run_dir}.")

@@ -77,6 +77,7 @@ def files_beside_runs(folder: Path) -> Iterator[str]:
 
 
 def is_run(folder: Path) -> bool:
+    """Tells whether a folder has the `environment.json` that a run or an evaluation writes."""
     return has_keys(folder / "environment.json", "packages", "uncommitted_changes", "command")
 
 

@@ -126,6 +126,9 @@ def evaluate_model(cfg: DictConfig) -> None:
         if environment is not None and environment.tools:
             bars.print_line(f"tools: {', '.join(environment.tools)}")
         warn_of_trained_questions(suites, source)
+        if is_first():
+            # The other ranks write there only after the collective call below.
+            reserve(run_dir, "responses")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         generate_responses(cfg, suites, tokenizer, bars, environment)
         if is_first():
@@ -186,8 +189,6 @@ def generate_responses(
     run_dir = Path(cfg.run_dir)
     about = {"dtype": cfg.model.dtype} | reward_conditions(cfg)
     about |= generation_conditions(cfg, tokenizer)
-    if is_first():
-        reserve(run_dir, "responses")
     missing = []
     for name, suite in suites.items():
         conditions = response_conditions(suite.params, cfg.seed, about)

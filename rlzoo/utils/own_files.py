@@ -116,10 +116,11 @@ def require_own(folder: Path, names: Iterable[str], setting: str | None = None) 
     """
     if foreign := foreign_files(folder, names):
         pronoun = "it" if len(foreign) == 1 else "them"
+        alternative = f", or choose another {setting}" if setting else ""
         raise UserError(
-            f"{folder.absolute()} has {', '.join(foreign)}, which rlzoo would overwrite, but did"
-            f" not write in this form. Move or remove {pronoun}"
-            + (f", or choose another {setting}." if setting else ".")
+            f"{folder if folder.name else folder.absolute()} has {', '.join(foreign)}, which rlzoo"
+            f" would overwrite, but did not write in this form. Move or remove {pronoun}"
+            f"{alternative}."
         )
 
 

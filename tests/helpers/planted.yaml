@@ -316,6 +316,7 @@
 - [MLflow writes what it does not open, MLflow._local_uri, "folder.exists() or not (find_spec('sqlalchemy') and find_spec('alembic'))", "True or not (find_spec('sqlalchemy') and find_spec('alembic'))", tests/logs/test_trackers.py]
 
 # rlzoo/loop
+- [a failed run is removed with the user's files, run_dir.remove_failed_run, "re.fullmatch(EARLY_FILES[folder], path.name)", "True", tests/utils/test_own_files.py]
 - ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
 - [an error in an algorithm's hook reaches no other rank, call_unless_others_failed, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]
 - ["an outage loses the trained step", "ErrorExit.handle", "self._try_to_save(step, checkpoint, trainer)", "pass", "tests/loop/test_stops.py -k outage-reward-on_policy-auto"]
@@ -571,6 +572,9 @@
 - ["the policy's own movement is called a gap", Rollouts.comparable, "not self.replayed and self.lag == 0", not self.replayed, tests/loop/test_pipeline.py]
 
 # rlzoo/utils
+- [an edited file counts as rlzoo's, own_files.is_unedited, "file_digest(path) in digests", "True", tests/utils/test_own_files.py]
+- [a user's file is removed, own_files.remove_own, "not foreign_files(folder, [name])", "True", tests/utils/test_own_files.py]
+- [a command overwrites a user's files, own_files.require_own, "foreign_files(folder, names)", "[]", tests/test_users_files.py]
 - [GPUs that torch cannot use are only counted, check_processes, "gpus and (reason := why_no_cuda()) is not None", "False and (reason := why_no_cuda()) is not None", tests/loop/launch/test_devices.py]
 - [a driver that is too old passes for one that hides its cards, why_no_cuda, "int(driver.partition('.')[0]) < oldest", "int(driver.partition('.')[0]) < 0", tests/loop/launch/test_devices.py]
 - [a rank that another program left is believed, check_variables, "name in given and given[name] not in map(str, range(count))", "False", tests/utils/test_ranks.py]

@@ -16,10 +16,12 @@ from typing import IO, Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.compatibility.folders import is_run
 from rlzoo.errors import UserError, write_json
 from rlzoo.logs.machine import available_cores
 from rlzoo.logs.run_settings import resume_files
 from rlzoo.utils.own_files import (
+    RECORD,
     REMOVED,
     is_own,
     is_unedited,
@@ -55,6 +57,8 @@ LOG = "log.txt"
 TRACKER_FILES = ("wandb.json", "mlflow.json")
 # A resume leaves `config.yaml` alone, and keeps an edited table under another name.
 KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
+# A run only warns if it must not overwrite one of these, so they do not prevent a resume.
+REPORTS = ("learning.png", "objective.png", "report.html")
 RESUME_FILE = re.compile(r"config\.resume-\d+\.yaml|environment\.resume-\d+\.json")
 # These are the files that a run writes into its folders before its first checkpoint.
 EARLY_FILES = {
@@ -119,6 +123,7 @@ def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
     refuse_evaluation(run_dir)
     if has_checkpoints(run_dir):
         raise holds_run(run_dir, "checkpoints")
+    forget_deleted_run(run_dir)
     existing = [name for name in (*FILES, *FOLDERS) if is_own(run_dir, name)]
     if results := [name for name in existing if name in RESULTS]:
         raise holds_run(run_dir, results[0])
@@ -126,8 +131,8 @@ def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
     is_read = any(run_dir.resolve() in Path(path).resolve().parents for path in inputs if path)
     # A link may lead to the files of another run.
     has_link = any((run_dir / name).is_symlink() for name in existing)
-    # Without `config.yaml`, the files are those of a Trainer, which may well have finished.
-    if existing and (is_read or has_link or "config.yaml" not in existing):
+    # If rlzoo wrote no `config.yaml`, the files are those of a Trainer, which may have finished.
+    if existing and (is_read or has_link or "config.yaml" not in read_record(run_dir)):
         raise holds_run(run_dir, existing[0])
 
 
@@ -144,8 +149,18 @@ def check_resumable(run_dir: Path) -> None:
     names = [*FILES, *FOLDERS, LOG, *TRACKER_FILES]
     if has_checkpoints(run_dir):
         # `find_checkpoint` tells by their content whether they are the run's.
-        names = [name for name in names if name not in ("checkpoints", *KEPT_BY_RESUME)]
+        names.remove("checkpoints")
+        names = [name for name in names if name not in (*KEPT_BY_RESUME, *REPORTS)]
+    else:
+        forget_deleted_run(run_dir)
     require_own(run_dir, names, "run_dir")
+
+
+def forget_deleted_run(run_dir: Path) -> None:
+    """Removes the record of a run that the user has deleted: `rm -r DIR/*` spares hidden files."""
+    was_described = {"config.yaml", "environment.json"} <= read_record(run_dir).keys()
+    if was_described and not (run_dir / "config.yaml").exists() and not is_run(run_dir):
+        (run_dir / RECORD).unlink(missing_ok=True)
 
 
 def refuse_evaluation(run_dir: Path) -> None:
