@@ -118,6 +118,13 @@ class Run:
             is_asynchronous and capabilities(self.engine).runs_in_own_process
         )
 
+    def add_to_last_row(self, values: dict[str, float]) -> dict[str, float]:
+        """Adds the values whose columns the last row lacks, and returns them. So a hook that logs
+        `loss` does not replace rlzoo's."""
+        added = {name: value for name, value in values.items() if name not in self.last_row}
+        self.last_row |= added
+        return added
+
     def sleep_engine(self) -> None:
         """Leaves the GPU to the trainer, until the next weight sync."""
         self.engine.sleep()

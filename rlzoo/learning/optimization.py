@@ -246,8 +246,7 @@ class UpdateWatch:
             log.warning(
                 f"{self.empty_in_a_row} updates in a row were skipped because their gradient is 0."
                 ' The lines that begin with "no signal" give the reason, and rollouts/ has the'
-                " responses. Skipped updates do not count towards limits.max_updates, which may"
-                " never end this run."
+                " responses. Skipped updates do not count towards limits.max_updates."
             )
 
 

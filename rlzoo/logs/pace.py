@@ -1,6 +1,7 @@
 """How far a run is: its rollout steps in all and the time left, from what its steps have cost."""
 
 import math
+from dataclasses import replace
 from typing import NamedTuple
 
 from rlzoo.logs.limits import Limits, Spent, StepCosts, run_length
@@ -39,8 +40,12 @@ class Pace:
             step_seconds = (now.seconds - self.start.seconds) / steps
             self.measure(now)
         ends = [] if self.last_step is None else [self.last_step]
-        if length := run_length(self.limits, self.costs, done=self.measured_until):
+        # Skipped updates do not count, so a step may make only a fraction of an update on average.
+        limits = replace(self.limits, max_updates=None) if steps else self.limits
+        if length := run_length(limits, self.costs, done=self.measured_until):
             ends.append(length[0])
+        if (most := self.limits.max_updates) and (updates := now.updates - self.start.updates):
+            ends.append(now.steps + math.ceil((most - now.updates) * steps / updates))
         if (limit := self.limits.max_seconds) and step_seconds:
             ends.append(now.steps + math.ceil((limit - now.seconds) / step_seconds))
         if not ends:
@@ -57,5 +62,4 @@ class Pace:
         self.costs = self.costs._replace(
             responses=round((spent.responses - spent.pilots - spent.added) / spent.steps),
             added=round(spent.added / spent.steps),
-            updates=round(spent.updates / spent.steps) or self.costs.updates,
         )

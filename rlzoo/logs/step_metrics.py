@@ -4,36 +4,25 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from numbers import Real
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 import torch
 from lightning import LightningModule
-from torch import Tensor
 from torchmetrics import Metric
 
-from rlzoo.errors import UserError
-from rlzoo.logs.metric_states import MetricState, compute_and_reset, load_state, save_state
+from rlzoo.logs.hook_values import HookValues
+from rlzoo.logs.log_calls import Logged, as_scalar, reduce_calls, reduce_ranks, reduction_name
+from rlzoo.logs.metric_states import (
+    MetricState,
+    PartState,
+    compute_and_reset,
+    load_state,
+    save_state,
+)
 from rlzoo.utils.ranks import all_gather
-
-REDUCTIONS = ("mean", "sum", "min", "max")
-
-
-@dataclass
-class Logged:
-    """A call of `self.log`, with Lightning's names of its options."""
-
-    value: Tensor | float  # a tensor stays on its device until the step ends
-    prog_bar: bool
-    logger: bool
-    on_step: bool
-    on_epoch: bool
-    reduce_fx: str
-    sync_dist: bool
-    batch_size: int
 
 
 class LoggedMetric(NamedTuple):
@@ -49,13 +38,23 @@ class StepMetrics:
     Lightning only accepts `self.log` in its own hooks, and there a later call replaces an earlier
     one. But advantages are computed while Lightning waits for a batch, and a loss is computed for
     each microbatch of each rank.
+
+    Args:
+        has_rows: whether the loggers have a row for each rollout step. The values of Lightning's
+            own hooks then join these rows too.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, has_rows: bool = False) -> None:
+        self.has_rows = has_rows
+        self.hook_values = HookValues(self.add_call)
         self.calls: dict[str, list[Logged]] = defaultdict(list)
         self.metrics: dict[str, LoggedMetric] = {}  # of this rollout step
         self.epoch_metrics: dict[str, LoggedMetric] = {}  # with `on_epoch`
         self.epoch_states: dict[str, list[MetricState]] = defaultdict(list)
+        # These are the numbers with `on_epoch`, reduced over the steps of the epoch so far.
+        self.epoch_calls: dict[str, Logged] = {}
+        self.epoch = 0
+        self.ends_epoch = False
         self.is_active = False  # whether `self.log` comes here, and not to Lightning
         self.is_in_microbatch = False
         self.is_validating = False
@@ -110,11 +109,6 @@ class StepMetrics:
         **unused: Any,
     ) -> None:
         """Takes the arguments of `LightningModule.log`."""
-        reduction = getattr(reduce_fx, "__name__", reduce_fx).lower().replace("avg", "mean")
-        if reduction not in REDUCTIONS:
-            raise UserError(
-                f"self.log({name!r}, reduce_fx={reduction}): use one of {', '.join(REDUCTIONS)}."
-            )
         if self.is_validating:  # the epoch of a validation is the row of this rollout step
             on_step = True
             on_epoch = False
@@ -127,7 +121,7 @@ class StepMetrics:
             logger=logger is not False,
             on_step=on_step is not False,
             on_epoch=bool(on_epoch) or on_step is False,
-            reduce_fx=reduction,
+            reduce_fx=reduction_name(name, reduce_fx),
             sync_dist=sync_dist,
             batch_size=batch_size or 1,
         )
@@ -135,7 +129,10 @@ class StepMetrics:
             call.sync_dist = sync_dist or (self.is_in_microbatch and value.sync_on_compute)
             self.metrics[name] = LoggedMetric(value, call)
         else:
-            self.calls[name].append(call)
+            self.add_call(name, call)
+
+    def add_call(self, name: str, call: Logged) -> None:
+        self.calls[name].append(call)
 
     def mark(self) -> Callable[[], None]:
         """A function that undoes the later calls, and the updates of the metrics that they log."""
@@ -170,54 +167,84 @@ class StepMetrics:
                     if call.on_epoch:
                         self.epoch_states[name].append(state)
         values = {name: reduce_ranks(calls) for name, calls in by_name.items()}
+        for name, call in values.items():
+            if call.on_epoch:
+                earlier = [self.epoch_calls[name]] if name in self.epoch_calls else []
+                self.epoch_calls[name] = reduce_calls([*earlier, call])
         return values | self.take_metrics(states)
 
     def take_metrics(self, states: dict[str, list[MetricState]]) -> dict[str, Logged]:
-        """The step's values of the metrics. `report_epoch` computes those of the epoch."""
+        """Computes the step's values of the metrics."""
         self.epoch_metrics |= {name: x for name, x in self.metrics.items() if x.call.on_epoch}
         values = compute_metrics(self.metrics, states)
         self.metrics.clear()
-        return {name: replace(call, on_epoch=False) for name, call in values.items()}
+        return values
+
+    def begin_row(self, epoch: int, ends_epoch: bool) -> None:
+        """Notes that the updates of a rollout step are done, and whether its epoch has no more."""
+        if epoch != self.epoch:
+            self.clear_epoch()
+        self.epoch = epoch
+        self.ends_epoch = ends_epoch
 
     def report(self, module: LightningModule) -> dict[str, float]:
-        """Ends a rollout step within a hook of Lightning; collective.
-
-        Returns:
-            The columns for the step's row. Lightning gets the values that are no columns, and
-            reduces those with `on_epoch` over the epoch.
-        """
-        columns = {}
-        for name, call in self.take().items():
-            value = float(call.value)
-            if call.on_step and call.logger:
-                columns[name] = value
-            if call.on_step:  # not by `module.log`, which refuses on_step at the end of an epoch
-                module.trainer.callback_metrics[name] = torch.tensor(value)
-            if call.on_step and call.prog_bar:
-                module.trainer.progress_bar_metrics[name] = value
-            if call.on_epoch:
-                log_on_epoch(module, name, call)
+        """Ends a rollout step within a hook of Lightning, and returns the columns for its row;
+        collective. Lightning's callbacks and progress bar get the values too."""
+        values = {name: call for name, call in self.take().items() if call.on_step}
+        columns = {name: float(call.value) for name, call in values.items() if call.logger}
+        if self.ends_epoch:
+            self.ends_epoch = False
+            # Lightning's hooks may still add to their values.
+            unfinished = self.hook_values.epoch_names
+            of_epoch = {
+                name: x for name, x in self.epoch_values().items() if name not in unfinished
+            }
+            values |= of_epoch
+            if self.has_rows:  # Otherwise Lightning logs them after `report_epoch`.
+                columns |= {name: float(x.value) for name, x in of_epoch.items() if x.logger}
+        # `module.log` would refuse on_step at the end of an epoch.
+        for name, call in values.items():
+            module.trainer.callback_metrics[name] = torch.tensor(float(call.value))
+            if call.prog_bar:
+                module.trainer.progress_bar_metrics[name] = float(call.value)
         return columns
 
+    # --- values over an epoch ---------------------------------------------------------------
+
+    def epoch_values(self) -> dict[str, Logged]:
+        """Returns the values with `on_epoch` over the epoch so far, by column; collective."""
+        values = self.epoch_calls | compute_metrics(self.epoch_metrics, self.epoch_states)
+        return {f"{name}_epoch" if call.on_step else name: call for name, call in values.items()}
+
     def report_epoch(self, module: LightningModule) -> None:
-        """Logs the metrics with `on_epoch`, computed over all steps of the epoch; collective."""
-        for name, call in compute_metrics(self.epoch_metrics, self.epoch_states).items():
-            log_on_epoch(module, name, call)
+        """Logs the values with `on_epoch` in Lightning's `on_train_epoch_end`; collective."""
+        if self.has_rows:
+            self.take()  # The algorithm's `on_train_batch_end` follows the last row.
+            self.hook_values.compute_epoch_metrics()
+        for name, call in self.epoch_values().items():
+            logger = None if call.logger else False
+            module.log(name, float(call.value), prog_bar=call.prog_bar, logger=logger)
+        self.clear_epoch()
+
+    def clear_epoch(self) -> None:
+        self.epoch_calls.clear()
         self.epoch_metrics.clear()
         self.epoch_states.clear()
 
+    def state_dict(self) -> dict[str, Any]:
+        """Returns what the epoch has collected, as plain values and tensors."""
+        calls = {name: asdict(call) for name, call in self.epoch_calls.items()}
+        states = {
+            name: [[tuple(part) for part in state] for state in states]
+            for name, states in self.epoch_states.items()
+        }
+        return {"epoch": self.epoch, "calls": calls, "states": states} if calls or states else {}
 
-def log_on_epoch(module: LightningModule, name: str, call: Logged) -> None:
-    module.log(
-        f"{name}_epoch" if call.on_step else name,
-        float(call.value),
-        prog_bar=call.prog_bar,
-        logger=None if call.logger else False,
-        on_step=False,
-        on_epoch=True,
-        reduce_fx=call.reduce_fx,
-        batch_size=call.batch_size,
-    )
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.epoch = state.get("epoch", 0)
+        self.epoch_calls = {name: Logged(**x) for name, x in state.get("calls", {}).items()}
+        for name, states in state.get("states", {}).items():
+            self.epoch_states[name] = [[PartState(*part) for part in parts] for parts in states]
 
 
 def compute_metrics(
@@ -236,38 +263,3 @@ def compute_metrics(
         value = as_scalar(name, compute_and_reset(metric, states[name]))
         own[name] = replace(call, value=float(value))
     return {name: call for of_rank in all_gather(own) for name, call in of_rank.items()}
-
-
-def as_scalar(name: str, value: Any) -> Tensor | float:
-    if isinstance(value, Tensor) and value.numel() == 1:
-        return value.detach().clone()
-    if isinstance(value, Real):
-        return float(value)
-    found = f"has shape {[*value.shape]}" if hasattr(value, "shape") else f"is {value!r}"
-    raise UserError(
-        f"self.log({name!r}, ...) takes one number, but the value {found}. Log its mean(), or each"
-        " of its numbers under a name of its own."
-    )
-
-
-def reduce_calls(calls: Sequence[Logged]) -> Logged:
-    """One call in place of several; `batch_size` weights a mean."""
-    values = [float(call.value) for call in calls]
-    size = sum(call.batch_size for call in calls)
-    reduction = calls[0].reduce_fx
-    if reduction == "mean":
-        value = sum(float(call.value) * call.batch_size for call in calls) / size
-    elif reduction == "sum":
-        value = sum(values)
-    else:
-        value = min(values) if reduction == "min" else max(values)
-    return replace(calls[0], value=value, batch_size=size)
-
-
-def reduce_ranks(calls: Sequence[Logged]) -> Logged:
-    """Reduces over ranks. A sum needs `sync_dist`, as in Lightning: every rank computes the same
-    advantages, which must not count once for each."""
-    first = calls[0]
-    if first.reduce_fx == "sum" and not first.sync_dist:
-        return first
-    return reduce_calls(calls)

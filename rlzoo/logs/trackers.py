@@ -35,6 +35,11 @@ log = logging.getLogger(__name__)
 Table = Mapping[str, list[Any]]  # values by column
 
 
+def finite_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
+    numbers = {name: float(x) for name, x in metrics.items() if not isinstance(x, str | None)}
+    return {name: x for name, x in numbers.items() if math.isfinite(x)}
+
+
 class TensorBoard(TensorBoardLogger):
     """TensorBoard, which shows the panels of the report under "Custom scalars"."""
 
@@ -46,6 +51,10 @@ class TensorBoard(TensorBoardLogger):
     def log_metrics(self, metrics: Mapping[str, Any], step: int | None = None) -> None:
         if row := self.rows.complete(metrics):
             super().log_metrics(row, step)
+
+    @rank_zero_only
+    def add_to_row(self, metrics: Mapping[str, Any], step: int) -> None:
+        super().log_metrics(metrics, step)
 
     @property
     @rank_zero_experiment
@@ -140,10 +149,18 @@ class Tracker(RunLogger):
             if not self._has_settings and config.exists():
                 self.send_settings(run, latest_settings(self.run_dir))
                 self._has_settings = True
-            row = {n: float(x) for n, x in metrics.items() if not isinstance(x, str | None)}
-            self.send_metrics(run, {n: x for n, x in row.items() if math.isfinite(x)}, step)
+            self.send_metrics(run, finite_numbers(metrics), step)
 
-        self._try(send, last_step=max(step, self.state["last_step"]))
+        self._try(send, last_step=max(step, self.state["last_step"]), last_columns=[*metrics])
+
+    @rank_zero_only
+    def add_to_row(self, metrics: Mapping[str, Any], step: int) -> None:
+        """Sends further values of the last row, except those that were sent before the resume."""
+        run = self.experiment
+        sent = self.state.get("last_columns", [])
+        new = {name: x for name, x in finite_numbers(metrics).items() if name not in sent}
+        if new and step == self.state["last_step"]:
+            self._try(lambda: self.send_metrics(run, new, step), last_columns=[*sent, *new])
 
     @rank_zero_only
     def log_rollouts(self, make_table: Callable[[], Table], step: int) -> None:
@@ -153,7 +170,7 @@ class Tracker(RunLogger):
         if is_due and step > self.state["last_table"]:
             self._try(lambda: self.send_table(run, make_table(), step), last_table=step)
 
-    def _try(self, send: Callable[[], None], **sent: int) -> None:
+    def _try(self, send: Callable[[], None], **sent: Any) -> None:
         """Only warns if sending fails: a server that is down must not end the run."""
         try:
             send()

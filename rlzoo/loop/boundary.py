@@ -43,12 +43,13 @@ class Boundary:
         if callbacks:
             loop.end_if_requested(self.trainer)
 
-    def end_validation_epoch(self) -> None:
-        """After a validation, adds to the row what `on_validation_epoch_end` logs, which may read
-        all of the step's metrics."""
+    def add_hook_values(self) -> None:
+        """Adds to the row what Lightning's hooks have logged in the step. After a validation, that
+        includes `on_validation_epoch_end`, which may read all of the step's metrics."""
+        loop = self.loop
+        loop.run.add_to_last_row(loop.step_metrics.hook_values.take_early())
         if not self.has_validation or self.errors.first is not None:
             return
-        loop = self.loop
         with self.errors.catch():
             loop.error_exit.validation_stage = ValidationStage.IN_HOOKS
             with loop.step_metrics.recording_validation():

@@ -226,3 +226,17 @@ def test_failed_atomic_write_leaves_the_file_unchanged(tmp_path: Path):
         raise KeyboardInterrupt
     assert path.read_text() == "complete"
     assert [*path.parent.iterdir()] == [path]
+
+
+def test_resume_keeps_the_later_cells_of_its_last_row(tmp_path):
+    logger = CSVLogger(tmp_path)
+    logger.log_metrics({"rollout_step": 1, "a": 1})
+    logger.log_metrics({"rollout_step": 2})
+    state = logger.state_dict()
+    logger.add_to_row({"a": 20, "rollout_step": 9}, 2)
+    assert logger.path.read_text() == "rollout_step,a\n1,1\n2,20\n"
+    logger.add_to_row({"b": 3}, 2)
+    logger.log_metrics({"rollout_step": 3, "c": 4})
+    CSVLogger(tmp_path).load_state_dict(state)
+    assert logger.path.read_text() == "rollout_step,a,b\n1,1,\n2,20,3\n"
+    assert [*tmp_path.glob("*.csv")] == [logger.path]

@@ -62,6 +62,14 @@ def test_limit_that_is_never_reached_gives_no_estimate():
     assert Pace(Limits(100), StepCosts(0, 1), start).progress(now) == (2, None, None)
 
 
+@pytest.mark.parametrize("updates, total_steps", [(0, None), (2, 100)])
+def test_estimate_counts_only_the_updates_that_were_made(updates, total_steps):
+    pace = Pace(Limits(max_updates=10), StepCosts(8, 4), Spent())
+    progress = pace.progress(Spent(steps=20, responses=160, updates=updates, seconds=20.0))
+    assert progress.total_steps == total_steps
+    assert progress.seconds_left == (total_steps and total_steps - 20)
+
+
 def change_status(run_dir, **changes):
     path = run_dir / "status.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))

@@ -53,7 +53,12 @@ def test_a_resumed_run_keeps_its_id_and_sends_no_step_twice(tmp_path: Path):
         resumed.log_metrics({"rollout_step": step}, step)
     assert FakeTracker.sent == [("new-id", step, {"rollout_step": step}) for step in range(5)]
     state = json.loads((tmp_path / "json.json").read_text())
-    assert state == {"id": "new-id", "last_step": 4, "last_table": -1}
+    assert state == {
+        "id": "new-id",
+        "last_step": 4,
+        "last_table": -1,
+        "last_columns": ["rollout_step"],
+    }
 
 
 @pytest.mark.parametrize("mark", ["val/restarted", "val/reward_restarted"])

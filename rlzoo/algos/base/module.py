@@ -40,6 +40,7 @@ from rlzoo.learning.optimization import (
     warn_of_lost_updates,
 )
 from rlzoo.learning.traits import Traits
+from rlzoo.logs.hook_values import OPTIONS
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
 from rlzoo.models.cpu import is_wide, limit_kernel_caches
@@ -397,11 +398,17 @@ class PolicyModule(lightning.LightningModule):
         In these hooks, all calls of a rollout step on all ranks are reduced to one value, by
         default their mean; see docs/extending.md.
         """
+        settings |= dict(zip(OPTIONS, args, strict=False))
         settings["batch_size"] = settings.get("batch_size") or 1  # an update has no batch size
-        if self.loop is not None and self.loop.step_metrics.is_active:
-            self.loop.step_metrics.record(name, value, *args, **settings)
+        metrics = None if self.loop is None else self.loop.step_metrics
+        has_logger = settings.get("logger") is not False
+        if metrics is not None and metrics.is_active:
+            metrics.record(name, value, **settings)
+        elif metrics is not None and metrics.has_rows and has_logger:
+            super().log(name, value, **settings | {"logger": False})
+            metrics.hook_values.record(self, name, value, settings)
         else:
-            super().log(name, value, *args, **settings)
+            super().log(name, value, **settings)
 
     def on_fit_start(self) -> None:
         data = getattr(self.trainer, "datamodule", None)

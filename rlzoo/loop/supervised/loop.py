@@ -79,7 +79,7 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         with self.step_metrics.recording(discard=True):  # it validates, with `policy_scores`
             self.memory.repeat("a validation", write)
         publish(trainer, self.run.last_row)
-        boundary.end_validation_epoch()
+        boundary.add_hook_values()
         self.log.send(self.run, self.data, trainer)
         boundary.close()
         self.save_and_stop(trainer)

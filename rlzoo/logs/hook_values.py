@@ -1,0 +1,119 @@
+"""Sorts what `self.log` gets in Lightning's own hooks into the rows of the rollout steps.
+
+Lightning gives loggers such a value again after every later update of its epoch, and after the row
+of the step has been written. So it only checks and keeps these values, and the loop logs them.
+"""
+
+import inspect
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from lightning import LightningModule
+from lightning.pytorch.trainer.connectors.logger_connector.fx_validator import _FxValidator
+from torch import Tensor
+from torchmetrics import Metric
+
+from rlzoo.logs.log_calls import Logged, as_scalar, reduce_ranks, reduction_name
+from rlzoo.utils.ranks import all_gather
+
+START_HOOKS = ("on_train_start", "on_train_epoch_start")
+# These are the arguments of `self.log` that follow the name and the value.
+OPTIONS = tuple(inspect.signature(LightningModule.log).parameters)[3:]
+
+
+class HookValues:
+    """Keeps the latest value of each name until its row takes it.
+
+    Args:
+        add_to_epoch: takes a number with `on_epoch`, by its column.
+
+    Attributes:
+        is_after_update: whether the loop's `on_train_batch_end` of the latest update has begun.
+        epoch_names: the columns that are reduced over the updates of an epoch.
+    """
+
+    def __init__(self, add_to_epoch: Callable[[str, Logged], None]) -> None:
+        self.add_to_epoch = add_to_epoch
+        self.is_after_update = False
+        self.epoch_names: set[str] = set()
+        self._early: dict[str, Tensor | float] = {}
+        self._late: dict[str, Tensor | float] = {}
+        self._epoch_metrics: dict[str, Metric] = {}
+
+    def record(
+        self,
+        module: LightningModule,
+        name: str,
+        value: Any,
+        options: dict[str, Any],
+    ) -> None:
+        """Takes a call of `self.log`; collective with `sync_dist`, as in Lightning."""
+        if module.trainer.sanity_checking:
+            return
+        hook = str(module._current_fx_name)
+        on_step, on_epoch = _FxValidator.check_logging_and_get_default_levels(
+            hook, options.get("on_step"), options.get("on_epoch")
+        )
+        if hook == "on_train_epoch_end" or module.trainer.validating:
+            final = value.compute() if isinstance(value, Metric) else value
+            self._late[name] = over_ranks(as_call(name, final, options))
+            return
+        if hook in START_HOOKS and not isinstance(value, Metric):
+            self._early[name] = over_ranks(as_call(name, value, options))
+            return
+        latest = value._forward_cache if isinstance(value, Metric) else value
+        if on_step and latest is not None:
+            is_late = self.is_after_update and hook == "on_train_batch_end"
+            values = self._late if is_late else self._early
+            values[name] = over_ranks(as_call(name, latest, options))
+            if on_epoch:
+                values[f"{name}_step"] = values[name]
+        if not on_epoch:
+            return
+        column = f"{name}_epoch" if on_step else name
+        self.epoch_names.add(column)
+        if isinstance(value, Metric):
+            self._epoch_metrics[column] = value
+        elif module.trainer.is_global_zero or options.get("sync_dist"):
+            self.add_to_epoch(column, as_call(name, value, options))
+
+    def compute_epoch_metrics(self) -> None:
+        """Computes the metrics of torchmetrics before Lightning resets them; collective."""
+        for name, metric in self._epoch_metrics.items():
+            self._late[name] = as_scalar(name, metric.compute())
+        self._epoch_metrics.clear()
+
+    def take_early(self) -> dict[str, float]:
+        """Returns the values for the row that is being made."""
+        return take_floats(self._early)
+
+    def take_late(self) -> dict[str, float]:
+        """Returns the values of hooks that may follow the row that they belong to."""
+        return take_floats(self._late)
+
+
+def as_call(name: str, value: Any, options: dict[str, Any]) -> Logged:
+    return Logged(
+        value=as_scalar(name, value),
+        prog_bar=bool(options.get("prog_bar")),
+        logger=True,
+        on_step=False,
+        on_epoch=True,
+        reduce_fx=reduction_name(name, options.get("reduce_fx", "mean")),
+        sync_dist=bool(options.get("sync_dist")) and not options.get("rank_zero_only"),
+        batch_size=options["batch_size"],
+    )
+
+
+def over_ranks(call: Logged) -> Tensor | float:
+    """Returns the value of this rank, or with `sync_dist` that of all ranks."""
+    if not call.sync_dist:
+        return call.value
+    return reduce_ranks(all_gather(replace(call, value=float(call.value)))).value
+
+
+def take_floats(values: dict[str, Tensor | float]) -> dict[str, float]:
+    floats = {name: float(value) for name, value in values.items()}
+    values.clear()
+    return floats

@@ -1,0 +1,70 @@
+"""A call of `self.log`, and the reduction of several calls to one value."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from rlzoo.errors import UserError
+
+REDUCTIONS = ("mean", "sum", "min", "max")
+
+
+@dataclass
+class Logged:
+    """A call of `self.log`, with Lightning's names of its options."""
+
+    value: Tensor | float  # a tensor stays on its device until the step ends
+    prog_bar: bool
+    logger: bool
+    on_step: bool
+    on_epoch: bool
+    reduce_fx: str
+    sync_dist: bool
+    batch_size: int
+
+
+def reduction_name(name: str, reduce_fx: Any) -> str:
+    reduction: str = getattr(reduce_fx, "__name__", reduce_fx).lower().replace("avg", "mean")
+    if reduction not in REDUCTIONS:
+        raise UserError(
+            f"self.log({name!r}, reduce_fx={reduction}): use one of {', '.join(REDUCTIONS)}."
+        )
+    return reduction
+
+
+def as_scalar(name: str, value: Any) -> Tensor | float:
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return value.detach().clone()
+    if isinstance(value, Real):
+        return float(value)
+    found = f"has shape {[*value.shape]}" if hasattr(value, "shape") else f"is {value!r}"
+    raise UserError(
+        f"self.log({name!r}, ...) takes one number, but the value {found}. Log its mean(), or each"
+        " of its numbers under a name of its own."
+    )
+
+
+def reduce_calls(calls: Sequence[Logged]) -> Logged:
+    """One call in place of several; `batch_size` weights a mean."""
+    values = [float(call.value) for call in calls]
+    size = sum(call.batch_size for call in calls)
+    reduction = calls[0].reduce_fx
+    if reduction == "mean":
+        value = sum(float(call.value) * call.batch_size for call in calls) / size
+    elif reduction == "sum":
+        value = sum(values)
+    else:
+        value = min(values) if reduction == "min" else max(values)
+    return replace(calls[0], value=value, batch_size=size)
+
+
+def reduce_ranks(calls: Sequence[Logged]) -> Logged:
+    """Reduces over ranks. A sum needs `sync_dist`, as in Lightning: every rank computes the same
+    advantages, which must not count once for each."""
+    first = calls[0]
+    if first.reduce_fx == "sum" and not first.sync_dist:
+        return first
+    return reduce_calls(calls)

@@ -1,0 +1,53 @@
+"""Ends a run that waits for a number of updates, but makes none."""
+
+from lightning import Trainer
+from lightning.pytorch.callbacks import Timer
+
+from rlzoo.errors import UserError
+from rlzoo.logs.limits import Limits
+from rlzoo.loop.trainer_state import get_callbacks
+
+MAX_STALLED_STEPS = 100
+
+
+def only_limit(limits: Limits, trainer: Trainer) -> str | None:
+    """Returns the limit of updates as `key=value`, if no limit of another kind ends the run."""
+    timers = [x for x in get_callbacks(trainer) if isinstance(x, Timer)]
+    has_duration = any(timer.time_remaining() is not None for timer in timers)
+    has_others = limits != Limits(max_updates=limits.max_updates)
+    if has_others or has_duration or trainer.max_epochs not in (None, -1):
+        return None
+    if limits.max_updates is not None:
+        return f"limits.max_updates={limits.max_updates}"
+    return f"trainer.max_steps={trainer.max_steps}" if trainer.max_steps > 0 else None
+
+
+class StallGuard:
+    """Counts the rollout steps in a row whose updates were all skipped.
+
+    Args:
+        limit: the result of `only_limit`. With None, the guard counts nothing.
+        updates: those that the run has made so far.
+        num_steps: those that a resumed run has counted.
+    """
+
+    def __init__(self, limit: str | None = None, updates: int = 0, num_steps: int = 0) -> None:
+        self.limit = limit
+        self.updates = updates
+        self.num_steps = num_steps
+
+    def count_step(self, updates: int) -> None:
+        """Takes the number of updates that the run has made, after a rollout step."""
+        is_stalled = self.limit is not None and updates == self.updates
+        self.num_steps = self.num_steps + 1 if is_stalled else 0
+        self.updates = updates
+
+    def check(self) -> None:
+        if self.num_steps >= MAX_STALLED_STEPS:
+            raise UserError(
+                f"{self.num_steps} rollout steps in a row made no update, and {self.limit} is the"
+                ' only limit of this run. The lines that begin with "no signal" give the reason,'
+                " which is usually that all responses to a prompt get the same reward. Choose"
+                " other data or another reward, or add a limit such as limits.max_responses to"
+                " go on."
+            )
