@@ -22,11 +22,13 @@ from torch.optim import Optimizer
 from rlzoo.errors import import_optional
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
+from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights
 from rlzoo.models.gather import is_partitioned, track_prefetches
-from rlzoo.strategies.single_files import load_file_weights, read_single_file
+from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.private_names import changed_library, require_private
+from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import AtLeast0, Positive
 
 BYPASS = "its step bypasses the clipping of gradients"
@@ -175,8 +177,11 @@ class DeepSpeed(DeepSpeedStrategy):
     def load_checkpoint(
         self, checkpoint_path: str | Path, weights_only: bool | None = None
     ) -> dict[str, Any]:
-        checkpoint = read_single_file(self, checkpoint_path, weights_only)
-        return checkpoint or super().load_checkpoint(checkpoint_path, weights_only)
+        if checkpoint := read_single_file(self, checkpoint_path, weights_only):
+            return checkpoint
+        if self.zero_stage_3 and not is_fitting(self) and is_checkpoint(Path(checkpoint_path)):
+            return join_shards(Path(checkpoint_path), self.is_global_zero)
+        return super().load_checkpoint(checkpoint_path, weights_only)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         load_file_weights(self.lightning_module, checkpoint, strict)
@@ -204,6 +209,21 @@ def match_sharded_dtype(parameters: Sequence[nn.Parameter]) -> None:
     for parameter in parameters:
         if not is_partitioned(parameter):
             parameter.data = parameter.data.to(sharded.dtype)
+
+
+def join_shards(folder: Path, is_first: bool) -> dict[str, Any]:
+    """Reads a folder as if it were one file, for an evaluation in stage 3; collective. DeepSpeed
+    keeps the weights in the shards of the optimizer, and cannot load them without one.
+
+    Only rank 0 holds the parameters, which it later sends to the others. They get their shapes.
+    """
+    with sharing_errors():
+        state = read_state(folder)
+        weights = saved_weights(folder) if is_first else {}
+    shapes = all_gather({name: tensor.shape for name, tensor in weights.items()})[0]
+    placeholders = {name: torch.zeros(()).expand(shape) for name, shape in shapes.items()}
+    buffers = {name: x for name, x in state["module"].items() if name in state["buffer_names"]}
+    return state | {"state_dict": placeholders | buffers | weights}
 
 
 def partition_norms(optimizer: Any) -> list[Tensor]:

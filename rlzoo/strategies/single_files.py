@@ -25,16 +25,19 @@ def read_single_file(
     if not os.path.isfile(path):
         return None
     checkpoint: dict[str, Any] = torch.load(path, "cpu", weights_only=weights_only, mmap=True)
+    return None if is_fitting(strategy) and WEIGHTS_ALONE not in checkpoint else checkpoint
+
+
+def is_fitting(strategy: Strategy) -> bool:
     assert strategy.lightning_module is not None
-    is_fit = strategy.lightning_module.trainer.state.fn == "fit"
-    return None if is_fit and WEIGHTS_ALONE not in checkpoint else checkpoint
+    return strategy.lightning_module.trainer.state.fn == "fit"
 
 
 def load_file_weights(
     module: LightningModule | None, checkpoint: Mapping[str, Any], strict: bool
 ) -> None:
-    """Loads the weights of `read_single_file` into their shards; collective. Any other checkpoint
-    has none left, since the strategy has loaded them while it read the files."""
+    """Loads the full weights of a checkpoint into their shards; collective. It has none if
+    Lightning's strategy has read it, since that loads them at once."""
     if module is None or "state_dict" not in checkpoint:
         return
     reshard(module)

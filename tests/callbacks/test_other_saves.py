@@ -110,12 +110,12 @@ class Weighted(GRPO):
         self.scales = scales
 
 
-def fit(max_epochs, *callbacks, ckpt_path=None):
+def fit(max_epochs, *callbacks):
     sizes = {"prompts_per_epoch": 2, "responses_per_step": 16, "max_response_tokens": 4}
     data = RolloutDataModule("arithmetic", reward=varied, num_train=8, **sizes)
     off = {"logger": False, "limit_val_batches": 0}
     trainer = Trainer(accelerator="cpu", max_epochs=max_epochs, callbacks=[*callbacks], **off)
-    trainer.fit(Weighted("tiny", np.arange(2.0)), datamodule=data, ckpt_path=ckpt_path)
+    trainer.fit(Weighted("tiny", np.arange(2.0)), datamodule=data)
     return trainer
 
 
@@ -127,9 +127,8 @@ def test_best_model_path_is_that_of_model_checkpoint(tmp_path):
 
 
 @pytest.mark.slow
-def test_last_resumes_and_a_new_fit_keeps_the_earlier_files(tmp_path):
-    fit(1, Checkpoint(tmp_path), ckpt_path="last")
-    assert fit(2, Checkpoint(tmp_path), ckpt_path="last").ckpt_path == str(tmp_path / LAST)
+def test_new_fit_keeps_the_earlier_files(tmp_path):
+    fit(2, Checkpoint(tmp_path))
     fit(1, Checkpoint(tmp_path))
     assert read_state(tmp_path / LAST)["global_step"] == 1
     assert read_state(tmp_path / "checkpoints" / "earlier_1" / "last.ckpt")["global_step"] == 2

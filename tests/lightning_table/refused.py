@@ -1,5 +1,6 @@
 """A program for everything that is refused, and the words of the cure that its message has."""
 
+import inspect
 from typing import NamedTuple
 
 import torch
@@ -8,10 +9,12 @@ from lightning.pytorch.accelerators import MPSAccelerator, XLAAccelerator
 from lightning.pytorch.tuner import Tuner
 
 from rlzoo import GRPO, RolloutDataModule
-from rlzoo.callbacks import Validation
+from rlzoo.callbacks import Checkpoint, Validation
 from rlzoo.errors import UserError
 from rlzoo.loop import trainer_checks
 from tests.lightning_table.programs import fit, make_algo, make_data, make_trainer
+
+MODEL_CHECKPOINT_ARGUMENTS = inspect.signature(callbacks.ModelCheckpoint).parameters.keys()
 
 
 class Refused(NamedTuple):
@@ -26,6 +29,12 @@ def setting(cure, **settings):
 
 def callback(cure, make):
     return Refused(lambda folder: fit(folder, make()), cure)
+
+
+def checkpoint_argument(name):
+    """An argument of ModelCheckpoint for rlzoo's Checkpoint."""
+    cure = rf"Checkpoint\({name}=1\) is not supported\. \w"
+    return Refused(lambda folder: Checkpoint(folder, **{name: 1}), cure)
 
 
 def strategy(cure, make):
@@ -153,6 +162,15 @@ REFUSED = {
     "callbacks.WeightAveraging: sharded": Refused(
         lambda folder: fit(folder, callbacks.WeightAveraging(), strategy=trainer_checks.FSDP()),
         '"ddp"',
+    ),
+    # What ModelCheckpoint has, and rlzoo's Checkpoint has not
+    **{
+        f"ModelCheckpoint.{name}": checkpoint_argument(name)
+        for name in sorted(MODEL_CHECKPOINT_ARGUMENTS - {"monitor", "dirpath"})
+    },
+    "ModelCheckpoint.dirpath: as an argument": checkpoint_argument("dirpath"),
+    "ModelCheckpoint.format_checkpoint_name": Refused(
+        lambda folder: Checkpoint(folder).format_checkpoint_name({}), "Add a ModelCheckpoint"
     ),
     # Strategies
     "strategies.DeepSpeedStrategy": strategy(

@@ -1,6 +1,5 @@
 """What works with Lightning's `ModelCheckpoint` works with rlzoo's `Checkpoint`, or is refused."""
 
-import inspect
 import os
 import pickle
 from functools import partial
@@ -118,6 +117,9 @@ def test_attributes_are_those_of_model_checkpoint(run):
     assert Path(run.checkpoint.dirpath) == run.folder / "checkpoints"
     assert saved_weights(run.folder) == ["weights_000002.ckpt", "weights_000003.ckpt"]
     assert run.trainer.logger.best_path == run.checkpoint.best_model_path
+    assert run.checkpoint.file_exists(run.checkpoint.best_model_path, run.trainer)
+    for score, is_better in ((0.4, False), (0.6, True)):
+        assert run.checkpoint.check_monitor_top_k(run.trainer, torch.tensor(score)) == is_better
     run.checkpoint.to_yaml(run.folder / "best.yaml")
     assert by_step(yaml.safe_load((run.folder / "best.yaml").read_text())) == {2: 0.75, 3: 0.5}
     assert pickle.loads(pickle.dumps(run.checkpoint)).best_model_score == 0.75
@@ -166,7 +168,7 @@ def test_resume_keeps_best_weights_of_the_last_validation(tmp_path):
 
 @pytest.mark.slow
 def test_default_monitor_follows_val_responses(tmp_path):
-    data = RolloutDataModule("arithmetic", num_train=8, num_val=2, val_responses=1, **SIZES)
+    data = make_data(val_responses=1, correct_above=0.5, **SIZES)
     trainer = fit(tmp_path, Checkpoint(tmp_path), Validation(every=1), data=data, max_steps=2)
     assert trainer.checkpoint_callback.monitor == "val/avg_at_1"
     assert trainer.checkpoint_callback.best_model_score == trainer.callback_metrics["val/avg_at_1"]
@@ -185,15 +187,6 @@ def test_better_weights_of_the_same_step_replace_the_others(tmp_path):
     checkpoint = Checkpoint(tmp_path, keep_best=2)
     assert [checkpoint.add_to_best(x, "a") for x in (0.5, 0.25, 0.75)] == [True, False, True]
     assert checkpoint.best == [(0.75, "a")]
-
-
-def test_other_arguments_of_model_checkpoint_are_refused(tmp_path):
-    arguments = inspect.signature(ModelCheckpoint).parameters
-    for name in arguments.keys() - {"monitor"}:
-        with pytest.raises(UserError, match=rf"Checkpoint\({name}=.* is not supported\. \w"):
-            Checkpoint(tmp_path, **{name: arguments[name].default})
-    with pytest.raises(UserError, match="format_checkpoint_name is not supported"):
-        Checkpoint(tmp_path).format_checkpoint_name({})
 
 
 @pytest.mark.parametrize("name", ["mode", "dirpath", "filename", "save_last", "FILE_EXTENSION"])
@@ -234,7 +227,7 @@ def evaluate_on_rank(rank, port, folder, strategy, lora):
 
 @pytest.mark.slow
 @pytest.mark.deepspeed
-@pytest.mark.sweep("fsdp-full")
+@pytest.mark.heavy
 @pytest.mark.parametrize("lora", [None, {"r": 2}], ids=["full", "lora"])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_two_ranks_evaluate_best_and_last(strategy, lora, tmp_path):

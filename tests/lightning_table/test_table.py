@@ -1,7 +1,8 @@
 """Every argument, callback, strategy, precision and hook of Lightning works or is refused.
 
 The entries are read from the installed Lightning. Each has a test that shows its documented effect
-in WORKS, or a program that is refused in `refused.REFUSED`, or both for different cases.
+in WORKS, or a program that is refused in `refused.REFUSED`, or both for different cases. The
+entries of `ModelCheckpoint` say what rlzoo's `Checkpoint` does with its arguments and members.
 """
 
 import inspect
@@ -20,7 +21,7 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from tests.helpers.doc_pages import rows_of
 from tests.lightning_table.hook_names import LOADERS, TRACED
 from tests.lightning_table.hook_names import methods as hooks_methods
-from tests.lightning_table.refused import REFUSED
+from tests.lightning_table.refused import MODEL_CHECKPOINT_ARGUMENTS, REFUSED
 from tests.lightning_table.strategy_names import DDP_NAMES
 
 DOCUMENT = "docs/python.md"
@@ -92,6 +93,11 @@ WORKS = {
     "test_callbacks.py::test_best_checkpoint_and_early_stopping_follow_the_validation": named(
         "callbacks", "Checkpoint ModelCheckpoint EarlyStopping"
     ),
+    "test_checkpoint.py::test_attributes_are_those_of_model_checkpoint": named(
+        "ModelCheckpoint",
+        "monitor dirpath best_model_path best_model_score best_k_models kth_best_model_path"
+        " kth_value current_score last_model_path to_yaml check_monitor_top_k file_exists",
+    ),
     "test_strategies.py::test_two_ranks_train_and_log_as_one": (
         named("Trainer", "strategy devices num_nodes sync_batchnorm use_distributed_sampler")
         | named("strategy", [*DDP_NAMES, "single_device"])
@@ -129,12 +135,15 @@ def entries_of_lightning():
     methods = hooks_methods
     module_hooks = (hooks.ModelHooks, hooks.DataHooks, hooks.CheckpointHooks)
     parameters = inspect.signature(Trainer).parameters
+    own_methods = set(methods(callbacks.ModelCheckpoint)) - set(methods(Callback))
+    attributes = callbacks.ModelCheckpoint().state_dict()
     shipped_strategies = [name for name in classes(strategies) if name.endswith("Strategy")]
     return (
         named("Trainer", [*parameters, *methods(Trainer)])
         | named("Tuner", methods(Tuner))
         | named("accelerator", accelerators.AcceleratorRegistry.available_accelerators())
         | named("callbacks", classes(callbacks))
+        | named("ModelCheckpoint", [*MODEL_CHECKPOINT_ARGUMENTS, *own_methods, *attributes])
         | named("strategies", shipped_strategies)
         | named("strategy", strategies.StrategyRegistry.available_strategies())
         | named("precision", get_args(_PRECISION_INPUT_STR))

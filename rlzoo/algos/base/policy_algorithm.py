@@ -628,9 +628,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             check_same_lora(lora_of(self.policy), self.trainer.ckpt_path, checkpoint.get("lora"))
         self.mismatch.first = checkpoint["first_gap"]
         self.splits_groups = checkpoint["splits_groups"]
-        for name in self.frozen:
-            if checkpoint_key(name) in checkpoint:
-                self.frozen.load_moved_state(name, checkpoint[checkpoint_key(name)])
+        self.frozen.load_moved_models(checkpoint)
 
     # --- one optimizer step -----------------------------------------------------------------
 
