@@ -47,7 +47,7 @@ def released_patterns(folder: Path) -> Iterator[str]:
     """Yields the patterns of the files for which another file of the folder vouches."""
     conditions = folder.glob("responses/suite=*/_about.json")
     is_evaluation = any(has_keys(file, "temperature", "max_response_tokens") for file in conditions)
-    evidence = {
+    evidence: dict[tuple[str, ...], bool] = {
         EVALUATION_FILES: is_evaluation,
         RUN_FILES: is_run(folder) and not is_evaluation,
         TRAINER_FILES: read_start(folder / "ledger.csv").startswith(LEDGER_HEADER),

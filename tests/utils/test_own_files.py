@@ -175,6 +175,13 @@ def test_foreign_checkpoints_are_moved_and_released_ones_stay(tmp_path):
     assert files_of(folder) == files_of(source) | {"earlier_1/step_000009.ckpt", "other.ckpt"}
 
 
+@pytest.mark.slow
+def test_checkpoints_on_another_disk_are_the_runs_own(tmp_path):
+    folder = FIXTURES / "format_10" / "checkpoints"
+    (tmp_path / "checkpoints").symlink_to(folder)
+    assert find_checkpoint("auto", tmp_path)[0] == (folder / "last.ckpt").resolve()
+
+
 def test_edited_model_card_stays(tmp_path):
     settings = OmegaConf.load(FIXTURES / "format_10" / "config.yaml")
     card = reserve(tmp_path, "policy") / "README.md"

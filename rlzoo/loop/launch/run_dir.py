@@ -270,7 +270,7 @@ def find_checkpoint(
         )
     state = resumable_state(path)
     path = path.resolve()  # last.ckpt is a link that changes
-    if run_dir.resolve() not in path.parents and saved_checkpoints(run_dir / "checkpoints"):
+    if not is_within(run_dir, path) and saved_checkpoints(run_dir / "checkpoints"):
         raise UserError(
             f"ckpt_path={ckpt_path} is of another run than the one in run_dir={run_dir}, which"
             " would be overwritten. Choose a new run_dir to branch from that checkpoint, or resume"
@@ -279,6 +279,13 @@ def find_checkpoint(
     if (run_dir / "checkpoints").resolve() not in path.parents:
         require_own(run_dir, ["checkpoints"], "run_dir")
     return path, state
+
+
+def is_within(run_dir: Path, checkpoint: Path) -> bool:
+    """Tells whether a checkpoint is of the run in this directory, and not of its trunk."""
+    # `checkpoints/` may be a link to another disk.
+    folders = run_dir, run_dir / "checkpoints"
+    return any(folder.resolve() in checkpoint.parents for folder in folders)
 
 
 def resumable_state(path: Path) -> dict[str, Any]:

@@ -71,7 +71,7 @@ from rlzoo.loop.launch.resume import (
     reached_limits,
     saved_record,
 )
-from rlzoo.loop.launch.run_dir import claim, describe, find_checkpoint, make, run_inputs
+from rlzoo.loop.launch.run_dir import claim, describe, find_checkpoint, is_within, make, run_inputs
 from rlzoo.loop.launch.summary import has_ended, summarize, write_report_page
 from rlzoo.memory.forecast import forecast_line, measured_line, write_forecast
 from rlzoo.memory.workload import on_gpu
@@ -372,11 +372,6 @@ def purge_step(cfg: DictConfig, state: dict[str, Any] | None) -> int | None:
     if state is None:
         return None if cfg.ckpt_path is None else 0  # 0: the run stopped before it had saved
     return int(data_state(state)["rollout_step"]) + 1
-
-
-def is_within(run_dir: Path, checkpoint: Path) -> bool:
-    """Whether a checkpoint is of the run in this directory, not one that a run branches from."""
-    return run_dir.resolve() in checkpoint.parents
 
 
 def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exception | None) -> None:
