@@ -71,6 +71,7 @@ from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.utils.cluster import check_processes, cluster_plugins, is_first, why_no_cuda
+from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.own_files import own_write, read_record, require_own, reserve, write_text
 
 log = logging.getLogger(__name__)
@@ -374,6 +375,8 @@ def start_processes(trainer: DictConfig) -> None:
     check_processes(trainer, sweep=False)
     if trainer.devices * trainer.num_nodes == 1:
         return
+    if trainer.num_nodes > 1:
+        set_gloo_interface(cluster_plugins()[0].main_address)
     Fabric(
         accelerator=trainer.accelerator,
         devices=trainer.devices,

@@ -25,14 +25,13 @@ PATIENCE = 240  # seconds for a whole run
 
 @dataclass(frozen=True)
 class Host:
-    """Where an agent runs: its address, its network interface, and what to put before a command."""
+    """Where an agent runs: its address, and what to put before a command."""
 
     address: str
-    interface: str
     prefix: tuple[str, ...] = ()
 
 
-LOOPBACK = (Host("127.0.0.1", "lo"), Host("127.0.0.2", "lo"))
+LOOPBACK = (Host("127.0.0.1"), Host("127.0.0.2"))
 
 
 class NotPermitted(Exception):
@@ -59,8 +58,7 @@ def two_hosts() -> Iterator[tuple[Host, Host]]:
     """
     names = [f"rlzoo-{os.getpid()}-{letter}" for letter in "ab"]
     hosts = [
-        Host(f"10.77.0.{i}", "link0", ("ip", "netns", "exec", name))
-        for i, name in enumerate(names, start=1)
+        Host(f"10.77.0.{i}", ("ip", "netns", "exec", name)) for i, name in enumerate(names, start=1)
     ]
     made = []
     try:
@@ -115,7 +113,7 @@ def start_rank(overrides: Sequence[str], log: Path, **variables: str) -> Program
 
 def environment(**variables: str) -> dict[str, str]:
     """This process's, but for what a launcher around these tests may have told it."""
-    ours = ("SLURM_", "TORCHELASTIC_", "MASTER_", "NODE_RANK", "RLZOO_RUN_NAME")
+    ours = ("SLURM_", "TORCHELASTIC_", "MASTER_", "NODE_RANK", "RLZOO_RUN_NAME", "GLOO_")
     env = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
     env |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     env |= {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "5"}  # seconds before torchrun kills its ranks
@@ -150,7 +148,7 @@ def agents(
         command += ["-m", "rlzoo.run", f"trainer.devices={processes}"]
         command += [f"trainer.num_nodes={len(hosts)}", *overrides]
         log = cwd / f"terminal{rank}.txt"
-        started.append(start(command, log, popen, GLOO_SOCKET_IFNAME=host.interface))
+        started.append(start(command, log, popen))
     return started
 
 
@@ -163,7 +161,6 @@ def machines(hosts: tuple[Host, ...], *overrides: str, cwd: Path) -> list[Progra
             [*host.prefix, *command],
             cwd / f"terminal{rank}.txt",
             ForkedPopen,
-            GLOO_SOCKET_IFNAME=host.interface,
             NODE_RANK=str(rank),
             MASTER_ADDR=hosts[0].address,
             MASTER_PORT=port,

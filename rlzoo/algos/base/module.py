@@ -66,6 +66,7 @@ from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_list
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature, converting
+from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.values import LearningRate
 
 if TYPE_CHECKING:
@@ -296,6 +297,9 @@ class PolicyModule(lightning.LightningModule):
                 " trainer.test scores the test split. For text, call save_pretrained(DIR) and"
                 " generate with transformers or vLLM."
             )
+        environment = getattr(self.trainer.strategy, "cluster_environment", None)
+        if environment is not None and self.trainer.num_nodes > 1:
+            set_gloo_interface(environment.main_address)
         self._may_build_early = not self.is_built
         release_at_end(self.trainer)
         data = vars(self.trainer).get("datamodule")

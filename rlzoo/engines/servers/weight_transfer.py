@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.engines.vllm.base import cuda_stream, import_vllm, isolated, vllm_release
+from rlzoo.utils.network import source_address
 from rlzoo.utils.private_names import require_private
 
 log = logging.getLogger(__name__)
@@ -144,9 +145,8 @@ def trainer_info(replica: Replica) -> Any:
     """
     from vllm.distributed.weight_transfer.nccl_engine import NCCLTrainerInitInfo
 
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as route, socket.socket() as probe:
-        route.connect((urlsplit(replica.address).hostname, 9))  # sends nothing
-        probe.bind((route.getsockname()[0], 0))  # this machine, as the replica sees it
+    with socket.socket() as probe:
+        probe.bind((source_address(urlsplit(replica.address).hostname, socket.AF_INET), 0))
         host, port = probe.getsockname()
     return NCCLTrainerInitInfo(
         rank=0, master_address=host, master_port=port, world_size=1 + replica.gpus

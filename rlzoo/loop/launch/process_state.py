@@ -19,7 +19,8 @@ from rlzoo.errors import is_user_code
 from rlzoo.logs.details import details
 from rlzoo.models.cpu import limit_kernel_caches
 from rlzoo.models.malloc import keep_freed_memory, restored_malloc
-from rlzoo.utils.cluster import is_first, log_name
+from rlzoo.utils.cluster import cluster_plugins, is_first, log_name
+from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.own_files import reserve
 
 LIBRARIES = (
@@ -83,6 +84,9 @@ def restored_process() -> Iterator[None]:
 def set_up_process(cfg: DictConfig) -> None:
     if cfg.num_threads is not None:
         torch.set_num_threads(cfg.num_threads)
+    if cfg.trainer.num_nodes > 1:
+        # The ranks of a program that has connected them exchange objects before `Trainer.fit`.
+        set_gloo_interface(cluster_plugins()[0].main_address)
     if not torch.cuda.is_available():
         os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns wherever it is imported
     # Or trainer.deterministic fills every new tensor with NaN, here and inside a vLLM engine.
