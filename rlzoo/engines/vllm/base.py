@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import torch
 from lightning.pytorch.utilities.seed import isolate_rng
 from torch import Tensor
+from torch._inductor import config as inductor_config
 from transformers import PreTrainedModel
 
 from rlzoo.declarations import Effect
@@ -277,7 +278,13 @@ def isolated(log_file: Path) -> Iterator[None]:
     set_num_threads = torch.set_num_threads
     precision = torch.get_float32_matmul_precision()
     try:
-        with restored_affinity(), isolate_rng(), redirected(log_file), cuda_stream():
+        with (
+            restored_affinity(),
+            isolate_rng(),
+            redirected(log_file),
+            cuda_stream(),
+            compiling_in_process(),
+        ):
             yield
     finally:
         new = {name: value for name, value in os.environ.items() if name.startswith("VLLM_")}
@@ -286,6 +293,16 @@ def isolated(log_file: Path) -> Iterator[None]:
         torch.set_num_threads = set_num_threads
         torch.set_num_threads(threads)
         torch.set_float32_matmul_precision(precision)
+
+
+@contextmanager
+def compiling_in_process() -> Iterator[None]:
+    """Keeps Inductor from starting up to 32 workers for each rank within the context.
+
+    vLLM asks for this by a variable, which Inductor has read before vLLM is imported.
+    """
+    with inductor_config.patch(compile_threads=1):
+        yield
 
 
 @contextmanager

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch._inductor import config as inductor_config
 
 from rlzoo.engines.vllm.base import LogFile, isolated, torch_threads
 from rlzoo.engines.vllm.engine import VLLMEngine
@@ -76,6 +77,18 @@ def test_trainer_and_engine_use_separate_cuda_streams(trainer_stream, tmp_path):
         assert torch.cuda.current_stream() is engine_stream
         assert engine_stream.waited_for == {"trainer"}
     assert torch.cuda.current_stream() is trainer_stream
+
+
+def test_inductor_starts_no_workers_for_vllm(trainer_stream, tmp_path):
+    engine = VLLMEngine(
+        str(TINY), [0], max_prompt_tokens=8, max_response_tokens=8, log_file=tmp_path / "log"
+    )
+    start_on_gpu(engine, Stream("engine"))
+    with inductor_config.patch(compile_threads=32):
+        for context in (isolated(engine.log_file), engine._serving()):
+            with context:
+                assert inductor_config.compile_threads == 1
+            assert inductor_config.compile_threads == 32
 
 
 def test_logging_outlives_the_folder_of_the_log(tmp_path):
