@@ -1,0 +1,105 @@
+"""Two GPUs share one engine of vLLM. With each strategy and feature, a run trains, resumes, and
+agrees with its replay on the CPU.
+
+Partial rollouts and `extend_rollouts` exclude each other, so a strategy has two runs.
+"""
+
+import os
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+
+from tests.simulated_gpu.commands import run_forked
+from tests.simulated_gpu.replays import GVM, TRAINING, assert_agrees_with_replay, logged, save_start
+from tests.simulated_gpu.short_runs import SMALL_VLLM
+
+pytestmark = [pytest.mark.slow, pytest.mark.vllm, pytest.mark.heavy]
+
+UPDATES = 2
+
+
+class Features(NamedTuple):
+    shared: tuple[str, ...]  # The replay has these settings too.
+    generation: tuple[str, ...]
+    # Each of these metrics exceeds its value in some step if the features have an effect.
+    minimums: dict[str, float]
+
+
+FEATURES = {
+    "lora_partial_gvm": Features(
+        shared=("algo=grpo", "algo.kl_coef=0.01", "+model.lora.r=4"),
+        generation=(*GVM, "partial_rollout_tokens=2"),
+        minimums={"partial/old_tokens": 0, "responses/pilot": 0},
+    ),
+    "critic_extend_dynamic": Features(
+        shared=(
+            "algo=tests.simulated_gpu.branching.BranchingPPO",
+            "datamodule.responses_per_prompt=2",
+            "datamodule.responses_per_step=8",
+        ),
+        generation=("sampler=dynamic", "sampler.max_rounds=2"),
+        minimums={"added/num_rollouts": 0, "rounds": 1},
+    ),
+}
+STRATEGIES = {
+    "ddp": ("strategy=ddp",),
+    "zero2": ("strategy=deepspeed_zero2",),
+    "zero3": ("strategy=deepspeed_zero3",),
+    "fsdp": ("strategy=fsdp",),
+}
+OFFLOADED = ("ddp", "critic_extend_dynamic")
+NEWEST_VLLM = ("fsdp", "lora_partial_gvm")
+CASES = [(strategy, features) for strategy in STRATEGIES for features in FEATURES]
+
+
+def shared_settings(folder, features):
+    settings = (*TRAINING, *FEATURES[features].shared, f"model.path={folder / 'start'}")
+    # A later value of a key replaces an earlier one.
+    return list({setting.partition("=")[0]: setting for setting in settings}.values())
+
+
+def run_dir_of(folder, strategy, features):
+    return folder / f"{strategy}-{features}" / "run"
+
+
+def commands_of(folder, strategy, features):
+    """Returns the command of the first update, and the one that resumes it."""
+    command = (
+        "rlzoo.run",
+        f"run_dir={run_dir_of(folder, strategy, features)}",
+        *shared_settings(folder, features),
+        *FEATURES[features].generation,
+        *STRATEGIES[strategy],
+        *("trainer=gpu", "trainer.devices=2", *SMALL_VLLM, "engine.tensor_parallel=2"),
+        f"datamodule.offload_trainer={(strategy, features) == OFFLOADED}",
+    )
+    first = (*command, "limits.max_updates=1")
+    resumed = (*command, f"limits.max_updates={UPDATES}", "ckpt_path=last")
+    return first, resumed
+
+
+@pytest.fixture(scope="module")
+def folder(request, tmp_path_factory):
+    """Makes the runs of the selected cases, which share their imports."""
+    folder = tmp_path_factory.mktemp("tensor_parallel")
+    # Most of the time goes into collective calls, of which each layer makes several.
+    save_start(folder / "start", num_layers=1)
+    cases = [item.callspec.params for item in request.session.items if item.path == request.path]
+    commands = [command for case in cases for command in commands_of(folder, **case)]
+    # The case `tensor_parallel` of test_vllm_training.py has vLLM's own kernels for sampling.
+    with mock.patch.dict(os.environ, SIMULATED_GPU_QUICK="1"):
+        run_forked(*commands)
+    return folder
+
+
+@pytest.mark.parametrize(
+    ("strategy", "features"),
+    [pytest.param(*x, marks=pytest.mark.newest_vllm if x == NEWEST_VLLM else ()) for x in CASES],
+)
+def test_resumed_run_agrees_with_replay_on_the_cpu(strategy, features, folder):
+    run_dir = run_dir_of(folder, strategy, features)
+    assert logged(run_dir, "updates")[-1] == UPDATES
+    for name, minimum in FEATURES[features].minimums.items():
+        assert max(logged(run_dir, name)) > minimum, name
+    assert_agrees_with_replay(run_dir, folder / "start", shared_settings(folder, features))
