@@ -48,6 +48,7 @@ from rlzoo.rewards.math.options import (
     without_listed_options,
 )
 from rlzoo.rewards.math.spelling import finish, normalise, number, unwrap_text, with_units
+from rlzoo.rewards.math.symbols import without_symbol_digits
 
 if TYPE_CHECKING:
     from rlzoo.rewards.math.verifier import VerifierPool
@@ -316,7 +317,7 @@ def _read_letter_or_value(wanted: str, section: str, question: Question) -> str 
     is_remark = split_question(lines[-1]).options or discusses_options(lines[-1], options)
     if statement and not re.match(NEGATION, statement.phrase):
         is_remark = False
-    value = None if is_remark else _read_value(wanted, unlisted)
+    value = None if is_remark else _read_value(wanted, unlisted, options)
     is_option = value is not None and normalise(value) in map(finish, options.values())
     if statement and is_option:
         return value
@@ -343,7 +344,22 @@ def _unlabelled_option(line: str, options: Options) -> str | None:
     return phrase if _options_with_text(phrase, options) and not is_labelled else None
 
 
-def _read_value(wanted: str, section: str) -> str | None:
+def _read_value(wanted: str, section: str, options: Options | None = None) -> str | None:
+    """Reads the value that a text without a box states. If a number is expected, the digits of
+    symbols such as `cm^2` do not count; any other reference answer may itself be such a symbol."""
+    value = _stated_value(wanted, section)
+    expected = options.values() if options else [wanted]
+    if value is None or any(_has_letters(_bare_value(answer)) for answer in expected):
+        return value
+    text = without_symbol_digits(section)
+    other = None if text == section else _stated_value(wanted, text)
+    if other is None:
+        return value
+    old, new = (_bare_value(with_units(x), attached_units=True) for x in (value, other))
+    return other if new != old and not _has_letters(new) else value
+
+
+def _stated_value(wanted: str, section: str) -> str | None:
     statement = stated_answer(section)
     if statement is None:
         return None
@@ -354,6 +370,15 @@ def _read_value(wanted: str, section: str) -> str | None:
     text = text.strip(" *\n").rstrip(".,;:!? ")
     text = re.sub(r"^\\[\[(]\s*|\s*\\[\])]$", "", text)
     return text.strip("$ ") if "$" not in text.strip("$") else text
+
+
+def _bare_value(answer: str, attached_units: bool = False) -> str:
+    """Removes the name, the scale and the unit of an answer."""
+    return finish(_SCALE.sub("", answer).rpartition("=")[2].strip(), attached_units)
+
+
+def _has_letters(value: str) -> bool:
+    return bool(re.search("[A-Za-z]", _COMMANDS.sub("", value)))
 
 
 # Comparing them by the options of the question

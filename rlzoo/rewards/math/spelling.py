@@ -307,6 +307,8 @@ _EVERYDAY = (
 ).split()
 # "pm" is excluded: "3 pm" is a time of day.
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
+_LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
+_METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # m^2, m/s^2
 # Units that need no space before them; 2nm and 3mg may be products.
 _ATTACHED = frozenset(
     "km cm mm kg mL ml ft lb lbs hr hrs min sec mph Hz kHz MHz GHz kJ kW MW kN eV kV MB GB".split()
@@ -375,9 +377,14 @@ def changes_number(words: Sequence[str], several: bool = False) -> bool:
     """
     words = [word.strip(".,;:!?*").lower() for word in words]
     qualifiers = _IN_SENTENCES | _COMPARISONS if several else _IN_SENTENCES
-    if words and len(words[0]) > 2 and _may_be_product(words[0]):
+    if words and len(words[0]) > 2 and _may_be_product(words[0]) and not _has_only_units(words[0]):
         return True  # 3 abc
     return any(word in qualifiers or (i and word.isdigit()) for i, word in enumerate(words))
+
+
+def _has_only_units(word: str) -> bool:
+    """Tells whether a word in lower case consists of units, as `m/s` and `(cm)` do."""
+    return _LOWER_CASE_UNITS.issuperset(re.split("[/·]", word.strip("()")))
 
 
 def _number_before_unit(answer: str, attached: bool, several: bool = False) -> str | None:
@@ -415,7 +422,7 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     if not re.search(r"[A-Za-z]", outside):
         return True  # another script, or all letters in \text{...}
     if text[0].isalpha() and words[0] not in _ATTACHED:
-        return attached and len(text) == 1 and text in UNITS
+        return attached and ((len(text) == 1 and text in UNITS) or bool(_METRES.fullmatch(text)))
     if len(words[0]) >= 3 and not any(_may_be_product(word) for word in words):
         return not lower & _FUNCTIONS  # apples, years old
     if not all(word in UNITS or (len(word) > 3 and not _is_product(word)) for word in words):
