@@ -4,12 +4,12 @@ Prints correct, wrong or unverifiable, and then what was read of both.
 """
 
 import argparse
-import json
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
 from rlzoo.rewards.math.grading import copies_question, grade, unusable_reference
+from rlzoo.utils.input_limits import load_json
 
 REFERENCE_HELP = r"""such as '\frac{1}{2}', or a list of accepted answers: '["2", "-2"]'"""
 QUESTION_HELP = "as in training, an answer that is copied from it is wrong"
@@ -19,7 +19,7 @@ RESULTS = ("correct", "wrong", "unverifiable")  # the first that an accepted ans
 def accepted_answers(reference: str) -> list[str]:
     """The texts of a JSON list, or else the reference answer itself."""
     with suppress(ValueError):
-        answers = json.loads(reference)
+        answers = load_json(reference)
         if isinstance(answers, list) and {*map(type, answers)} == {str}:
             return answers
     return [reference]

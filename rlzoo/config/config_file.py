@@ -32,6 +32,7 @@ from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import reward_node
 from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
+from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.rewards.deciding import deciding_parts
 from rlzoo.utils.targets import target_of
@@ -197,11 +198,12 @@ def part_nodes(reward: str | tuple[str, dict[str, Any]], model: str) -> tuple[di
 def read_settings(file: Path) -> dict[str, Any]:
     """The content of a YAML file of settings, with references as text."""
     try:
-        content = file.expanduser().read_bytes()
+        content = read_yaml_bytes(file.expanduser())
         lines = content.decode(json.detect_encoding(content))
         # Copied from a web page: a code fence around the lines, no-break spaces after keys
         lines = re.sub(r"\A\s*```.*\n|\n```\s*\Z", "", lines)
         lines = re.sub(r"(?m)^([ \t]*[\w./@]+:)\xa0", r"\1 ", lines)
+        check_yaml(lines, file)
         # OmegaConf would refuse a text in which `${` begins no reference.
         loaded = OmegaConf.load(io.StringIO(lines.replace("${", f"{HIDDEN}{{")))
         settings = show_dollars(OmegaConf.to_container(loaded))

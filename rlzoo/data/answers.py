@@ -27,6 +27,7 @@ from rlzoo.rewards.math.extraction import (
 )
 from rlzoo.types import get_cell
 from rlzoo.types.cells import parse_literal
+from rlzoo.utils.input_limits import OverLimit
 
 Turns = tuple[dict[str, Any], ...]
 
@@ -35,7 +36,7 @@ CHATS = ("messages", "conversations")  # columns
 KNOWN_ROLES = ("system", "user", "assistant", "tool")
 ROLES = dict(human="user", gpt="assistant", chatgpt="assistant", bing="assistant", bard="assistant")
 
-_SCIENTIFIC = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)[eE][+-]?[0-9]+")
+_SCIENTIFIC = re.compile(r"[+-]?([0-9]++\.?[0-9]*+|\.[0-9]++)[eE][+-]?[0-9]+")
 _NUMBER = re.compile(r"[+-]?[0-9][0-9.,]*([eE][+-]?[0-9]+)?")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
@@ -46,7 +47,8 @@ _CHAT = re.compile(  # a chat as text
     r"""\s*\[\s*\{(?:\s*["'](?:role|content)["']\s*:|.*["']from["']\s*:\s*["'](?:human|user)["'])""",
     re.DOTALL,
 )
-_LIST = re.compile(r"""\[".*"\]|\['.*',?\s+'.*'\]""")  # of answers as text; [1, 2] is an interval
+# This is a list of answers as text, while [1, 2] is an interval.
+_LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
 IMAGE_PARTS = ("image", "image_url", "input_image")  # types of the parts of a message
 IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
 _SPACED = re.compile("(?<=[0-9])[\u00a0\u2009\u202f](?=[0-9]{3}(?![0-9]))")  # no-break spaces
@@ -181,6 +183,8 @@ def parse_text(text: str, description: str) -> Any:
     """`parse_literal` for a cell of a row."""
     try:
         return parse_literal(text)
+    except OverLimit as error:
+        raise InvalidRow(f"is a {description} written as text that {error}") from None
     except ValueError as error:
         raise InvalidRow(f"is a {description} written as text that is not JSON ({error})") from None
 

@@ -1,7 +1,6 @@
 """Settles the layout of a table when it is opened: the columns that settings name, and detected
 ones in place of `auto`."""
 
-import json
 import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -78,6 +77,7 @@ from rlzoo.data.tables import (
 )
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
+from rlzoo.utils.input_limits import load_json
 
 log = logging.getLogger(__name__)
 
@@ -231,7 +231,7 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
 def read_record(record: str, table: str) -> Columns:
     try:
         fields: dict[str, Any] = dict.fromkeys(("answer", "solution", "id"))
-        fields |= {k: tuple(x) if type(x) is list else x for k, x in json.loads(record).items()}
+        fields |= {k: tuple(x) if type(x) is list else x for k, x in load_json(record).items()}
         return Columns(**fields)
     except (ValueError, TypeError, AttributeError) as error:
         raise UserError(
@@ -471,6 +471,8 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
     prompt = next((name for name in names if name.lower() == PROMPT), "")
     if any(is_chat(get_cell(row, prompt)) for row in rows):
         return prompt, True
+    if len(names) == 1:
+        return names[0], False
     texts = {name: [text(get_cell(row, name)) for row in rows] for name in names}
 
     def is_contained(name: str) -> bool:

@@ -16,6 +16,7 @@ from filelock import FileLock
 import rlzoo
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError, atomic_write, first_line
+from rlzoo.utils.input_limits import TEXT
 
 FORMATS = {  # endings of file names
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
@@ -203,7 +204,7 @@ def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
     for parent in (folder, *(folder / name for name in (*SPLIT_NAMES, "validation"))):
         for table in filter(Path.is_file, (parent / "metadata.jsonl", parent / "metadata.csv")):
             with table.open("rb") as file:
-                if b"file_name" in file.readline():
+                if b"file_name" in file.readline(TEXT.size):
                     split = (
                         "train" if parent == folder else SPLIT_NAMES.get(parent.name, parent.name)
                     )

@@ -9,22 +9,25 @@ import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 from zipfile import ZipFile
 
 import fsspec
+import numpy as np
 import pyarrow
 import pyarrow.compute
 import pyarrow.csv
 import pyarrow.feather
 import pyarrow.parquet
 
+from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
+from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
 
 COMPRESSED = {  # first bytes: fsspec's name
     b"\x1f\x8b": "gzip",
@@ -43,10 +46,11 @@ NO_TABLES = {  # pattern of the first bytes: what the file is, and what to do
     ),
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
 }
-LONGEST_LINE = 2**24  # bytes
+CSV_BLOCK = 2**24  # bytes of a CSV file that Arrow reads together, and so its longest row
+MAX_HEADER = 2**20  # characters of the names of all columns
 BATCH_ROWS = 4096  # of a Parquet file that are read together
 BATCH_BYTES = 2**25  # the same, if rows are as large as images
-BLOCK = 2**22  # characters of JSON that are read together
+BLOCK = 2**22  # characters of JSON or text that are read together
 PARSER_VERSION: Final = 3  # raised by a correction that changes prompts, which a resume compares
 PROMPT = "prompt"  # column of a file with a prompt on each line
 JSON = "\0json"  # column of a JSON file, whose cells are its lines
@@ -152,18 +156,17 @@ def is_table(text: str) -> bool:
     return is_even or " ".join(names).lower() in QUESTIONS
 
 
-def first_lines(file: IO[bytes], content: Content) -> list[str]:
-    """The lines that show how a text file is laid out: two rows of JSON, or the start of a CSV."""
-    text = io.TextIOWrapper(file, content.encoding, newline="")
-    lines = iter(partial(text.readline, LONGEST_LINE), "")
-    if content.kind == "jsonl":
-        return [*islice((line for line in lines if line.strip()), 2)]
-    return [*islice(lines, 100)] if content.kind == "csv" else []
+@contextmanager
+def read_batches(path: Path, content: Content) -> Iterator[pyarrow.RecordBatchReader]:
+    """Opens the rows of a file. Reading raises an OverLimit at a row too large to go past it."""
+    if content.kind == "csv":
+        yield read_csv(path, content).to_reader()
+        return
+    with open_file(path, content.packing) as file:
+        yield open_batches(file, content)
 
 
-def read_batches(
-    file: IO[bytes], content: Content, lines: Sequence[str]
-) -> pyarrow.RecordBatchReader:
+def open_batches(file: IO[bytes], content: Content) -> pyarrow.RecordBatchReader:
     if content.kind == "parquet":
         table = pyarrow.parquet.ParquetFile(file, buffer_size=2**20)  # else a row group in memory
         groups = map(table.metadata.row_group, range(table.num_row_groups))
@@ -176,70 +179,122 @@ def read_batches(
             file.seek(0)
             return pyarrow.ipc.open_stream(file)
         return pyarrow.feather.read_table(file).to_reader()
-    if content.kind == "csv":
-        return read_csv(file, content, lines).to_reader()
-    text: IO[str] = io.TextIOWrapper(file, content.encoding)
+    text = io.TextIOWrapper(file, content.encoding)
+    blocks = iter(partial(text.read, BLOCK), "")
     if content.kind == "text":
-        lines = [line.rstrip("\n") for line in text]
-        return column_batches(PROMPT, [[line if line.strip() else None for line in lines]])
-    first = lines[0].strip() if lines else "{"
-    if first[0] != "{" or first[-1] != "}" or len(lines) == 1:  # not an object on each line
-        text = io.StringIO("\n".join(document_rows(text.read())))
-    return column_batches(JSON, iter(partial(text.readlines, BLOCK), []))
+        schema = pyarrow.schema({PROMPT: pyarrow.string()})
+        return pyarrow.RecordBatchReader.from_batches(schema, map(text_batch, line_blocks(blocks)))
+    return pyarrow.RecordBatchReader.from_batches(JSON_SCHEMA, map(json_batch, json_lines(blocks)))
 
 
-def column_batches(name: str, blocks: Iterable[Sequence[str | None]]) -> pyarrow.RecordBatchReader:
-    """A column of texts, with a batch for each block."""
-    schema = pyarrow.schema({name: pyarrow.string()})
+def text_column(texts: Sequence[str | None]) -> pyarrow.Array:
+    builder = pyarrow.lib.StringBuilder()  # `pyarrow.array` would import pandas
+    builder.append_values(texts)
+    return builder.finish()
 
-    def batches() -> Iterator[pyarrow.RecordBatch]:
-        for texts in blocks:
-            builder = pyarrow.lib.StringBuilder()  # `pyarrow.array` would import pandas
-            builder.append_values(texts)
-            yield pyarrow.record_batch([builder.finish()], schema)
 
-    return pyarrow.RecordBatchReader.from_batches(schema, batches())
+def text_batch(block: bytes) -> pyarrow.RecordBatch:
+    """Makes a prompt of each line of a block, and null of a blank one."""
+    lines = block.decode().removesuffix("\n").split("\n")
+    return pyarrow.record_batch([text_column([x if x.strip() else None for x in lines])], [PROMPT])
 
 
 # JSON
 
+JSON_SCHEMA = pyarrow.schema({JSON: pyarrow.string()})
 JSON_START = re.compile(r"(?:\s*(?://|#|```).*\n)*\s*[\[{]")  # after comments or a code fence
-GAP = re.compile(r"[\s,]*")  # between two elements
-# Numbers as marked text
-MARKING = json.JSONDecoder(
-    parse_float="\0{}".format, parse_int="\0{}".format, parse_constant="\0{}".format
-)
+FILLED = re.compile(rb"\S")
+
+
+def json_batch(block: bytes) -> pyarrow.RecordBatch:
+    """Makes a cell of each line of a block, with its line break."""
+    ends = np.flatnonzero(np.frombuffer(block, np.uint8)[:-1] == ord("\n")) + 1
+    offsets = np.concatenate([[0], ends, [len(block)]]).astype(np.int32)
+    buffers = [None, pyarrow.py_buffer(offsets), pyarrow.py_buffer(block)]
+    lines = pyarrow.Array.from_buffers(pyarrow.string(), len(offsets) - 1, buffers)
+    return pyarrow.record_batch([lines], JSON_SCHEMA)
+
+
+def json_buffer(batch: pyarrow.RecordBatch) -> pyarrow.Buffer:
+    """Returns the lines of a batch as one text. Arrow may have padded them with later lines."""
+    _, offsets, lines = batch[JSON].buffers()
+    return lines[: int(np.frombuffer(offsets, np.int32, len(batch) + 1)[-1])]
+
+
+def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
+    """Returns blocks with a row on each line, for a JSON file of any layout."""
+    head = next(texts, "")
+    start = JSON_START.match(head)
+    if start and start[0].endswith("["):
+        return joined_lines(array_elements(chain(filter(None, [head[start.end() :]]), texts)))
+    blocks = line_blocks(chain([head], texts))
+    first_blocks = [*islice(blocks, 2)]
+    if has_object_lines(first_blocks):
+        return chain(first_blocks, blocks)
+    return joined_lines(document_rows(read_document(chain(first_blocks, blocks))))
+
+
+def has_object_lines(blocks: Sequence[bytes]) -> bool:
+    """Tells whether the first line of a file is an object, and another line follows."""
+    first = FILLED.search(blocks[0]) if blocks else None
+    if first is None or first[0] != b"{":
+        return False
+    end = blocks[0].find(b"\n", first.start()) + 1
+    has_more = FILLED.search(blocks[0], end) or any(map(FILLED.search, blocks[1:]))
+    return bool(end and has_more) and blocks[0][:end].rstrip().endswith(b"}")
+
+
+def joined_lines(rows: Iterable[str]) -> Iterator[bytes]:
+    """Yields blocks with each row on a line."""
+    lines = []
+    size = 0
+    for row in rows:
+        lines.append(row.encode())
+        size += len(row)
+        if size >= BLOCK:
+            yield b"\n".join([*lines, b""])
+            lines = []
+            size = 0
+    if lines:
+        yield b"\n".join([*lines, b""])
+
+
+def read_document(blocks: Iterable[bytes]) -> str:
+    """Reads a JSON file whole, since it has no array and no object on each line."""
+    content = bytearray()
+    for block in blocks:
+        if excess := DOCUMENT.excess(size=len(content) + len(block)):
+            raise OverLimit(f"from line 1: {excess.description}, and no object on each line")
+        content += block
+    return content.decode()
 
 
 def document_rows(text: str) -> Iterable[str]:
     """The rows of a JSON document, each on one line as it is written there.
 
-    It is an array, objects over several lines, or one object: a row or a table.
+    It has objects over several lines, or one object: a row or a table.
 
     Raises:
-        ValueError: an array is incomplete, or text follows it.
+        ValueError: a bracket closes nothing, or the object has several tables.
     """
     if start := JSON_START.match(text):
         text = text[start.end() - 1 :].rstrip("` \r\n\t")
-        if text[0] == "[":
-            return array_elements(text)
+        blocks = (text[i : i + BLOCK] for i in range(0, len(text), BLOCK))
         with suppress(json.JSONDecodeError):
-            rows = [*array_elements(f"[{text}]")]
-            table = table_rows(MARKING.decode(text)) if len(rows) == 1 else []
-            texts = map(json.dumps, table)
-            return [re.sub(r'"\\u0000(.*?)"', r"\1", text) for text in texts] or rows
-    return re.split("\r\n?|\n", text)  # some are invalid
+            rows = [*array_elements(chain(blocks, ["]"]))]
+            return (table_lines(text) if len(rows) == 1 else []) or rows
+    return text.removesuffix("\n").split("\n")  # some are invalid
 
 
-def array_elements(text: str) -> Iterator[str]:
-    """The elements of a JSON array as they are written, on one line each."""
-    position = GAP.match(text, 1).end()  # type: ignore[union-attr]
-    while text[position : position + 1] not in ("", "]"):
-        _, end = MARKING.raw_decode(text, position)
-        yield text[position:end].replace("\n", " ").replace("\r", " ")
-        position = GAP.match(text, end).end()  # type: ignore[union-attr]
-    if text[position:] != "]":
-        raise ValueError(f"the JSON array does not end at character {position}")
+def table_lines(text: str) -> list[str]:
+    """Returns the rows of a JSON object as lines, if it is a table and not too deep to tell."""
+    try:
+        if not table_rows(json.loads(text, parse_int=len, parse_float=len)):  # This is quicker.
+            return []
+        texts = [*map(json.dumps, table_rows(MARKING.decode(text)))]
+    except RecursionError:
+        return []
+    return [re.sub(r'"\\u0000(.*?)"', r"\1", text) for text in texts]
 
 
 def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
@@ -278,20 +333,50 @@ _DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"  # rules out the t
 _NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"  # 0,125; 1209,500; 1 209,500
 
 
-def read_csv(file: IO[bytes], content: Content, lines: Sequence[str]) -> pyarrow.Table:
+def read_csv(path: Path, content: Content) -> pyarrow.Table:
     """The cells of a CSV file as text, empty ones as null.
 
     Columns without a name are left out: the index that pandas writes, and what follows the
     separator with which some spreadsheets end their lines.
     """
-    separator, names, num_lines = find_header(lines)
+    with open_file(path, content.packing) as file:
+        separator, names, num_lines = find_header(first_lines(file, content))
+    if len(names) > TEXT.values or sum(map(len, names)) > MAX_HEADER:
+        raise OverLimit(f"line {num_lines}: is too long for the names of columns")
     names = [name or f"unnamed {i}" for i, name in enumerate(names)]
-    table = pyarrow.csv.read_csv(
+    try:
+        with open_file(path, content.packing) as file:
+            table = read_short_rows(file, content, separator, names, num_lines)
+    except pyarrow.ArrowInvalid as error:
+        if "straddl" not in str(error):  # Arrow has no class for a row that exceeds its blocks.
+            raise
+        with open_file(path, content.packing) as file:
+            table = read_long_rows(file, content, separator, names, num_lines)
+    table = table.select([i for i, name in enumerate(names) if name != f"unnamed {i}"])
+    return convert_commas(table, content.parser_version) if separator == ";" else table
+
+
+def first_lines(file: IO[bytes], content: Content) -> list[str]:
+    """Reads the lines that show how a CSV file is laid out; the last one may be cut off."""
+    start = io.TextIOWrapper(file, content.encoding, newline="")
+    lines = []
+    room = CSV_BLOCK
+    while room and len(lines) < 100 and (line := start.readline(room)):
+        lines.append(line)
+        room -= len(line)
+    return lines
+
+
+def read_short_rows(
+    file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
+) -> pyarrow.Table:
+    """Reads a CSV file with Arrow, which is quick, but takes no row that is longer than a block."""
+    return pyarrow.csv.read_csv(
         file,
         pyarrow.csv.ReadOptions(
             column_names=names,
-            skip_rows=num_lines,
-            block_size=LONGEST_LINE,
+            skip_rows=num_skipped,
+            block_size=CSV_BLOCK,
             encoding=content.encoding,
         ),
         pyarrow.csv.ParseOptions(
@@ -305,11 +390,39 @@ def read_csv(file: IO[bytes], content: Content, lines: Sequence[str]) -> pyarrow
             null_values=[""],
         ),
     )
-    table = table.select([i for i, name in enumerate(names) if name != f"unnamed {i}"])
-    return convert_commas(table, content.parser_version) if separator == ";" else table
 
 
-csv.field_size_limit(LONGEST_LINE)
+def read_long_rows(
+    file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
+) -> pyarrow.Table:
+    """Reads a CSV file with rows of any size up to the limit, and counts them for the error."""
+    text = io.TextIOWrapper(file, content.encoding, newline="")
+    rows: list[list[str]] = []
+    size = 0  # of the row that is being read
+
+    def lines() -> Iterator[str]:
+        nonlocal size
+        for line in islice(iter(partial(text.readline, ROW.size + 1), ""), num_skipped, None):
+            size += len(line)
+            is_unquoted = size == len(line) and '"' not in line
+            if excess := ROW.excess(values=line.count(separator) * is_unquoted, size=size):
+                raise OverLimit.at(f"row {len(rows) + 1}", excess)
+            yield line
+
+    try:
+        for row in csv.reader(lines(), delimiter=separator, strict=True):
+            size = 0
+            if len(row) == len(names):
+                rows.append(row)
+            elif len(row) > 1 or "".join(row).strip("` "):
+                raise csv.Error(f"expected {len(names)} columns, got {len(row)}")
+    except csv.Error as error:
+        raise ValueError(f"row {len(rows) + 1}: {error}") from error
+    cells = ([row[i] or None for row in rows] for i in range(len(names)))
+    return pyarrow.table([pyarrow.array(column, pyarrow.string()) for column in cells], names=names)
+
+
+csv.field_size_limit(ROW.size)
 
 
 def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:

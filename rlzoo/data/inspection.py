@@ -128,6 +128,7 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
 
 # Damaged text
 
+NUM_SEARCHED = 2**14  # characters at each end of a text
 SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
 IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
 DAMAGE = {  # pattern: description, after "12 of the first 200 rows"
@@ -149,10 +150,17 @@ DAMAGE = {  # pattern: description, after "12 of the first 200 rows"
 }
 
 
+def ends_of(text: str) -> str:
+    """Returns a text, or only its beginning and its end if it is long."""
+    return (
+        text if len(text) <= 2 * NUM_SEARCHED else f"{text[:NUM_SEARCHED]} {text[-NUM_SEARCHED:]}"
+    )
+
+
 def warn_of_damage(rows: Sequence[Row], columns: Columns, name: str) -> None:
     """Logs each kind of damage in questions and answers, with the number of rows and an example."""
     names = (*columns.question, *columns.options, *filter(None, [columns.answer]))
-    row_texts = [[*texts([get_cell(row, name) for name in names])] for row in rows]
+    row_texts = [[*map(ends_of, texts([get_cell(row, name) for name in names]))] for row in rows]
     for pattern, description in DAMAGE.items():
         if (columns.is_raw and pattern == SPECIAL_TOKENS) or (
             columns.image and pattern == IMAGE_MARKS

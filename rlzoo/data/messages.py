@@ -4,9 +4,11 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from typing import Any, Literal, get_args
 
 from rlzoo.types.images import IMAGE
+from rlzoo.utils.input_limits import load_json
 
 Message = dict[str, Any]
 Render = Callable[[list[Message]], str]  # a chat template with its arguments
@@ -52,7 +54,7 @@ def parse_arguments(message: Message) -> Message:
     for function in functions:
         if isinstance(function.get("arguments"), str):
             with suppress(ValueError):  # a tool may take plain text
-                function["arguments"] = json.loads(function["arguments"] or "{}")
+                function["arguments"] = load_json(function["arguments"] or "{}")
     return with_functions(message, functions)
 
 
@@ -83,11 +85,18 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
     Args:
         text: `render(messages)`.
     """
-    characters = without_spaces(text)
+    characters = cache(partial(without_spaces, text))
+    position = 0  # where the last message that was found ends
     names: dict[str, str] = {}  # of the parts, by their markers
 
     def is_written(content: str) -> bool:
-        return all(without_spaces(piece) in characters for piece in content.split(IMAGE))
+        # Searching on from the last message keeps the time linear in the number of messages.
+        nonlocal position
+        content = content.strip()
+        if (start := text.find(content, position)) >= 0:
+            position = start + len(content)
+            return True
+        return all(without_spaces(piece) in characters() for piece in content.split(IMAGE))
 
     def mark(name: str) -> str:
         marker = f"{MARKER}_{len(names)}_"
@@ -109,5 +118,5 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
             markers |= dict.fromkeys(thoughts, mark(thoughts[0]))
         functions = [f | {"name": mark("tool_calls")} for f in called_functions(message)]
         marked.append(with_functions(message | markers, functions))
-    marked_text = render(marked) if names else ""
-    return next((name for marker, name in names.items() if marker not in marked_text), None)
+    written = {*re.findall(rf"{MARKER}_\d+_", render(marked))} if names else set()
+    return next((name for marker, name in names.items() if marker not in written), None)

@@ -59,6 +59,17 @@ class Mixture:
             if hasattr(source, "require"):
                 source.require(solution=solution, row=row)
 
+    def drop_long_rows(self, drop: bool = True) -> None:
+        """See `FilePrompts.drop_long_rows`."""
+        for source in self.sources.values():
+            if hasattr(source, "drop_long_rows"):
+                source.drop_long_rows(drop)
+
+    def locate(self, prompt: Prompt) -> str | None:
+        """See `FilePrompts.locate`."""
+        source = self.sources.get(prompt.source or "")
+        return source.locate(prompt) if source and hasattr(source, "locate") else None
+
     def look_for_images(self) -> None:
         """See `FilePrompts.look_for_images`."""
         for source in self.sources.values():
@@ -149,7 +160,7 @@ class TemplateBySource(PromptTemplate):
         prompts: Sequence[Prompt],
         tokenizer: PreTrainedTokenizerBase,
         max_prompt_tokens: int,
-        on_too_long: Literal["error", "drop"] = "error",
+        on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
         encoded: dict[str, Prompt] = {}
         for name in dict.fromkeys(prompt.source for prompt in prompts):

@@ -173,6 +173,7 @@ class FilePrompts:
         self.val_prompts = val_prompts
         self.min_val_prompts = min_val_prompts
         self.needs_solution = False
+        self.drops_long_rows = False
         self.needs_row = environment is not None  # see `RowReader`
         self._tables: dict[Any, tuple[Table, RowReader]] = {}  # by path and split
         self._scans: dict[Table, TableScan] = {}
@@ -183,6 +184,20 @@ class FilePrompts:
         the files are opened."""
         self.needs_solution |= solution
         self.needs_row |= row
+
+    def drop_long_rows(self, drop: bool = True) -> None:
+        """Sets whether a row over the limits of size is left out, and no error."""
+        if drop != self.drops_long_rows:
+            self._scans.clear()
+            self._sources.clear()
+        self.drops_long_rows = drop
+
+    def locate(self, prompt: Prompt) -> str | None:
+        """Returns the file and line of a prompt that `load` has given."""
+        for table, rows in self._scans.items():
+            for index in rows.rows[rows.prompts.questions == np.uint64(prompt.row_key)]:
+                return table.location(int(index))
+        return None
 
     def look_for_images(self) -> None:
         """Turns `image_column=auto` into `any`, for a model with a vision tower."""
@@ -200,7 +215,7 @@ class FilePrompts:
         """
         table, reader = self.open_split(split if self.is_separate(split) else "train")
         if table not in self._scans:
-            self._scans[table] = scan(table, reader, self.on_bad_row)
+            self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
             self._sources[table] = self.find_sources(table, is_first=len(self._scans) == 1)
         rows = self._scans[table]
         indices = self.split_indices(rows, split)
@@ -326,6 +341,7 @@ class FilePrompts:
                 needs_answer,
                 folders,
                 self.fetch_images,
+                searches_answers=settings.answer_format != ANY,
             )
             self._tables[path, name] = table, reader
         return self._tables[path, name]

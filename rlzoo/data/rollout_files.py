@@ -21,6 +21,7 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.image_columns import BASE64_IMAGE
+from rlzoo.data.json_text import json_excess
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.logs.early_ends import abort_cause
 from rlzoo.models.loading import limits_of
@@ -265,6 +266,22 @@ def read_rollouts(
     """
     names = column_names(path)
     table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
+    try:
+        return table_rollouts(path, table, rollout_step, tokenizer, model)
+    except RecursionError:
+        check_nesting(path, table)
+        raise
+
+
+def table_rollouts(
+    path: Path,
+    table: pyarrow.Table,
+    rollout_step: int,
+    tokenizer: PreTrainedTokenizerBase | None,
+    model: str,
+) -> Rollouts:
+    """Makes the rollouts of a file's table; see `read_rollouts`."""
+    names = table.column_names
     texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, IMAGES, "verdict", "reward")
     rows: list[dict[str, Any]] = table.select([x for x in texts if x in names]).to_pylist()
     if tokenizer is not None:
@@ -376,6 +393,17 @@ def column_names(path: Path) -> list[str]:
             " this version wrote to a run's rollouts/."
         )
     return names
+
+
+def check_nesting(path: Path, table: pyarrow.Table) -> None:
+    """Raises a UserError that names the first cell whose JSON is too deep."""
+    for name in (name for name in (ROW, IMAGES, "turns") if name in table.column_names):
+        for number, text in enumerate(table[name].to_pylist(), 1):
+            if text and (excess := json_excess(text.encode())) and excess.is_nesting:
+                raise UserError(
+                    f"{path}, row {number}: column {name!r} {excess.description}. Leave the file"
+                    " as the run wrote it."
+                ) from None
 
 
 def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenizerBase) -> None:

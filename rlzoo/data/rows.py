@@ -41,8 +41,8 @@ from rlzoo.data.answers import (
 )
 from rlzoo.data.columns import RECORDED, Columns, Layout, quoted, unused_columns
 from rlzoo.data.files import LARGE, cached_arrays
-from rlzoo.data.formats import JSON
-from rlzoo.data.image_columns import image_columns
+from rlzoo.data.formats import JSON, json_buffer
+from rlzoo.data.image_columns import image_columns, is_embedded
 from rlzoo.data.inspection import unused_keys, warn_of_unused_keys
 from rlzoo.data.lazy import (
     CHUNK,
@@ -58,11 +58,11 @@ from rlzoo.data.options import CHOICE_FORMATS, correct_letter, row_options
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import (
     InvalidRow,
+    LongRow,
     RawRow,
     Row,
     Table,
     column_names,
-    dict_rows,
     has_column,
     is_converted,
     parse,
@@ -73,10 +73,12 @@ from rlzoo.rewards.math.spelling import number, with_units
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash
+from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
 
 MISSING = ("NA", "N/A", "NaN", "nan", "NULL", r"\N", "None")  # that R, pandas and SQL write
+TEXT_FIELDS = ("question", "options", "system", "solution", "tools", "template_arguments", "id")
 ANSWER_ROLE = re.compile(r"""["']role["']\s*:\s*["']assistant["']""")
 T = TypeVar("T")
 
@@ -93,6 +95,8 @@ class RowReader:
         needs_answer: whether a row without a reference answer is invalid, if others have one.
         image_folders: where the relative path of an image may begin.
         fetch_images: whether an image is downloaded from its address.
+        searches_answers: whether answers have the limits of a text. Those that only reward
+            functions read may be larger, as the tests of a program are.
     """
 
     layout: Layout
@@ -102,11 +106,13 @@ class RowReader:
     needs_answer: bool = True
     image_folders: tuple[str, ...] = ()
     fetch_images: bool = False
+    searches_answers: bool = True
 
     def prompt(self, row: RawRow) -> Prompt:
         if not isinstance(row, dict):
             raise row or InvalidRow("is empty")
         columns = self.layout.columns_of(row)
+        check_texts(row, columns, self.searches_answers)
         system = read_system(row, columns)
         row, stored, turns, question, media = self.split_row(row, columns, system)
         source = plain_cells(stored)
@@ -179,6 +185,31 @@ class RowReader:
         if arguments:
             return text_hash(json.dumps([system, arguments], default=str, sort_keys=True))
         return 0 if system is None else text_hash(system)
+
+
+@lru_cache(256)
+def text_columns(columns: Columns, with_answer: bool) -> list[str]:
+    """Lists the columns whose cells are tokenized or searched."""
+    fields = (*TEXT_FIELDS, "tolerance", "answer") if with_answer else TEXT_FIELDS
+    return [name for field, name in columns.names() if field in fields]
+
+
+def check_texts(row: Row, columns: Columns, with_answer: bool) -> None:
+    """Raises a LongRow if such a cell exceeds the limits of a text. Its images do not count."""
+    for name in text_columns(columns, with_answer):
+        cell = get_cell(row, name)
+        if isinstance(cell, str):
+            if len(cell) <= TEXT.values:
+                continue
+            with suppress(InvalidRow):
+                cell = parse_text(cell, "chat") if is_chat(cell) else cell
+        if excess := find_excess(cell, TEXT, len if isinstance(cell, str) else text_size):
+            problem = InvalidRow if excess.is_nesting else LongRow
+            raise problem(f"column {name!r} {excess.description}")
+
+
+def text_size(value: str | bytes) -> int:
+    return 0 if len(value) > TEXT.values and is_embedded(value) else len(value)
 
 
 def plain_cells(row: Row) -> Row:
@@ -340,8 +371,13 @@ class TableScan(NamedTuple):
     has_images: bool = False
 
 
-def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
+def scan(
+    table: Table, reader: RowReader, on_bad_row: str, drops_long_rows: bool = False
+) -> TableScan:
     """The valid rows, from the cache if the table is large. Logs columns and rows left out.
+
+    Args:
+        drops_long_rows: whether a row over a limit of size is left out, whatever `on_bad_row` is.
 
     Raises:
         UserError: no row is valid; or one is not, and `on_bad_row` is "error".
@@ -359,15 +395,13 @@ def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
     warn_of_unused_keys(arrays.pop("unused_keys").tolist(), path)
     rows = arrays.pop("rows")
     skipped, first_error, repeated = arrays.pop("problems").tolist()
+    dropped = check_long_rows(arrays.pop("long_rows"), drops_long_rows or on_bad_row == "skip")
     if first_error and on_bad_row == "error":
-        fix = "Correct the row, or skip invalid rows with data.on_bad_row=skip."
-        if re.search(r"\(data\.answer_column\)( is null| is empty|\. Columns)", first_error):
-            fix += " If a task of the data needs no answers, set data.answer_column=optional."
-        elif "data.image_folder" in first_error:
-            fix += " If the policy needs no images, set data.image_column=null."
-        raise UserError(f"{first_error}. {fix}")
+        raise invalid_row_error(first_error)
     if not len(rows):
-        raise UserError(f"{path} has no usable row. {skipped}".rstrip())
+        raise UserError(f"{path} has no usable row. {skipped or dropped}".rstrip())
+    if dropped:
+        log.warning(f"{path}: {dropped}.")
     if first_error:
         log.warning(f"{path}: {skipped}.")
     if repeated:
@@ -381,6 +415,27 @@ def scan(table: Table, reader: RowReader, on_bad_row: str) -> TableScan:
     noun = "prompt" if len(rows) == 1 else "prompts"
     log.info(f"{path}: {len(rows):,} {noun}; {reader.layout.description()}.")
     return TableScan(rows, PromptIndex(**arrays), has_images)
+
+
+def invalid_row_error(problem: str) -> UserError:
+    fix = "Correct the row, or skip invalid rows with data.on_bad_row=skip."
+    if re.search(r"\(data\.answer_column\)( is null| is empty|\. Columns)", problem):
+        fix += " If a task of the data needs no answers, set data.answer_column=optional."
+    elif "data.image_folder" in problem:
+        fix += " If the policy needs no images, set data.image_column=null."
+    return UserError(f"{problem}. {fix}")
+
+
+def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
+    """Describes the rows over a limit of size; raises a UserError unless they may be left out."""
+    if not len(long_rows):
+        return ""
+    if not are_dropped:
+        raise UserError(
+            f"{long_rows[0]}. Remove the row, or leave such rows out with data.on_bad_row=skip or,"
+            " in training, with datamodule.on_too_long=drop."
+        )
+    return f"{len(long_rows):,} rows dropped, which are too long. First: {long_rows[0]}"
 
 
 def stamp_of_files(paths: bytes) -> str:
@@ -397,11 +452,12 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     """The fields of a `TableScan`, and `problems` as three texts: the number of invalid rows, the
     first of them, and the number of rows that repeat an earlier one. `image_paths` are the files on
     which these depend, and `image_stamp` is their `stamp_of_files`. `unused_keys` are those of
-    all rows."""
+    all rows, and `long_rows` has a message for each row over a limit of size."""
     valid = [np.zeros(0, int)]
     parts = [index_prompts([])]
     solutions: list[int] = []  # hashes, if they tell rows apart
     errors: list[tuple[int, str]] = []  # (row, message)
+    long_rows: list[str] = []
     image_paths: list[str] = []
     has_images = False
     keys = set[tuple[str, str]]()
@@ -422,6 +478,8 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
                     prompts[i] = checked_prompt(reader, row, image_paths)
                 if isinstance(row, dict):
                     keys.update(unused_keys(row, reader.layout.columns_of(row)))
+            except LongRow as problem:
+                long_rows.append(f"{table.location(i)}: {problem}")
             except InvalidRow as problem:
                 errors.append((i, str(problem)))
                 image_paths += getattr(problem, "paths", ())  # of an `InvalidImage`
@@ -437,9 +495,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     is_new = first == np.arange(len(rows))
     repeats = np.flatnonzero(~is_new & ~is_equal)  # of an id, or with another answer
     conflicts = (index.questions[repeats] == index.questions[first[repeats]]).sum()
-    skipped = f"{len(errors) + len(repeats):,} rows skipped"
-    if conflicts:
-        skipped += f", {conflicts:,} of them with another answer to the same question"
+    skipped = describe_skipped(len(errors) + len(repeats), conflicts)
     if len(repeats):
         repeat = int(rows[repeats[0]])
         original = int(rows[first[repeats[0]]])
@@ -455,11 +511,19 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     return index.at(is_new)._asdict() | {
         "rows": rows[is_new],
         "problems": np.array(problems),
+        "long_rows": np.array(long_rows, str),
         "has_images": np.array(has_images),
         "unused_keys": np.array(sorted(keys), str),
         "image_paths": np.frombuffer(paths, np.uint8),
         "image_stamp": np.array(stamp_of_files(paths)),
     }
+
+
+def describe_skipped(num_rows: int, num_conflicts: int) -> str:
+    text = f"{num_rows:,} rows skipped"
+    if num_conflicts:
+        text += f", {num_conflicts:,} of them with another answer to the same question"
+    return text
 
 
 def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Prompt:
@@ -535,7 +599,7 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
     try:
         rows = batch
         if JSON in batch.schema.names:
-            lines = batch[JSON].buffers()[-1]  # each ends with a line break
+            lines = json_buffer(batch)
             schema = pyarrow.schema(dict.fromkeys((question, answer), pyarrow.string()))
             rows = pyarrow.json.read_json(
                 pyarrow.BufferReader(lines),
@@ -543,6 +607,8 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
                 pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore"),
             )
         if len(rows) < len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
+            return None
+        if any(map(may_be_too_long, (rows[question], rows[answer]))):
             return None
         answers = rows[answer].to_pylist()
         answer_hashes = {
@@ -561,14 +627,21 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
     return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]))
 
 
+def may_be_too_long(cells: pyarrow.Array) -> bool:
+    """Tells whether a cell of a column may exceed the size of a text."""
+    if cells.nbytes <= TEXT.size:
+        return False
+    return any(len(cell) > TEXT.size for cell in cells.to_pylist() if isinstance(cell, str | bytes))
+
+
 def describe_repeat(table: Table, reader: RowReader, row: int, original: int) -> str:
     """The error for a row that repeats the id or the question of an earlier one."""
-    rows = dict_rows(table, [row, original])
+    rows = [cells for cells in table.rows([row, original]) if isinstance(cells, dict)]
     repeat, first = map(reader.prompt, rows)
     subject = "" if repeat.id == first.id else "the question of "
     message = f"repeats {subject}prompt {first.id!r} of {table.location(original)}"
     if repeat.row_key == first.row_key and repeat.answer != first.answer:
-        message += f", with another answer ({repeat.answer!r}, there {first.answer!r})"
+        message += f", with another answer ({repeat.answer!r:.200}, there {first.answer!r:.200})"
     if reader.needs_row:
         message += ". For another episode of the environment, add a column that differs: a seed"
     unused = unused_columns(reader.layout.variants, rows)

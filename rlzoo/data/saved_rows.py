@@ -18,11 +18,14 @@ import pyarrow.parquet
 from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
+from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
 
 REPEAT = "rlzoo_repeat"  # column that numbers equal rows, so that each is a prompt
 MAX_REPEATED = 16  # distinct rows; more of them are enough for training and validation
+# A column with deeper cells holds JSON, since Parquet's readers refuse deep schemas.
+ARROW_CELL = ROW._replace(depth=30)
 
 
 def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
@@ -112,10 +115,15 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     Arrow gives the objects of a column the same keys, order and types. Where that would change one,
     the column holds JSON.
     """
-    if any(isinstance(cell, dict | list | tuple) for cell in cells) and has_text_keys(cells):
+    nested = {i: cell for i, cell in enumerate(cells) if isinstance(cell, dict | list | tuple)}
+    deep = [i for i, cell in nested.items() if find_excess(cell, ARROW_CELL)]
+    for i in deep:
+        if excess := find_excess([cells[i]], ROW):
+            raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
+    if nested and has_text_keys(cells):
         with suppress(TypeError):  # JSON has no dates, bytes or arrays
             texts = [None if cell is None else json.dumps(cell) for cell in cells]
-            if not survives_arrow(name, cells, texts):
+            if deep or not survives_arrow(name, cells, texts):
                 return pyarrow.array(texts, pyarrow.json_(pyarrow.large_string()))
     try:
         return pyarrow.array(cells)

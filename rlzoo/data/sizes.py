@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rlzoo.data.lazy import LazyPrompts
 from rlzoo.data.log import without_data_log
-from rlzoo.data.templates import ANY_LENGTH, PromptSource
+from rlzoo.data.long_rows import naming_row
+from rlzoo.data.templates import PromptSource
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -53,12 +54,13 @@ def measure_prompts(
         if drop_overlap:
             val_keys = {prompt.row_key for prompt in val}
             train = [prompt for prompt in train if prompt.row_key not in val_keys]
-        encoded = source.template.encode([*train, *val], tokenizer, ANY_LENGTH)
+        encoded = source.template.encode([*train, *val], tokenizer, max_prompt_tokens, "keep")
     lengths = [len(prompt.token_ids) for prompt in encoded]
     allowed = [length for length in lengths if length <= max_prompt_tokens]
     num_prompts = sum(length <= max_prompt_tokens for length in lengths[: len(train)])
     if not num_prompts:  # the template's error says what makes them long
-        source.template.encode(train, tokenizer, max_prompt_tokens, "drop")
+        with naming_row(source):
+            source.template.encode(train, tokenizer, max_prompt_tokens, "drop")
     return DataSize(num_prompts, len(val), max(allowed, default=None))
 
 

@@ -12,7 +12,7 @@ import pyarrow.json
 from rlzoo.data.answers import is_filled
 from rlzoo.data.columns import AUTO, missing_column
 from rlzoo.data.files import cached_arrays
-from rlzoo.data.formats import JSON
+from rlzoo.data.formats import JSON, json_buffer
 from rlzoo.data.lazy import Array, SourceIndex
 from rlzoo.data.tables import Table, first_rows, has_column, parse
 from rlzoo.errors import UserError
@@ -94,7 +94,7 @@ def read_cells(batch: pyarrow.RecordBatch, column: str) -> list[Any]:
     rows = batch
     if JSON in batch.schema.names and "." not in column:
         with suppress(pyarrow.ArrowInvalid):  # a line is invalid, or a cell is no text
-            lines = batch[JSON].buffers()[-1]  # each ends with a line break
+            lines = json_buffer(batch)
             schema = pyarrow.schema({column: pyarrow.string()})
             rows = pyarrow.json.read_json(
                 pyarrow.BufferReader(lines),

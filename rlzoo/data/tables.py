@@ -3,11 +3,13 @@
 import json
 import lzma
 import mmap
+import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from decimal import Decimal
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 from zipfile import BadZipFile
@@ -20,31 +22,33 @@ import pyarrow.feather
 import pyarrow.parquet
 
 from rlzoo.data.files import cache_file, find_files, path_text
-from rlzoo.data.formats import (
-    JSON,
-    PARSER_VERSION,
-    Content,
-    detect_content,
-    first_lines,
-    open_file,
-    read_batches,
-)
+from rlzoo.data.formats import JSON, PARSER_VERSION, Content, detect_content, read_batches
+from rlzoo.data.oversized import read_excess, screen, to_metadata
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
+from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
 SPARSE = ("tools", "tool_calls")  # columns and fields whose objects differ in their keys
 NUM_SAMPLED = 200  # rows of each file by which columns are detected
+SAMPLE_CHARS = 4096  # at each end of a huge text, by which its column is detected
+SAMPLE_VALUES = 8  # of a huge list or object
 
 
 class InvalidRow(ValueError):
     """What is wrong with a row; the caller adds the file and the line."""
 
 
+class LongRow(InvalidRow):
+    """A row is over a limit of size, so that `datamodule.on_too_long=drop` leaves it out too."""
+
+
 Row = dict[str, Any]
 RawRow = Row | InvalidRow | None  # None for an empty line
+# A run samples its tables many times, so huge rows are kept by `Table.streams` and their index.
+_shortened: dict[object, dict[int, Row]] = {}
 
 
 def has_column(row: Row, name: str) -> bool:
@@ -86,17 +90,21 @@ class Table:
     ) -> None:
         self.name = name
         self.stamp = stamp
+        self.streams = tuple(streams)
         self.files: list[TableFile] = []
         self.maps: list[mmap.mmap] = []
         self.batches: list[pyarrow.RecordBatch] = []
         sizes = [0]
-        for name, path in streams:
+        for name, path in self.streams:
             with path.open("rb") as file:
                 self.maps.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
             stream = pyarrow.ipc.open_stream(pyarrow.py_buffer(self.maps[-1]))
             unit = "line" if JSON in stream.schema.names else "row"
             self.files.append(TableFile(name, sum(sizes), unit))
-            batches = [*stream]
+            batches = [
+                batch.replace_schema_metadata(dict(metadata)) if read_excess(metadata) else batch
+                for batch, metadata in stream.iter_batches_with_custom_metadata()
+            ]
             if name in sheets:
                 batches = without_totals(batches, name)
             self.batches += batches
@@ -135,7 +143,30 @@ class Table:
 
 
 def dict_rows(table: Table, indices: Sequence[int]) -> list[Row]:
-    return [row for row in table.rows(indices) if isinstance(row, dict)]
+    """Returns the valid rows as samples for detection, with only the ends of huge cells."""
+    shortened = _shortened.setdefault(table.streams, {})
+    unknown = [index for index in indices if index not in shortened]
+    rows = dict(zip(unknown, table.rows(unknown), strict=True))
+    for index, row in rows.items():
+        if isinstance(row, dict) and find_excess(row, TEXT):
+            shortened[index] = shorten_cells(row)
+    samples = (shortened.get(index) or rows[index] for index in indices)
+    return [row for row in samples if isinstance(row, dict)]
+
+
+def shorten_cells(row: Row) -> Row:
+    return {name: shorten(cell) if find_excess(cell, TEXT) else cell for name, cell in row.items()}
+
+
+def shorten(cell: Any) -> Any:
+    """Returns a cell of the same form, with the ends of its texts and of its lists."""
+    if isinstance(cell, dict):
+        return {name: shorten(value) for name, value in islice(cell.items(), NUM_SAMPLED)}
+    if not isinstance(cell, str | bytes | list):
+        return cell
+    count = SAMPLE_VALUES if isinstance(cell, list) else SAMPLE_CHARS
+    ends = cell[:count] + cell[max(count, len(cell) - count) :]  # type: ignore[operator]
+    return [*map(shorten, ends)] if isinstance(ends, list) else ends
 
 
 def first_rows(table: Table) -> list[Row]:
@@ -145,6 +176,8 @@ def first_rows(table: Table) -> list[Row]:
 
 
 def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
+    if excess := read_excess(batch.schema.metadata):
+        return [(InvalidRow if excess.is_nesting else LongRow)(excess.description)] * len(batch)
     if JSON in batch.schema.names:
         return [parse_json(line) for line in batch[JSON].to_pylist()]
     rows = batch.to_pylist()
@@ -223,20 +256,30 @@ def open_table(
                 content = content._replace(parser_version=parser_version)
                 sheets.append(str(file))
             write = partial(write_stream, file, content)
-            stream = cache_file((file_stamps([file]), content), ".arrow", write)
+            stream = cache_file((file_stamps([file]), content, ROW), ".arrow", write)
         except UserError:
             raise
+        except OverLimit as error:
+            raise UserError(f"{file}, {error}. Correct the file.") from error
         except (EOFError, OSError, ValueError, lzma.LZMAError, zlib.error, BadZipFile) as error:
             if isinstance(error, OSError) and error.errno in FULL:  # the disk of the cache
                 raise
-            problem = f"{file} cannot be read ({first_line(error)})."
-            if "utf" in problem.lower():
-                raise UserError(f"{problem} {convert_text(file)}") from error
-            raise UserError(f"{problem} Check that it is complete.") from error
+            raise unreadable(file, first_line(error)) from error
         streams.append((str(file), stream))
     if file_stamps(files) != stamp:
         raise UserError(f"{path_text(path)} changed while it was read. Start again when complete.")
     return Table(path_text(path), streams, stamp, sheets if skip_totals else ())
+
+
+def unreadable(file: Path, reason: str) -> UserError:
+    fix = "Check that it is complete."
+    if "utf" in reason.lower():
+        fix = convert_text(file)
+    elif re.search("too deep|depth", reason):
+        fix = (
+            "A column has more levels of nesting than Arrow reads: remove it, or store it as JSON."
+        )
+    return UserError(f"{file} cannot be read ({reason}). {fix}")
 
 
 def file_stamps(files: Sequence[Path]) -> list[tuple[str, int, int]]:
@@ -246,17 +289,18 @@ def file_stamps(files: Sequence[Path]) -> list[tuple[str, int, int]]:
 
 
 def write_stream(file: Path, content: Content, path: Path) -> None:
-    """Writes the rows of a file as an Arrow stream."""
-    with open_file(file, content.packing) as source:
-        lines = first_lines(source, content)
-    with open_file(file, content.packing) as source:  # some compressed files cannot go back
-        batches = read_batches(source, content, lines)
+    """Writes the rows of a file as an Arrow stream, with an empty row for each over the limits."""
+    with read_batches(file, content) as batches:
         names = batches.schema.names
         if twice := [name for name, count in Counter(names).items() if count > 1]:
             raise UserError(f"{file}: two columns have the name {twice[0]!r}. Rename one.")
+        num_rows = 0
         with pyarrow.ipc.new_stream(str(path), batches.schema) as sink:
-            for batch in batches:
-                sink.write_batch(batch)
+            for part, excess in (pair for batch in batches for pair in screen(batch)):
+                num_rows += len(part)
+                if excess and content.kind == "csv":  # Its reader stops at most such rows too.
+                    raise OverLimit.at(f"row {num_rows}", excess)
+                sink.write_batch(part, custom_metadata=to_metadata(excess))
 
 
 def json_object(pairs: list[tuple[str, Any]]) -> Row:
@@ -281,6 +325,6 @@ def parse_json(line: str) -> RawRow:
         return None
     try:
         row = DECODER.decode(line)
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         return InvalidRow(f"is not JSON ({error}); write one object per line")
     return row if isinstance(row, dict) else InvalidRow("is JSON, but not an object")

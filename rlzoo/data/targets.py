@@ -16,8 +16,9 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.chat_templates import PLAIN_TEXT, tokenize, tokenize_plain, tokenizer_name
+from rlzoo.data.long_rows import LeadingTokens, leading_tokens
 from rlzoo.data.messages import LOSS_KEYS, MARKER, Message, without_spaces
-from rlzoo.data.templates import PromptTemplate
+from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
 from rlzoo.models.tokenizer import eos_token_ids
@@ -47,12 +48,16 @@ class TargetEncoder:
         assistant_turns: AssistantTurns,
         end_of_turn: EndOfTurn | Literal["stop_token"],
         loss_keys: Sequence[str] = LOSS_KEYS,
+        max_prompt_tokens: int = ANY_LENGTH,
+        max_response_tokens: int = ANY_LENGTH,
     ) -> None:
         self.template = template
         self.tokenizer = tokenizer
         self.assistant_turns = assistant_turns
         self.end_of_turn = end_of_turn
         self.loss_keys = loss_keys
+        self.max_prompt_tokens = max_prompt_tokens
+        self.max_response_tokens = max_response_tokens
         self.warn: Callable[[str], object] = template.warn_once
         self.options = template.options(tokenizer)
         self.is_plain = self.options.get("chat_template") == PLAIN_TEXT
@@ -87,7 +92,7 @@ class TargetEncoder:
             sequences.append(TrainedText(text, [*earlier, (len(context), len(text))]))
         if not sequences:
             raise UserError(f"Prompt {prompt.id!r} has only answers with weight 0. Remove it.")
-        return [self.to_row(sequence) for sequence in sequences]
+        return [self.leading_row(sequence) or self.to_row(sequence) for sequence in sequences]
 
     def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
         """Whether a message has a loss; warns of its `loss_keys` if they ask for something else.
@@ -229,6 +234,15 @@ class TargetEncoder:
         return next((end for end in ends[::-1] if text.endswith(last_line, 0, end.start())), None)
 
     # Tokens
+
+    def leading_row(self, sequence: TrainedText) -> BatchRow | None:
+        """Returns a row that only shows which limit a huge sequence exceeds; None if it may fit."""
+        start = sequence.targets[0][0]
+        if ids := leading_tokens(sequence.text[:start], self.tokenizer, self.max_prompt_tokens):
+            return BatchRow(ids, torch.zeros(0, dtype=torch.long))
+        if ids := leading_tokens(sequence.text[start:], self.tokenizer, self.max_response_tokens):
+            return BatchRow(LeadingTokens(), torch.tensor(ids))
+        return None
 
     def to_row(self, sequence: TrainedText) -> BatchRow:
         positions = [position for target in sequence.targets for position in target]

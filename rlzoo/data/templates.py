@@ -8,7 +8,7 @@ import datetime
 import json
 import logging
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
 
@@ -29,6 +29,14 @@ from rlzoo.data.chat_templates import (
 )
 from rlzoo.data.files import LARGE, cached_arrays
 from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest
+from rlzoo.data.long_rows import (
+    LeadingTokens,
+    PromptTooLong,
+    apply_on_too_long,
+    at_least,
+    leading_tokens,
+    naming_row,
+)
 from rlzoo.data.messages import (
     THOUGHT_KEYS,
     Message,
@@ -167,13 +175,14 @@ class PromptTemplate:
         prompts: Sequence[Prompt],
         tokenizer: PreTrainedTokenizerBase,
         max_prompt_tokens: int,
-        on_too_long: Literal["error", "drop"] = "error",
+        on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
         """The prompts with their `token_ids`, up to the start of the assistant's turn.
 
         Args:
             tokenizer: needs an EOS token.
             on_too_long: `error` stops at a prompt over the limit, `drop` leaves it out and logs it.
+                `keep` returns it for the caller to leave out; of a huge one, only its first tokens.
 
         Raises:
             UserError: the tokenizer cannot render the prompts, or none is within the limit.
@@ -185,43 +194,58 @@ class PromptTemplate:
             self.check_rendering(prompts, tokenizer)
             self._checked = tokenizer
         options = self.options(tokenizer)
-        to_ids = tokenize_plain if options.get("chat_template") == PLAIN_TEXT else tokenize
         encoded: list[Prompt] = []
-        too_long: list[tuple[int, Prompt]] = []  # with the number of its tokens
+        too_long: list[Prompt] = []
         for start in range(0, len(prompts), CHUNK):
             chunk = prompts[start : start + CHUNK]
-            if self.observe is not None:
-                chunk = [with_observation(prompt, self.observe(prompt)) for prompt in chunk]
-            texts = [self.render(prompt, tokenizer, options) for prompt in chunk]
-            for prompt, text, ids in zip(chunk, texts, to_ids(texts, tokenizer), strict=True):
-                if len(ids) > max_prompt_tokens:
-                    too_long.append((len(ids), prompt))
-                    continue
-                opens_think = text.rstrip().endswith("<think>")
-                image_prompt = self.image_prompt(prompt, tokenizer, options)
-                images = image_prompt and image_prompt.encoded(text, len(ids))
-                encoded.append(
-                    dataclasses.replace(
-                        prompt, token_ids=tuple(ids), opens_think=opens_think, images=images
-                    )
-                )
+            for prompt in self.with_tokens(chunk, tokenizer, options, max_prompt_tokens):
+                is_kept = len(prompt.token_ids) <= max_prompt_tokens or on_too_long == "keep"
+                (encoded if is_kept else too_long).append(prompt)
+            too_long = sorted(too_long, key=length_order)[-1:]  # Only the longest is reported.
             if too_long and on_too_long == "error":
                 break
         if too_long:
-            tokens, longest = max(too_long, key=lambda pair: (pair[0], pair[1].id))
-            prompt_id = longest.id
+            longest = too_long[0]
             hint = self.length_hint(longest, tokenizer)
             if on_too_long == "error":
-                raise too_long_error(prompt_id, tokens, max_prompt_tokens, hint)
+                raise too_long_error(longest, max_prompt_tokens, hint)
             report = (
-                f"{len(too_long):,} of {len(prompts):,} prompts are over"
-                f" datamodule.max_prompt_tokens={max_prompt_tokens}; the longest, {prompt_id!r},"
-                f" has {tokens} tokens"
+                f"{len(prompts) - len(encoded):,} of {len(prompts):,} prompts are over"
+                f" datamodule.max_prompt_tokens={max_prompt_tokens}; the longest, {longest.id!r},"
+                f" has {at_least(longest.token_ids)}{len(longest.token_ids)} tokens"
             )
             if not encoded:
-                raise UserError(f"No prompt is left: {report}. Raise the limit.{hint}")
+                message = f"No prompt is left: {report}. Raise the limit.{hint}"
+                raise PromptTooLong(message, longest)
             log.warning(f"Prompts dropped: {report}.{hint if longest.images else ''}")
         return encoded
+
+    def with_tokens(
+        self,
+        prompts: Sequence[Prompt],
+        tokenizer: PreTrainedTokenizerBase,
+        options: Mapping[str, Any],
+        max_prompt_tokens: int,
+    ) -> Iterator[Prompt]:
+        """Renders and tokenizes prompts. A huge one over the limit gets its `LeadingTokens`."""
+        if self.observe is not None:
+            prompts = [with_observation(prompt, self.observe(prompt)) for prompt in prompts]
+        texts = [self.render(prompt, tokenizer, options) for prompt in prompts]
+        leading = [leading_tokens(text, tokenizer, max_prompt_tokens) for text in texts]
+        whole = ["" if ids else text for text, ids in zip(texts, leading, strict=True)]
+        to_ids = tokenize_plain if options.get("chat_template") == PLAIN_TEXT else tokenize
+        for prompt, text, first_ids, ids in zip(
+            prompts, texts, leading, to_ids(whole, tokenizer), strict=True
+        ):
+            if first_ids:
+                yield dataclasses.replace(prompt, token_ids=first_ids)
+                continue
+            opens_think = text.rstrip().endswith("<think>")
+            image_prompt = self.image_prompt(prompt, tokenizer, options)
+            images = image_prompt and image_prompt.encoded(text, len(ids))
+            yield dataclasses.replace(
+                prompt, token_ids=tuple(ids), opens_think=opens_think, images=images
+            )
 
     def image_prompt(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
@@ -555,11 +579,16 @@ def missing_part_error(part: str, prompt: Prompt, tokenizer: PreTrainedTokenizer
     )
 
 
-def too_long_error(prompt_id: str, tokens: int, max_prompt_tokens: int, hint: str) -> UserError:
-    return UserError(
-        f"Prompt {prompt_id!r} has {tokens} tokens, over datamodule.max_prompt_tokens="
-        f"{max_prompt_tokens}. Raise the limit, or drop longer prompts with"
-        f" datamodule.on_too_long=drop.{hint}"
+def length_order(prompt: Prompt) -> tuple[bool, int, str]:
+    return isinstance(prompt.token_ids, LeadingTokens), len(prompt.token_ids), prompt.id
+
+
+def too_long_error(prompt: Prompt, max_prompt_tokens: int, hint: str) -> UserError:
+    return PromptTooLong(
+        f"Prompt {prompt.id!r} has {at_least(prompt.token_ids)}{len(prompt.token_ids)} tokens, over"
+        f" datamodule.max_prompt_tokens={max_prompt_tokens}. Raise the limit, or drop longer"
+        f" prompts with datamodule.on_too_long=drop.{hint}",
+        prompt,
     )
 
 
@@ -571,10 +600,22 @@ def encode_split(
     on_too_long: Literal["error", "drop"],
 ) -> LazyPrompts:
     """The prompts of a split with their tokens. Lazy ones may be over the limit of length."""
+    apply_on_too_long(source, on_too_long)
     prompts = source.load(split)
-    if split == "train" and isinstance(prompts, LazyPrompts):
-        return encode_lazily(prompts, source.template, tokenizer, max_prompt_tokens, on_too_long)
-    return as_lazy(source.template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
+    template = source.template
+    with naming_row(source):
+        if split == "train" and isinstance(prompts, LazyPrompts):
+            return encode_lazily(prompts, template, tokenizer, max_prompt_tokens, on_too_long)
+        return as_lazy(template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
+
+
+def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizerBase) -> int:
+    """Returns the most tokens that the template has added to one of some encoded prompts."""
+    whole = [prompt for prompt in prompts if not isinstance(prompt.token_ids, LeadingTokens)]
+    if not whole:
+        return ANY_LENGTH  # Then all prompts are measured.
+    questions = tokenize([prompt.question for prompt in whole], tokenizer)
+    return max(len(p.token_ids) - len(ids) for p, ids in zip(whole, questions, strict=True))
 
 
 def encode_lazily(
@@ -590,9 +631,12 @@ def encode_lazily(
         on_too_long: `error` measures all prompts that may be too long now; with `drop` the caller
             drops them on access.
     """
-    first = template.encode(prompts[:NUM_PROBED], tokenizer, ANY_LENGTH)
-    questions = tokenize([prompt.question for prompt in first], tokenizer)
-    added = max(len(p.token_ids) - len(ids) for p, ids in zip(first, questions, strict=True))
+
+    def create(indices: Array) -> list[Prompt]:
+        return template.encode([*prompts.create(indices)], tokenizer, max_prompt_tokens, "keep")
+
+    first = create(np.arange(min(NUM_PROBED, len(prompts))))
+    added = count_added_tokens(first, tokenizer)
     max_tokens = prompts.hashes.max_tokens + added + BOUNDARY_TOKENS  # a token has a byte or more
     candidates = np.flatnonzero(max_tokens > max_prompt_tokens)
 
@@ -600,8 +644,7 @@ def encode_lazily(
         lengths = list[int]()
         hide = None if len(candidates) >= LARGE else True
         for start in tqdm(range(0, len(candidates), CHUNK), "Measuring prompts", disable=hide):
-            chunk = [*prompts.create(candidates[start : start + CHUNK])]
-            lengths += [len(p.token_ids) for p in template.encode(chunk, tokenizer, ANY_LENGTH)]
+            lengths += [len(p.token_ids) for p in create(candidates[start : start + CHUNK])]
         return {"lengths": np.array(lengths, np.int64)}
 
     if len(candidates) and on_too_long == "error":
@@ -611,16 +654,12 @@ def encode_lazily(
             token_ids,
             digest(prompts.hashes.questions[candidates]),
             template.max_image_pixels,
+            max_prompt_tokens,
         )
         max_tokens[candidates] = cached_arrays(key, len(candidates), measure)["lengths"]
         longest = int(max_tokens.argmax())
         if max_tokens[longest] > max_prompt_tokens:
-            tokens = int(max_tokens[longest])
-            hint = template.length_hint(prompts[longest], tokenizer)
-            raise too_long_error(prompts[longest].id, tokens, max_prompt_tokens, hint)
-
-    def create(indices: Array) -> list[Prompt]:
-        return template.encode([*prompts.create(indices)], tokenizer, ANY_LENGTH)
-
+            (prompt,) = create(np.array([longest]))
+            raise too_long_error(prompt, max_prompt_tokens, template.length_hint(prompt, tokenizer))
     hashes = prompts.hashes._replace(max_tokens=max_tokens)
     return LazyPrompts(hashes, create, prompts.sources, prompts.has_images)

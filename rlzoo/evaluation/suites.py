@@ -19,6 +19,7 @@ from rlzoo.callbacks.source_metrics import (
     unscored_shares,
 )
 from rlzoo.config.assembly.templates import Template, difference
+from rlzoo.data.long_rows import at_least, row_prefix
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.engines.base import SamplingParams
@@ -167,12 +168,15 @@ class Suite:
             )
         questions = [replace(prompt, id=f"{name}/{prompt.id}") for prompt in questions]
         limits = limits_of(tokenizer)
-        prompts = self.data.template.encode(questions, tokenizer, ANY_LENGTH)
+        prompts = self.data.template.encode(
+            questions, tokenizer, limits.longest or ANY_LENGTH, "keep"
+        )
         check_prompts(limits, prompts)
         longest = max(prompts, key=lambda prompt: len(prompt.token_ids))
         if limits.longest is not None and len(longest.token_ids) >= limits.longest:
             raise UserError(
-                f"eval.{name}: question {longest.id!r} has {len(longest.token_ids):,} tokens, which"
+                f"{row_prefix(self.data, longest)}eval.{name}: question {longest.id!r} has"
+                f" {at_least(longest.token_ids)}{len(longest.token_ids):,} tokens, which"
                 f" leaves no room for a response: {limits.path} takes sequences of at most"
                 f" {limits.longest:,} tokens. Evaluate a model with a longer context, or remove the"
                 f" question from the file (eval.{name}.path)."

@@ -104,7 +104,7 @@ class Encoded:
         prompts: Sequence[Prompt],
         tokenizer: PreTrainedTokenizerBase,
         max_prompt_tokens: int,
-        on_too_long: Literal["error", "drop"] = "error",
+        on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
         return list(prompts)
 

@@ -16,7 +16,7 @@ from rlzoo.data.columns import Columns
 from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts, PromptSource
 from rlzoo.data.rows import RowReader
-from rlzoo.data.tables import InvalidRow, Row, Table
+from rlzoo.data.tables import InvalidRow, LongRow, Row, Table, shorten
 from rlzoo.errors import UserError, atomic_write
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
@@ -170,7 +170,8 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
                 if row is not None:  # an empty line
                     yield to_row(reader.prompt(row), used)
             except InvalidRow as problem:
-                yield {"question": str(row), "fault": str(problem)}
+                is_long = isinstance(problem, LongRow)
+                yield {"question": str(shorten(row) if is_long else row), "fault": str(problem)}
 
 
 def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:

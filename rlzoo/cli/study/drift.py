@@ -14,6 +14,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.stored import StoredRun
+from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.rollout_files import read_rollouts
 from rlzoo.engines.base import Request
 from rlzoo.engines.transformers.engine import TransformersEngine
@@ -95,6 +96,7 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     source = build(config.data)
     if is_supervised(config) and hasattr(source, "require"):  # as `SFTDataModule` reads files
         source.require(solution=sizes.get("corpus") is None and sizes.get("rollouts") is None)
+    apply_on_too_long(source, sizes.on_too_long)
     questions = source.load("val")
     encoded = source.template.encode(
         questions, tokenizer, sizes.max_prompt_tokens, sizes.on_too_long

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Self
 
 import yaml
 
+from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import Design, Labels
 
@@ -79,7 +80,9 @@ def read_study(folder: Path) -> Study:
     """Reads and checks `variants.yaml`."""
     path = folder / "variants.yaml"
     try:
-        node = yaml.safe_load(path.read_bytes())
+        content = read_yaml_bytes(path)
+        check_yaml(content, path)
+        node = yaml.safe_load(content)
     except (OSError, yaml.YAMLError) as error:
         raise UserError(f"{path} cannot be read: {error}") from error
     keys = {*node} if isinstance(node, dict) else set()

@@ -12,6 +12,7 @@ from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.settings import Settings
 from rlzoo.config.source_nodes import reward_nodes
 from rlzoo.data.environment import Environment, make_environment
+from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.templates import PromptSource
 from rlzoo.engines.base import Engine
 from rlzoo.errors import UserError
@@ -60,6 +61,7 @@ def build_tokenizer(cfg: Settings, given: Given = SETTINGS_ONLY) -> PreTrainedTo
 
 def build_source(cfg: Settings, given: Given = SETTINGS_ONLY) -> PromptSource:
     source: PromptSource = build(cfg.data) if given.source is None else given.source
+    apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
     return source
 
 

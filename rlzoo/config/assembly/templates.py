@@ -15,6 +15,7 @@ from rlzoo.config.placeholders import is_supervised, placeholder_arguments
 from rlzoo.config.settings import Settings, add_settings
 from rlzoo.config.source_nodes import data_nodes, is_mixture
 from rlzoo.data.log import without_data_log
+from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.templates import PromptSource, has_answers
 from rlzoo.logs.run_settings import escaped
 from rlzoo.models.trained_template import (
@@ -124,6 +125,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
     if cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"):
         return True
     source: PromptSource = build(data)
+    apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
     if hasattr(source, "require"):  # `FilePrompts`
         source.require(solution=is_supervised(cfg))
     with without_data_log():

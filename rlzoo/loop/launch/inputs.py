@@ -12,6 +12,7 @@ from rlzoo.config.placeholders import automatic_sizes, is_supervised
 from rlzoo.config.schema import check_settings
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
+from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.logs.limits import check_epoch
 from rlzoo.loop.launch.run_dir import check_unused, run_inputs
 from rlzoo.models.paths import model_directory, no_tokenizer
@@ -79,6 +80,7 @@ def check_files(cfg: DictConfig, data: DictConfig) -> None:
     supervised = is_supervised(cfg)
     with without_data_log():
         source = build(data)
+        apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
         source.require(solution=supervised and not cfg.datamodule.get("corpus"))
         for split in ("train", "val"):
             _, reader = source.open_split(split if source.is_separate(split) else "train")

@@ -25,12 +25,13 @@ from rlzoo.data.lazy import (
     has_images,
     hash_prompts,
 )
+from rlzoo.data.long_rows import apply_on_too_long, at_least, row_prefix
 from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.targets import AssistantTurns, EndOfTurn, TargetEncoder
-from rlzoo.data.templates import ANY_LENGTH, PromptSource
+from rlzoo.data.templates import PromptSource
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
@@ -39,6 +40,7 @@ from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
+from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, derive_seed, shuffled
@@ -179,6 +181,7 @@ class SFTDataModule(lightning.LightningDataModule):
         self.is_set_up = True
         share_seed(self)  # ranks share the examples of each update
         self._set_seed(self.seed)
+        apply_on_too_long(self.source, self.on_too_long)
         train = self.source.load("train") if self.uses_train_split else None
         val = self.source.load("val")  # later: the first file has the columns of the settings
         self.has_images = has_images(val) or has_images(train or ())
@@ -248,8 +251,8 @@ class SFTDataModule(lightning.LightningDataModule):
                 hashes.add(hash(rows[-1].input_key))
             elif self.on_too_long == "error":
                 raise UserError(
-                    f"Example {i} of {name} has {problem}. Raise the limit, or drop such"
-                    " examples with datamodule.on_too_long=drop."
+                    f"{self.row_prefix(pair)}Example {i} of {name} has {problem}. Raise the limit,"
+                    " or drop such examples with datamodule.on_too_long=drop."
                 )
             else:
                 num_dropped += 1
@@ -263,16 +266,21 @@ class SFTDataModule(lightning.LightningDataModule):
             )
         return [corpus[i] for i in valid] if isinstance(corpus, list) else corpus, hashes
 
+    def row_prefix(self, pair: Pair) -> str:
+        """Returns the file and line of an example as the start of a message, if it has them."""
+        return row_prefix(self.source, pair.prompt if isinstance(pair, Example) else None)
+
     def length_problem(self, rows: Sequence[BatchRow]) -> str | None:
         """Which limit one of some sequences exceeds."""
         prompt_tokens = max(len(row.prompt_ids) for row in rows)
         response_tokens = max(len(row.response_ids) for row in rows)
+        bound = max(at_least(row.prompt_ids) for row in rows)
         if prompt_tokens > self.max_prompt_tokens:
             limit = f"datamodule.max_prompt_tokens={self.max_prompt_tokens}"
-            return f"{prompt_tokens} prompt tokens, over {limit}"
+            return f"{bound}{prompt_tokens} prompt tokens, over {limit}"
         if response_tokens > self.max_response_tokens:
             limit = f"datamodule.max_response_tokens={self.max_response_tokens}"
-            return f"a solution of {response_tokens} tokens, over {limit}"
+            return f"a solution of {bound}{response_tokens} tokens, over {limit}"
         return None
 
     def encode(self, pair: Pair, name: str = "of the corpus") -> list[BatchRow]:
@@ -282,9 +290,16 @@ class SFTDataModule(lightning.LightningDataModule):
             return [BatchRow(prompt.token_ids, torch.tensor(pair[1]))]
         if prompt.source not in self._encoders:
             template = self.source.template.of_source(prompt.source)
-            template.encode([prompt], self.tokenizer, ANY_LENGTH)  # checks the chat template
+            # This checks the chat template.
+            template.encode([prompt], self.tokenizer, self.max_prompt_tokens, "keep")
             self._encoders[prompt.source] = TargetEncoder(
-                template, self.tokenizer, self.assistant_turns, self.end_of_turn, self.loss_keys
+                template,
+                self.tokenizer,
+                self.assistant_turns,
+                self.end_of_turn,
+                self.loss_keys,
+                self.max_prompt_tokens,
+                self.max_response_tokens,
             )
         encoder = self._encoders[prompt.source]
         image_prompt = encoder.template.image_prompt(prompt, self.tokenizer, encoder.options)
@@ -426,7 +441,8 @@ class SFTDataModule(lightning.LightningDataModule):
             pairs = [self.corpus[i] for i in range(min(8, len(self.corpus)))]
             prompts = [replace(to_prompt(pair), id=str(i)) for i, pair in enumerate(pairs)]
             if not has_token_ids(pairs[0]):
-                prompts = self.source.template.encode(prompts, self.tokenizer, ANY_LENGTH)
+                template = self.source.template
+                prompts = template.encode(prompts, self.tokenizer, self.max_prompt_tokens, "keep")
             targets = [row.response_ids.tolist() for pair in pairs for row in self.encode(pair)]
             sampled = range(0, len(self.corpus), sampling_step(self.corpus))
             hashes = [text_hash(further_parts(self.corpus[i])) for i in sampled]
@@ -481,6 +497,8 @@ def to_prompt(pair: Any, name: str = "") -> Prompt:
     question, solution = pair
     if has_token_ids(pair):
         return Prompt(name, "", "", token_ids=tuple(map(int, question)))
+    if excess := find_excess(pair, ROW):
+        raise UserError(f"datamodule.corpus: example {name} {excess.description}. Remove it.")
     try:
         turns, completion = (tuple(map(read_message, x)) if is_chat(x) else None for x in pair)
     except InvalidRow as problem:

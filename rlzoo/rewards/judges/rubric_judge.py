@@ -1,6 +1,5 @@
 """A judge that grades each response by the rubric of its prompt (docs/rewards.md)."""
 
-import json
 import math
 import re
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ from rlzoo.rewards.judges.judge import Judge, remarks_first, visible_text
 from rlzoo.rewards.math.extraction import without_thoughts
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import get_cell
+from rlzoo.utils.input_limits import OverLimit, load_json
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import Text
 
@@ -123,7 +123,9 @@ def read_rubric(cell: Any) -> str | list[Criterion] | None:
     """The rubric in a cell, where a list may be written in JSON; None if it is invalid."""
     if isinstance(cell, str):
         try:
-            parsed = json.loads(cell)
+            parsed = load_json(cell)
+        except OverLimit:
+            return None
         except ValueError:
             parsed = None
         return read_rubric(parsed) if isinstance(parsed, list) else cell.strip()

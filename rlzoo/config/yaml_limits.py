@@ -1,0 +1,51 @@
+"""Checks users' YAML files against the limits for settings, before they are loaded."""
+
+from pathlib import Path
+
+import yaml
+
+from rlzoo.errors import UserError
+from rlzoo.utils.input_limits import SETTINGS
+
+FIX = "Settings are no place for data: put it into a file of its own."
+
+
+def read_yaml_bytes(file: Path) -> bytes:
+    """Reads a file of settings; raises a UserError if it is too large."""
+    with file.open("rb") as stream:
+        content = stream.read(SETTINGS.size + 1)
+    if excess := SETTINGS.excess(size=len(content)):
+        raise UserError(f"{file} {excess.description}. {FIX}")
+    return content
+
+
+def check_yaml(content: str | bytes, file: Path) -> None:
+    """Raises a UserError if YAML exceeds the limits, where an alias counts as what it repeats.
+
+    The parser's events need no recursion, and expand no alias.
+    """
+    anchors: dict[str | None, tuple[int, int, int]] = {}  # levels, values and size of each
+    opened: list[tuple[str | None, int, int]] = []  # anchor, and the values and size before it
+    deepest = [0]  # the greatest depth so far in the document, and in each open collection
+    num_values = 0
+    size = 0
+    for event in yaml.parse(content, yaml.SafeLoader):
+        if isinstance(event, yaml.CollectionStartEvent):
+            opened.append((event.anchor, num_values, size))
+            deepest.append(len(opened))
+            num_values += 1
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, values_before, size_before = opened.pop()
+            depth = deepest.pop()
+            anchors[anchor] = depth - len(opened), num_values - values_before, size - size_before
+            deepest[-1] = max(deepest[-1], depth)
+        elif isinstance(event, yaml.NodeEvent):
+            if isinstance(event, yaml.ScalarEvent):
+                anchors[event.anchor] = 0, 1, len(event.value)
+            levels, added_values, added_size = anchors.get(event.anchor, (0, 0, 0))
+            deepest[-1] = max(deepest[-1], len(opened) + levels)
+            num_values += added_values
+            size += added_size
+        if excess := SETTINGS.excess(deepest[-1], num_values, size):
+            line = event.start_mark.line + 1 if event.start_mark else 1
+            raise UserError(f"{file}, line {line}: {excess.description}. {FIX}")
