@@ -9,7 +9,7 @@ from experiments.layouts.runs import COMMAND, LONG_RESPONSES, markdown, planned_
 from rlzoo.cli.plan import Plan, assume_machine, notes, plan_run
 from rlzoo.cli.plan_hours import HoursEstimate
 from rlzoo.cli.plan_layouts import MUCH_SLOWER, LayoutHours, rank_layouts
-from rlzoo.config.assembly.layout import with_sharding
+from rlzoo.config.assembly.layout import fills_host, with_sharding
 from rlzoo.config.assembly.memory import assumed_model, describe_workload, read_inputs
 from rlzoo.memory.forecast import exceeding_phase, forecast_memory
 from rlzoo.memory.inputs import with_tensor_parallel
@@ -34,13 +34,15 @@ LEGEND = (
 
 
 def full_search(cfg: DictConfig, plan: Plan) -> list[LayoutHours]:
-    """Ranks each strategy with each tensor parallelism that vLLM accepts, if the two fit a GPU."""
+    """Ranks each strategy with each tensor parallelism that vLLM accepts, if GPU and host fit."""
     machine = assume_machine(cfg)
     model = assumed_model(cfg, machine)
     workload = describe_workload(cfg)
     forecasts = []
     for sharding in SHARDINGS:
         inputs = read_inputs(with_sharding(workload, sharding), model, machine)
+        if fills_host(inputs, machine.host_bytes):
+            continue
         sizes = [size for size in (1, 2, 4, 8) if inputs.shape.heads % size == 0]
         forecasts += [forecast_memory(with_tensor_parallel(inputs, size)) for size in sizes]
     fitting = [forecast for forecast in forecasts if exceeding_phase(forecast) is None]

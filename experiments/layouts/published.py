@@ -17,7 +17,7 @@ PHASES = {
     "update": ("training", "communication"),
     "scoring and update": ("scoring", "training", "communication"),
 }
-TRAINER_ALONE = ("algo.updates=1", "max_prompt_tokens=4", "engine=vllm_server")
+TRAINER_ALONE = ("algo.updates=1", "max_prompt_tokens=4", "engine=transformers")
 TRL = (
     *("plan=h200", "trainer.devices=2", "model.lora={r: 1}", "model.dtype=bfloat16"),
     *("responses_per_step=152", "max_response_tokens=1200", *TRAINER_ALONE),

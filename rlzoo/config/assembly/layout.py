@@ -30,7 +30,7 @@ from rlzoo.memory.forecast import (
     generation_seconds,
 )
 from rlzoo.memory.formulas import Sharding
-from rlzoo.memory.inputs import MemoryInputs, with_tensor_parallel
+from rlzoo.memory.inputs import SLACK, MemoryInputs, with_tensor_parallel
 from rlzoo.memory.layouts import Candidate, Layout, layout_of
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
@@ -105,7 +105,9 @@ class LayoutSearch:
         sizes = self.sizes if size is None else (size,)
         forecasts = [self.forecast(sharding, x) for sharding in shardings for x in sizes]
         forecasts = [x for x in forecasts if self.fits(x) and (size or has_run(x))]
-        return [x for x in forecasts if not fills_host(x.inputs)] or forecasts
+        return [
+            x for x in forecasts if not fills_host(x.inputs, self.machine.host_bytes)
+        ] or forecasts
 
     def allowed(self, shardings: Iterable[Sharding]) -> list[Sharding]:
         return [sharding for sharding in shardings if sharding not in self.obstacles]
@@ -238,11 +240,12 @@ def has_run(forecast: Forecast) -> bool:
     return is_usual or inputs.engine.parallel == 1
 
 
-def fills_host(inputs: MemoryInputs) -> bool:
-    """Returns whether a rank of FSDP would load more than it may take of the host to save time."""
+def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
+    """Returns whether the ranks of FSDP would load more than a machine's memory can spare."""
     setting = inputs.setting
     loaded = setting.models * setting.bytes_per_weight * inputs.shape.parameters
-    return setting.sharding == "fsdp" and loaded > inputs.spare_host
+    devices = setting.ranks // setting.nodes
+    return setting.sharding == "fsdp" and devices * loaded > (1 - SLACK["cpu"]) * host_bytes
 
 
 def needed_bytes(forecast: Forecast) -> float:
