@@ -68,18 +68,20 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
     """The changes that make a run stale. Those that only may do so are printed."""
     before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
     differences = [x for x in compare(before, now) if x.is_digest or has_ended(run_dir)]
-    differences = [x for x in differences if not is_idle_default(x, run_dir)]
+    differences = [x for x in differences if not is_idle_default(x, before, run_dir)]
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         print(f"{run_dir.name} was made with other defaults: {summary(doubtful)}.")
     refused = with_action(differences, Caller.STORED_RESULT, REFUSE)
     return [summary(refused)] if refused else []
 
 
-def is_idle_default(difference: Difference, run_dir: Path) -> bool:
+def is_idle_default(difference: Difference, before: Record, run_dir: Path) -> bool:
     """Returns whether "auto" has replaced a released default, and means the same for a run."""
-    if difference.new != "auto" or not (run_dir / "config.yaml").is_file():
+    if difference.new != "auto":
         return False
-    idle = idle_arguments(dict(leaves(latest_settings(run_dir))))
+    # Only the run's own settings have the precision that it chose for its processor.
+    settings = latest_settings(run_dir) if (run_dir / "config.yaml").is_file() else before.settings
+    idle = idle_arguments(dict(leaves(settings)))
     return difference.key in idle and difference.old in (None, idle[difference.key])
 
 
