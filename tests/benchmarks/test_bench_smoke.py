@@ -148,6 +148,13 @@ def test_old_logprobs(capsys, monkeypatch, warm_runs):
     assert {"tiny_training_ratio", "tiny_saved_seconds"} < set(found)
 
 
+@pytest.mark.heavy
+def test_half_precision(capsys):
+    found = figures("half_precision", capsys, "--model", "tiny", "--seeds", "0", "--tokens", "4")
+    assert found["float32"]["passes"] == found["rounded"]["passes"]
+    assert found["float32"]["first_kl"] == [0] and 0 < found["float32"]["gap"][0] < 0.1
+
+
 def test_allocators(capsys):
     found = figures("allocators", capsys, "--prompts", "400", "--repeats", "1", "--slow")
     assert found["exact"] and 0 <= found["gvm_seconds"] < 5

@@ -38,6 +38,12 @@ def device_of(engine):
     return device
 
 
+def head_dtypes(engine):
+    """Returns the types in which vLLM's layers for logits return them."""
+    (modules,) = engine._llm.collective_rpc(lambda worker: [*worker.get_model().modules()])
+    return {x.head_dtype for x in modules if type(x).__name__ == "LogitsProcessor"}
+
+
 def make_engine(path, folder):
     lengths = {"max_prompt_tokens": 16, "max_response_tokens": 16}
     return closing(VLLMEngine(path, [0], log_file=folder / "vllm.log", **lengths, **ENGINE))
@@ -147,6 +153,7 @@ def reward_model_during_generation(folder):
 class CheckDevices(Callback):
     def on_validation_end(self, trainer, algo):
         assert device_of(algo.loop.run.engine) == algo.device
+        assert head_dtypes(algo.loop.run.engine) == {torch.float32}
 
     def on_train_start(self, trainer, algo):
         if isinstance(trainer.strategy, rlzoo.DeepSpeed):

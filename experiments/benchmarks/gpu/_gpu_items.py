@@ -558,10 +558,17 @@ ITEMS = {
         environment,
     ),
     2: Item(
-        "log-probs, gradients and GVM's norms in bf16-mixed against float32 on the CPU",
+        "log-probs, gradients and GVM's norms in bf16-mixed against float32; the float32 head",
         180,
         "Train with trainer.precision=32-true meanwhile, and report the figures.",
-        Pytest(("tests/models/test_half_precision.py", "tests/models/test_packed.py"), "{device}"),
+        Pytest(
+            (
+                "tests/models/test_half_precision.py",
+                "tests/models/test_float32_head.py",
+                "tests/models/test_packed.py",
+            ),
+            "{device}",
+        ),
     ),
     3: Item(
         "vLLM alone: sleep levels, CUDA graphs, seeds, log-probs after every sync",

@@ -237,3 +237,22 @@ def test_a_server_of_another_kind_is_named_with_its_fix(policy_path, other, word
     engine._check_replica("http://localhost:1", described | {"vllm": "0.36.0"})
     with pytest.raises(UserError, match=words):
         engine._check_replica("http://localhost:1", described | other)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "told", "fix"),
+    [
+        (True, {}, "algo.head_dtype=float32"),
+        (False, {"head_dtype": "float32"}, "algo.head_dtype=model"),
+        (True, {"head_dtype": "float32"}, ""),
+        (False, {"head_dtype": "bfloat16"}, ""),
+        (True, {"dtype": "float32"}, ""),
+    ],
+)
+def test_server_with_another_head_is_named(policy_path, wanted, told, fix, caplog):
+    engine = make(policy_path, ["http://localhost:1"])
+    engine.use_float32_head(wanted)
+    names = ("hidden_size", "num_hidden_layers", "vocab_size")
+    described = GOOD | {name: getattr(engine.config, name) for name in names}
+    engine._check_replica("http://localhost:1", described | {"dtype": "bfloat16"} | told)
+    assert fix in caplog.text and bool(fix) == bool(caplog.text)

@@ -46,6 +46,11 @@ def test_vllm_builds_the_class_of_the_trainer(tmp_path):
     assert engine.architectures == ["Qwen3_5ForCausalLM"]
     server = VLLMServerEngine(str(tmp_path), [0], servers=1, **lengths)
     assert json.dumps(engine.hf_overrides) in server.own_settings.command(server, "::1", 1)
+    server = VLLMServerEngine(str(tmp_path), [0], servers=1, dtype="bfloat16", **lengths)
+    for enabled in (True, False):
+        server.use_float32_head(enabled)
+        command = " ".join(server.own_settings.command(server, "::1", 1))
+        assert command.count('"head_dtype": "float32"') == 2 * enabled
 
 
 def test_class_can_be_built_after_vllm_gave_it_a_constructor():
