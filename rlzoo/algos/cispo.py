@@ -14,9 +14,11 @@ from rlzoo.learning.losses import (
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch
 from rlzoo.types.kwargs import CISPOKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate
 
 
+@checks_arguments
 class CISPO(GRPO):
     """CISPO (MiniMax-M1, arXiv:2506.13585): the ratio is a bounded weight, not a gate.
 

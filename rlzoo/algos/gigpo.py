@@ -10,6 +10,7 @@ from rlzoo.learning.advantages import group_advantages, group_stats
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts, Turn
 from rlzoo.types.kwargs import GiGPOKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
 log = logging.getLogger(__name__)
@@ -17,6 +18,7 @@ log = logging.getLogger(__name__)
 ROUNDING = 2 * torch.finfo(torch.float32).eps  # of returns, relative to their episodes' rewards
 
 
+@checks_arguments
 class GiGPO(GRPO):
     """Group-in-Group Policy Optimization (arXiv:2505.10978): GRPO with credit for each turn.
 

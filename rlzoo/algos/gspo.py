@@ -14,9 +14,11 @@ from rlzoo.learning.microbatching import Aggregation
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch
 from rlzoo.types.kwargs import GSPOKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate
 
 
+@checks_arguments
 class GSPO(GRPO):
     """Group Sequence Policy Optimization (arXiv:2507.18071): GRPO with one ratio per response.
 

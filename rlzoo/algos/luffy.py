@@ -14,9 +14,11 @@ from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Prompt, RolloutBatch, Rollouts
 from rlzoo.types.kwargs import LUFFYKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate, Positive
 
 
+@checks_arguments
 class LUFFY(GRPO):
     """Learning to reason under off-policy guidance (arXiv:2504.14945): GRPO with written solutions.
 

@@ -10,9 +10,11 @@ from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts, SchedulerFactory
 from rlzoo.types.kwargs import RAFTPlusPlusKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate
 
 
+@checks_arguments
 class RAFTPlusPlus(PolicyAlgorithm):
     """RAFT++ (arXiv:2504.11343 Eq. 6): RAFT with importance ratio and clipping.
 

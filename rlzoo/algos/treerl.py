@@ -12,11 +12,13 @@ from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts
 from rlzoo.types.kwargs import TreeRLKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate
 
 CHAIN = "tree_chain"  # score of a token: the number of the chain that sampled it, from 1; else 0
 
 
+@checks_arguments
 class TreeRL(PolicyAlgorithm):
     """TreeRL (arXiv:2506.11902): responses branch at their least likely tokens.
 

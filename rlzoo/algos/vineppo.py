@@ -18,6 +18,7 @@ from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts
 from rlzoo.types.kwargs import VinePPOKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate, Text
 
 HAS_VALUE = "has_mc_value"  # score of a token: 1 if the state before it has an estimate, else 0
@@ -25,6 +26,7 @@ VALUES = "mc_values"  # score of a token: that estimate
 State = tuple[int, tuple[int, ...]]  # a group, and the first tokens of one of its responses
 
 
+@checks_arguments
 class VinePPO(PolicyAlgorithm):
     """VinePPO (arXiv:2410.01679): PPO with Monte Carlo values instead of a critic.
 

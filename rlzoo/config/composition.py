@@ -37,7 +37,7 @@ from rlzoo.config.names import (
     full_name,
     to_container,
 )
-from rlzoo.config.signatures import is_known, signature_of
+from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.config.suite_files import expand_suite_files
 from rlzoo.errors import UserError, one_line
@@ -344,7 +344,7 @@ def reads_any_key(cfg: DictConfig, key: str) -> bool:
     if key not in all_keys(cfg) or not isinstance(node := OmegaConf.select(cfg, key), DictConfig):
         return False
     if "_target_" in node:
-        return not is_known(str(node._target_)) and signature_of(node).open
+        return not is_listed(str(node._target_)) and signature_of(node).open
     parent = key.rpartition(".")[0]
     return bool(parent) and "_target_" in OmegaConf.select(cfg, parent)
 

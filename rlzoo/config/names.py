@@ -12,7 +12,7 @@ from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.class_source import source_arguments
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import parse_placeholder
-from rlzoo.config.signatures import is_known, signature_of
+from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.errors import UserError
 from rlzoo.utils.values import Positive, leaves, value_at, value_text
 
@@ -174,7 +174,7 @@ def class_keys(cfg: DictConfig) -> Iterator[str]:
     for group in ("algo", "sampler"):
         node = cfg.get(group)
         path = str(node.get("_target_", "rlzoo.")) if isinstance(node, DictConfig) else "rlzoo."
-        if not is_known(path) or ".local." in path:
+        if not is_listed(path):
             yield from (f"{group}.{name}" for name in signature_of(node).arguments)
 
 
@@ -193,7 +193,7 @@ def is_misspelt(node: DictConfig, name: str) -> bool:
     libraries.
     """
     path = str(node._target_)
-    if not is_known(path) or ".local." in path or name in argument_names():
+    if not is_listed(path) or name in argument_names():
         return False
     is_near_key = bool(difflib.get_close_matches(name, [*map(str, node)], 1, MISSPELT))
     is_own_class = path.startswith("rlzoo.") and path.rpartition(".")[2][0].isupper()

@@ -14,10 +14,11 @@ from rlzoo.config.composition import overrides_given
 from rlzoo.config.default_values import is_default
 from rlzoo.config.placeholders import model_path, placeholder_arguments, written_values
 from rlzoo.config.program import names_given
-from rlzoo.config.signatures import is_known
+from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import model_defaults
-from rlzoo.utils.introspection import constructor_signature, constructors, is_own
+from rlzoo.utils.introspection import constructor_signature, constructors
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import target_of
 
 RUN_VALUES = ("temperature", "max_response_tokens", "seed")  # which the run gives the algorithm
@@ -100,7 +101,7 @@ def class_with_defaults(node: Any) -> type | None:
     None also for a node that is invalid, which the check of all settings reports.
     """
     path = node.get("_target_") if isinstance(node, DictConfig) else None
-    if not isinstance(path, str) or (is_known(path) and ".local." not in path):
+    if not isinstance(path, str) or is_listed(path):
         return None
     try:
         target = target_of(node)
@@ -112,15 +113,14 @@ def class_with_defaults(node: Any) -> type | None:
 
 
 def has_constructor(algorithm: type) -> bool:
-    """Whether the constructor of a class is the user's."""
+    """Returns whether a class has a constructor whose defaults no node of conf/ has."""
     owner = next(base for base in algorithm.__mro__ if "__init__" in vars(base))
-    return not is_known(owner.__module__)
+    return not is_listed(class_path(owner))
 
 
 def overridden_defaults(algorithm: type) -> set[str]:
-    """The keys of `OPTIMIZATION` whose hook, such as `default_optimizer`, is the user's."""
-    hooks = {name: getattr(algorithm, f"default_{name}", None) for name in OPTIMIZATION}
-    return {name for name, hook in hooks.items() if hook is not None and not is_own(hook)}
+    """Returns the keys of `OPTIMIZATION` whose hook, such as `default_optimizer`, is overridden."""
+    return {name for name in OPTIMIZATION if overrides(algorithm, f"default_{name}")}
 
 
 def is_set(cfg: DictConfig, rate: str) -> bool:

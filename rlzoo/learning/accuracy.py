@@ -9,7 +9,7 @@ from torch import Tensor
 from torchmetrics import Metric
 
 from rlzoo.errors import UserError
-from rlzoo.utils.introspection import converting
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1
 
 
@@ -54,7 +54,7 @@ class AvgAtK(PromptMean):
         return num_correct / num_responses
 
 
-@converting
+@checks_arguments
 class PassAtK(PromptMean):
     """pass@k: the probability that k responses include a correct one, averaged over prompts.
 

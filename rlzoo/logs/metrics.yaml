@@ -119,7 +119,9 @@ sections:
 
   Responses:
     - names: [reward, reward/PART]
-      meaning: mean reward without unverifiable responses, and the unweighted mean of each part
+      meaning: >-
+        mean reward without unverifiable responses, and the unweighted mean of each part and of each
+        further number that a reward function of TRL, verl or OpenRLHF logs
       curves:
         reward: {panel: Reward, label: training, position: 2}
         reward/PART: {panel: Parts of the reward, label: "{}", omit: reward/failed}

@@ -31,12 +31,12 @@ from rlzoo.callbacks.preemption import Preempted
 from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.errors import UserError, describe_raised, one_line
 from rlzoo.loop.epochs import is_update_applied
-from rlzoo.loop.hook_checks import overrides
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.loop.training_phase import TrainingPhase
 from rlzoo.models.gather import not_finite
 from rlzoo.utils.attendance import attendance
 from rlzoo.utils.cleanup import warn_on_error
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from rlzoo.callbacks.state import DataPosition
 from rlzoo.config.assembly.layout_limits import REFUSED_UNDER_DEEPSPEED
 from rlzoo.loop.trainer_checks import refuse, zero_stage
 from rlzoo.loop.trainer_state import get_callbacks
-from rlzoo.utils.introspection import overrides as overrides
+from rlzoo.utils.overriding import default_hook, overrides
 
 log = logging.getLogger(__name__)
 
@@ -39,21 +39,11 @@ LOGGING_VALIDATION_HOOKS = (
 )
 
 
-def user_classes(instance: object) -> list[type]:
-    """The classes of an object that belong neither to rlzoo nor to the libraries below it."""
-    libraries = ("rlzoo", "lightning", "torch", "abc", "typing", "builtins")
-    return [x for x in type(instance).__mro__ if x.__module__.partition(".")[0] not in libraries]
-
-
 def call_if_overridden(instance: object, hook: str, *args: Any) -> None:
     """Calls rlzoo's version of a hook that a subclass overrides. Lightning's own version is empty,
     so its users do not call `super()`. The hook must be safe to call twice."""
-    if not overrides(instance, hook):
-        return
-    for kind in type(instance).__mro__:
-        if hook in vars(kind) and kind.__module__.startswith("rlzoo."):
-            getattr(kind, hook)(instance, *args)
-            return
+    if overrides(instance, hook):
+        default_hook(instance, hook)(instance, *args)
 
 
 def refuse_overrides(instance: object, advice_by_hook: dict[str, str], where: str = "") -> None:

@@ -24,7 +24,6 @@ from rlzoo.learning.selection import (
     single_warning,
 )
 from rlzoo.logs.early_ends import early_ends
-from rlzoo.loop.hook_checks import overrides
 from rlzoo.loop.mistakes import hook_results
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.loop.replay import detach_scores, restore_step, training_record
@@ -33,6 +32,7 @@ from rlzoo.loop.stored_responses import add_stored_responses, get_stored_respons
 from rlzoo.models.frozen import AVERAGE
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, DeclaredScores, NoSuchScore, RolloutBatch, Rollouts, Update
+from rlzoo.utils.overriding import overrides
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm

@@ -33,6 +33,7 @@ from rlzoo.models.lora.adapters import lora_settings, target_names
 from rlzoo.models.lora.experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
 from rlzoo.models.quantization import check_not_sharded
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
 
 # Bytes of a process besides tensors: CUDA's context, NCCL, graphs, a sleeping vLLM; code.
@@ -336,7 +337,7 @@ def optimizer_arguments(algo: Trainable) -> dict[str, Any]:
 def optimizer_name(algo: Trainable) -> str:
     """Returns the name of the optimizer's class; an empty one for a subclass with its own
     `configure_optimizers`."""
-    if not algo.configure_optimizers.__module__.startswith("rlzoo."):
+    if overrides(algo, "configure_optimizers"):
         return ""
     factory = algo.optimizer_factory
     return getattr(factory.func if isinstance(factory, partial) else factory, "__name__", "")

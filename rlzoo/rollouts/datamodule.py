@@ -61,6 +61,7 @@ from rlzoo.samplers.base import Sampler, Uniform
 from rlzoo.types import Prompt, Rollouts, Update
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import ClassSignature
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, shuffled
 from rlzoo.utils.values import (
@@ -79,6 +80,7 @@ log = logging.getLogger(__name__)
 MAX_ANSWERS = 8192  # reference answers that are tried with the verifier
 
 
+@default_hooks
 class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     """Prompts, the inference engine that answers them, and the reward that scores the answers.
 

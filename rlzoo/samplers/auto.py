@@ -11,6 +11,7 @@ from rlzoo.compatibility.checkpoints import with_missing_keys
 from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.samplers.rates import AcceptRateEstimates
 from rlzoo.types import Prompt
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, Positive
 
 NUM_FEATURES = 256  # hash buckets of tokens and token pairs
@@ -23,6 +24,7 @@ MIN_SHARE = 0.1  # of the mean variance, where the linear regression predicts le
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples modulo 1 cover the unit interval evenly
 
 
+@checks_arguments
 class Auto(Uniform):
     """Chooses prompts with a high reward variance per generated token; each gets the same budget.
 

@@ -3,6 +3,7 @@ from typing import Any
 
 from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.types import Prompt
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import Seed, ShareAbove0
 
@@ -10,6 +11,7 @@ MIN_CHANCE = 0.01  # official code
 CHANCE_STEP = 0.01  # change of `chances` per rollout step; paper
 
 
+@checks_arguments
 class GRESO(Uniform):
     """Skips prompts whose responses were all correct or all wrong before (arXiv:2506.02177).
 

@@ -4,9 +4,11 @@ from torch import Tensor
 from rlzoo.errors import UserError
 from rlzoo.samplers.base import Uniform
 from rlzoo.types import Rollouts
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast2
 
 
+@checks_arguments
 class PODS(Uniform):
     """Trains on the subset of each prompt's responses with the largest reward variance (PODS,
     arXiv:2504.13818). Budgets are uniform.

@@ -8,6 +8,7 @@ import torch
 
 from rlzoo.samplers.base import BoundedSampler, Observation, Reuse, best_first, round_to_total
 from rlzoo.types import Prompt
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast0, AtLeast1, AtLeast2, ShareAbove0
 
 PRIOR_DECAY = 0.9  # of the observations behind the prior, per rollout step
@@ -120,6 +121,7 @@ def beta_parameters(sums: np.ndarray) -> tuple[float, float]:
     return mean * strength, (1 - mean) * strength
 
 
+@checks_arguments
 class RateSampler(BoundedSampler):
     """Base of samplers that need accept rates only; a subclass has `allocate`.
 
@@ -157,6 +159,7 @@ class RateSampler(BoundedSampler):
         self.rates.load_state_dict(state)
 
 
+@checks_arguments
 class Neyman(RateSampler):
     """Budgets in proportion to the standard deviation of a prompt's reward: n ~ sqrt(E[p (1 - p)]).
 
@@ -178,6 +181,7 @@ class Neyman(RateSampler):
         return self.share_out(np.sqrt(self.rates.variance(prompt_ids)), total)
 
 
+@checks_arguments
 class Knapsack(RateSampler):
     """Budgets with the largest expected progress of mixed groups (Knapsack RL, arXiv:2509.25849).
 
@@ -214,6 +218,7 @@ class Knapsack(RateSampler):
         return best_first(gain, len(rates), total, self.n_min, self.n_max)
 
 
+@checks_arguments
 class VIP(RateSampler):
     """Budgets with the smallest summed variance of RLOO's gradient (VIP, arXiv:2602.01601).
 
@@ -247,6 +252,7 @@ class VIP(RateSampler):
         return best_first(gain, len(variance), total, self.n_min, self.n_max)
 
 
+@checks_arguments
 class TwoRounds(RateSampler):
     """A few responses for each prompt, then the rest in proportion to E[p (1 - p)].
 

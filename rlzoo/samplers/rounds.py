@@ -21,11 +21,13 @@ from rlzoo.samplers.base import (
     successes,
 )
 from rlzoo.types import Rollouts
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
 COUNT_DECAY = 0.7  # per rollout step, so the share of mixed groups is that of about three steps
 
 
+@checks_arguments
 class Dynamic(Uniform):
     """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with uniform budgets.
 
@@ -122,6 +124,7 @@ class Dynamic(Uniform):
             self._num_observed = state["num_observed"]
 
 
+@checks_arguments
 class Speed(BoundedSampler):
     """Screens each prompt with a few responses and continues with those that have correct and
     wrong ones (SPEED, arXiv:2506.09016).
@@ -161,6 +164,7 @@ class Speed(BoundedSampler):
         return mixed[rollouts.group_ids]
 
 
+@checks_arguments
 class ReinforceAda(Sampler):
     """Generates in rounds until a prompt has enough correct and wrong responses (Reinforce-Ada,
     arXiv:2510.04996).

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from rlzoo.loop.hook_checks import overrides
-from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS
+from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS, names_used_by
 from rlzoo.testing.probes import Probe
+from rlzoo.utils.overriding import added_classes
 
 Place = Literal["host", "gpu"]
 HOST = torch.device("cpu", 0)  # the `device` of a tensor that would be in host memory
@@ -96,9 +96,11 @@ def check_device(probe: Probe) -> None:
     batch = step.batch(step.rows)
     gpu = ImaginedGPU()
     gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
-    may_move_constants = any(overrides(algo, x) for x in HOOKS if x not in MICROBATCH_HOOKS)
-    if not may_move_constants:
-        gpu.put((getattr(algo, name) for name in probe.constants), "host")
+    # A class may move the constants that it knows, if it has a hook that runs before the loss.
+    earlier_hooks = {*HOOKS} - {*MICROBATCH_HOOKS}
+    movers = [cls for cls in added_classes(algo) if not earlier_hooks.isdisjoint(vars(cls))]
+    may_move = {name for cls in movers for name in names_used_by(cls)}
+    gpu.put((getattr(algo, name) for name in probe.constants if name not in may_move), "host")
     try:
         with gpu:
             with torch.no_grad():

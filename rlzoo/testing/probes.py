@@ -22,11 +22,11 @@ from rlzoo.learning.losses import LossOutput, as_loss_output
 from rlzoo.learning.microbatching import Assignment, microbatch, token_weights
 from rlzoo.loop import updates
 from rlzoo.loop.extension import seeded_random
-from rlzoo.loop.hook_checks import overrides
 from rlzoo.samplers import Sampler
 from rlzoo.testing.findings import Undecided
 from rlzoo.testing.state import GENERATORS, Snapshot, attributes, random_state
 from rlzoo.types import RolloutBatch, Rollouts
+from rlzoo.utils.overriding import overrides
 
 LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")  # the inner ones first
 TOLERANCE = 1e-3  # of the gradient of a response

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.models.gather import collect_on_cpu, gather_parameters, local_shard, reshard
+from rlzoo.utils.overriding import added_classes
 
 PLAIN_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
 GENERATORS = (*PLAIN_GENERATORS, torch.Generator)
@@ -23,11 +24,13 @@ Weights = dict[str, dict[str, Tensor]]  # by the attribute of the algorithm, the
 
 def attributes(algo: PolicyAlgorithm) -> dict[str, Any]:
     """The settings and the state of an algorithm, without its models and rlzoo's objects."""
-    return {
-        name: value
-        for name, value in vars(algo).items()
-        if name not in OF_LIGHTNING and not type(value).__module__.startswith("rlzoo.")
-    }
+    own_modules = {cls.__module__ for cls in added_classes(algo)}
+
+    def is_state(value: object) -> bool:
+        module = type(value).__module__
+        return module in own_modules or not module.startswith("rlzoo.")
+
+    return {name: x for name, x in vars(algo).items() if name not in OF_LIGHTNING and is_state(x)}
 
 
 def copy_attributes(values: dict[str, Any], algo: PolicyAlgorithm) -> dict[str, Any]:

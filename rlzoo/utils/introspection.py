@@ -20,6 +20,7 @@ Declared = TypeVar("Declared", bound=Declaration)
 
 RECORD = "_constructor_arguments"  # the attribute that `constructor_arguments` reads
 DEFAULTS = "_default_arguments"  # the attribute that `defaulted_arguments` reads
+IS_CHECKED = "checks_arguments"  # the attribute that `is_checked` reads
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
@@ -113,15 +114,28 @@ class ClassSignature:
 
 def checked(cls: Class) -> Class:
     """Has the constructor that a class defines check, convert and record its arguments."""
+    return checks_arguments(records_arguments(cls))
+
+
+def records_arguments(cls: Class) -> Class:
+    """Has the constructor that a class defines keep its arguments for `constructor_arguments`."""
     wrap_constructor(cls, record_call)
-    return converting(cls)
-
-
-def converting(cls: Class) -> Class:
-    """Has a constructor of rlzoo get its arguments from `check_arguments`."""
-    if is_own(cls.__init__):  # type: ignore[misc]
-        wrap_constructor(cls, convert_call)
     return cls
+
+
+def checks_arguments(cls: Class) -> Class:
+    """Has the constructor that a class defines get its arguments from `check_arguments`.
+
+    Without it, an argument belongs to its class, whatever an ancestor means by its name.
+    """
+    wrap_constructor(cls, convert_call)
+    if "__init__" in vars(cls):
+        vars(vars(cls)["__init__"])[IS_CHECKED] = True
+    return cls
+
+
+def is_checked(constructor: Callable[..., None]) -> bool:
+    return hasattr(constructor, IS_CHECKED)
 
 
 def wrap_constructor(
@@ -173,8 +187,6 @@ def check_arguments(
 ) -> dict[str, Any]:
     """The arguments of a function or constructor of rlzoo, converted to their annotations.
 
-    An argument of a user's constructor is the user's, whatever an ancestor means by its name.
-
     Args:
         owner: the class or function that was called, for the message.
 
@@ -182,8 +194,7 @@ def check_arguments(
         UserError: a value does not fit its annotation.
     """
     converted = dict(arguments)
-    annotations = annotations_of(constructor) if is_own(constructor) else {}
-    for name, annotation in annotations.items():
+    for name, annotation in annotations_of(constructor).items():
         if name in arguments:
             label = f"{owner.__name__}: {name}"
             converted[name] = check_argument(label, annotation, arguments[name])
@@ -196,10 +207,6 @@ def check_argument(label: str, annotation: Any, value: object) -> Any:
         return convert_argument(annotation, value)
     except WrongValueError as problem:
         raise UserError(f"{label} {problem}") from None
-
-
-def is_own(constructor: Callable[..., None]) -> bool:
-    return str(getattr(constructor, "__module__", "")).startswith("rlzoo.")
 
 
 @weak_cache
@@ -306,11 +313,3 @@ def unset_arguments(instance: object, cls: type) -> list[str]:
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()
     return [name for name in names if getattr(instance, name, None) == parameters[name].default]
-
-
-def overrides(instance: object, hook: str) -> bool:
-    """Returns whether a hook is defined by a class outside of rlzoo and Lightning."""
-    for kind in type(instance).__mro__:
-        if hook in vars(kind):
-            return kind.__module__.partition(".")[0] not in ("rlzoo", "lightning")
-    return False

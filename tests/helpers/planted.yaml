@@ -327,6 +327,10 @@
 - [the engine of every rank is built on the first GPU, use_own_gpu, "torch.cuda.set_device(cluster_plugins()[0].local_rank())", pass, tests/simulated_gpu/test_runs.py -k two_gpus]
 - [a run constructs its algorithm again, train_in, "build(cfg, resolved.algo)", "build(cfg)", tests/config/assembly/test_constructions.py]
 - [a stop that a callback asks for cuts a rollout step, LoopCallback.postpone_stop, "trainer.should_stop = False", pass, tests/loop/test_loop.py]
+- [the last hooks of an epoch reach no row, LoopCallback.complete_row, self.step_metrics.hook_values.take_late(), "{}", tests/lightning_table/test_rows.py]
+- [a resume forgets the values of its epoch, LoopCallback.on_load_checkpoint, "state.get('epoch_values', {})", "{}", tests/lightning_table/test_rows.py]
+- [a resume forgets the steps without an update, LoopCallback.on_load_checkpoint, "state.get('stalled_steps', 0)", "0", tests/loop/test_stalls.py]
+- [an update does not restart the count of stalled steps, StallGuard.count_step, "self.limit is not None and updates == self.updates", "self.limit is not None", tests/loop/test_stalls.py]
 - ["a boundary after every update", "LoopCallback.on_train_batch_end", "if update.last:\n    self.finish_step(trainer)", "self.finish_step(trainer)", "tests/loop/test_loop.py"]
 - ["after a job's signal, spoiled rewards are saved", "reward_guard.drop_spoiled_rewards", "step.drop_groups()", "pass", "tests/loop/test_stops.py -k job-update-ahead"]
 - ["after a job's signal, a spoiled validation counts", "reward_guard.killing_signal", "next(filter(None, signals), None)", "None", "tests/loop/test_stops.py -k job-validation-on_policy-auto"]
@@ -506,6 +510,7 @@
 - [a resumed run chooses its prompts anew, RolloutDataModule.load_state_dict, "state['shard']", "state['shard'] | {'plan': -1}", tests/samplers/test_samplers.py]
 - [extension repeats the seeds of a call, ResponseGenerator._complete, len(self.history), "0", tests/loop/extension/test_generator.py]
 - ["hook: an assigned reward equal to the score is lost", score_joined_groups, "is_assigned | (rollouts.rewards != first_rewards)", "rollouts.rewards != first_rewards", tests/loop/extension/test_hook_rewards.py]
+- ["hook: a copy assigns all rewards", ProvisionalRewards.__torch_function__, "is_copying and is_new and result.is_floating_point()", "False", tests/loop/extension/test_hook_rewards.py]
 - ["hook: a trial counts given responses", Signal.of, step.without_added(), step, tests/loop/extension/test_added_costs.py]
 - ["hook: added responses use up max_own_responses", Ledger.own_responses, "self.counts['responses/added']", "0", tests/loop/extension/test_added_costs.py]
 - [responses stand in the order of the ranks that drew them, merge_ranks, "sorted(range(len(keys)), key=keys.__getitem__)", "list(range(len(keys)))", tests/rollouts/test_rank_draws.py]
@@ -572,6 +577,7 @@
 - ["the policy's own movement is called a gap", Rollouts.comparable, "not self.replayed and self.lag == 0", not self.replayed, tests/loop/test_pipeline.py]
 
 # rlzoo/utils
+- [a class in rlzoo's package overrides nothing, overriding.is_base_class, cls in _defaults or cls in offered, "cls.__module__.startswith('rlzoo.') or cls in offered", tests/loop/test_class_location.py]
 - [an edited file counts as rlzoo's, own_files.is_unedited, "file_digest(path) in digests", "True", tests/utils/test_own_files.py]
 - [a user's file is removed, own_files.remove_own, "not foreign_files(folder, [name])", "True", tests/utils/test_own_files.py]
 - [a command overwrites a user's files, own_files.require_own, "foreign_files(folder, names)", "[]", tests/test_users_files.py]

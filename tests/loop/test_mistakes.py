@@ -45,6 +45,7 @@ def method(self, *arguments):
         ("compute_policy_loss", "policy_loss"),
         ("auxillary_loss", "auxiliary_loss"),
         ("on_save_checkpoints", "on_save_checkpoint"),
+        *((x, x) for x in ("on_boundary", "on_exception", "on_sanity_check_end", "observe")),
         *((x, None) for x in ("value_loss", "log_advantages", "parameter_count", "selected")),
         *((x, None) for x in ("score", "forward", "test_step", "get_extra_state", "_setup_data")),
     ],

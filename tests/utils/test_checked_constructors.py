@@ -29,7 +29,12 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.models.lora.adapters import lora_settings
-from rlzoo.utils.introspection import VARIADIC, constructor_arguments, constructor_signature, is_own
+from rlzoo.utils.introspection import (
+    VARIADIC,
+    constructor_arguments,
+    constructor_signature,
+    is_checked,
+)
 from rlzoo.utils.values import (
     PathText,
     convert_argument,
@@ -97,7 +102,7 @@ def received(cls, name, value):
     arguments = {x.name: valid_value(x) for x in is_required} | {name: value}
     if cls is RolloutDataModule:  # checks its attributes, which dotted settings may set
         return getattr(cls(**{"allow_truncated_sampling": True} | arguments), name)
-    bodies = {inspect.unwrap(x.__init__).__code__ for x in cls.__mro__ if is_own(x.__init__)}
+    bodies = {inspect.unwrap(x.__init__).__code__ for x in cls.__mro__ if is_checked(x.__init__)}
 
     def stop_in_body(frame, event, _):
         if frame.f_code in bodies and name in inspect.getargs(frame.f_code).args:

@@ -84,7 +84,8 @@ def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
         if constructor := vars(ancestor).get("__init__"):
             names = left.keys() & inspect.signature(constructor).parameters.keys()
             named = {name: left.pop(name) for name in names}
-            converted |= check_arguments(algorithm, constructor, named)
+            if introspection.is_checked(constructor):
+                converted |= check_arguments(algorithm, constructor, named)
     return converted
 
 

@@ -13,7 +13,8 @@ from rlzoo.learning.optimization import is_relative, with_lr
 from rlzoo.models.defaults import declared_defaults, default_lr, defaults_of_config
 from rlzoo.models.lora.adapters import lora_of
 from rlzoo.types import OptimizerFactory
-from rlzoo.utils.introspection import RECORD, is_own
+from rlzoo.utils.introspection import RECORD
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.values import LearningRate
 
 # A subclass with one of these may set rates itself, or read `hparams.lr` as a number.
@@ -96,7 +97,7 @@ class LRChoice:
     def default(self, num_parameters: int, declared: LearningRate | None) -> LearningRate:
         """The default for a model; a number if the algorithm or its schedule may need one."""
         algo = self.algo
-        keeps_hooks = all(is_own(getattr(type(algo), hook)) for hook in RATE_HOOKS)
+        keeps_hooks = not any(overrides(algo, hook) for hook in RATE_HOOKS)
         may_adapt = (
             algo.traits.supports_auto_lr and keeps_hooks and is_relative(algo.scheduler_factory)
         )

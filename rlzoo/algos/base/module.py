@@ -65,8 +65,9 @@ from rlzoo.models.quantization import (
 from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_lists
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
-from rlzoo.utils.introspection import ClassSignature, converting
+from rlzoo.utils.introspection import ClassSignature
 from rlzoo.utils.network import set_gloo_interface
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import LearningRate
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..
     return call
 
 
+@default_hooks
 class PolicyModule(lightning.LightningModule):
     """A policy with its optimizer and frozen models, under any strategy.
 
@@ -142,7 +144,6 @@ class PolicyModule(lightning.LightningModule):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         update_algorithm(cls)
-        converting(cls)
         for name, begins_step in (("on_train_epoch_start", True), ("on_train_batch_end", False)):
             owner = next(base for base in cls.__mro__ if name in vars(base))
             is_mixin = not issubclass(owner, PolicyModule) and owner is not ModelHooks

@@ -11,7 +11,7 @@ from typing import Any
 
 from rlzoo.declarations import Declaration
 from rlzoo.learning.losses import Method
-from rlzoo.utils.introspection import constructor_signature, declared_by, is_own, running_calls
+from rlzoo.utils.introspection import constructors, declared_by, running_calls
 from rlzoo.utils.values import value_text
 
 log = logging.getLogger(__name__)
@@ -97,13 +97,11 @@ def warn_if_set(algorithm: type, values: Mapping[str, Any], problems: Mapping[st
     Args:
         problems: by argument, the text that follows "has no effect with".
     """
-    parent = next(cls for cls in algorithm.__mro__ if is_own(cls))
-    parameters = {
-        **constructor_signature(algorithm).parameters,
-        **constructor_signature(parent).parameters,
-    }
+    defaults: dict[str, Any] = {}
+    for parameters in constructors(algorithm):
+        defaults = {x.name: x.default for x in parameters if x.default is not x.empty} | defaults
     for name, problem in problems.items():
-        if name in parameters and values.get(name) not in (None, parameters[name].default):
+        if values.get(name) not in (None, defaults.get(name)):
             log.warning(f"{setting_text(name, values)} has no effect with {problem}")
 
 

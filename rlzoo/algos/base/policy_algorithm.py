@@ -65,7 +65,8 @@ from rlzoo.types import (
 )
 from rlzoo.types.images import vision
 from rlzoo.types.token_ids import TokenIds
-from rlzoo.utils.introspection import RECORD
+from rlzoo.utils.introspection import RECORD, checks_arguments
+from rlzoo.utils.overriding import default_hooks, overrides
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import (
@@ -91,6 +92,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@default_hooks
+@checks_arguments
 class PolicyAlgorithm(PolicyModule, MovedMethods):
     """Base class of GRPO, RAFT, PPO, Iterative DPO and all other RL algorithms.
 
@@ -313,7 +316,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
     @property
     def extends_rollouts(self) -> bool:
         """Whether the class overrides `extend_rollouts`."""
-        return type(self).extend_rollouts is not PolicyAlgorithm.extend_rollouts
+        return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
         """Returns, for `plan=`, the most that `extend_rollouts` generates for each response of a

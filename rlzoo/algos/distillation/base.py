@@ -19,11 +19,13 @@ from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantag
 from rlzoo.models.logprobs import response_hidden, response_scores, scatter
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1
 
 log = logging.getLogger(__name__)
 
 
+@checks_arguments
 class Distillation(PolicyAlgorithm):
     """Base class of OPD and OPSD, which compare either the sampled tokens or distributions.
 

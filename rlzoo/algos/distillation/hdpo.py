@@ -10,9 +10,11 @@ from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts
 from rlzoo.types.kwargs import HDPOKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative
 
 
+@checks_arguments
 class HDPO(OPSD):
     """Hybrid distillation policy optimization (arXiv:2603.23871): GRPO, and self-distillation for
     prompts without a correct response.

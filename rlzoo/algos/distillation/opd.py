@@ -14,9 +14,11 @@ from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, RolloutBatch, Rollouts
 from rlzoo.types.kwargs import OPDKwargs
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate, Positive, Text
 
 
+@checks_arguments
 class OPD(Distillation):
     """On-policy distillation (arXiv:2306.13649): a teacher scores each token of the student.
 

@@ -32,6 +32,8 @@ from rlzoo.types import (
 )
 from rlzoo.types.images import IMAGE
 from rlzoo.types.kwargs import OPSDKwargs
+from rlzoo.utils.introspection import checks_arguments
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import LearningRate, Share
 
 log = logging.getLogger(__name__)
@@ -52,6 +54,7 @@ class HintedPrompt(NamedTuple):
         return [x._replace(prompt_ids=insert_hint(x.prompt_ids, *self)) for x in row.sequences()]
 
 
+@checks_arguments
 class OPSD(Distillation):
     """On-policy self-distillation (arXiv:2601.18734).
 
@@ -101,6 +104,7 @@ class OPSD(Distillation):
         if reference == "average":
             refuse_average_with(self.policy_source.options.get("lora", lora))
 
+    @default_hooks
     def build_models(self) -> None:
         super().build_models()
         if self.traits.average_rate is not None:

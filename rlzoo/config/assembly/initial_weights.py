@@ -10,7 +10,7 @@ from rlzoo.errors import UserError
 from rlzoo.learning.traits import needs_reference_model
 from rlzoo.models.paths import is_address
 from rlzoo.models.weight_digests import weight_digests
-from rlzoo.utils.introspection import is_own
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.values import value_at
 
 ENGINE_MODELS = ("engine.policy", "engine.transformers.policy")
@@ -41,7 +41,7 @@ def teacher_digests(algo: Algorithm) -> dict[str, Any]:
 def why_init_from_is_needed(algo: Algorithm) -> str | None:
     """Why a resume needs the initial weights; None if its checkpoint replaces them all."""
     source = algo.policy_source
-    if not source.loads_by_name or not is_own(type(algo).build_models):
+    if not source.loads_by_name or overrides(algo, "build_models"):
         return "your own code builds the models"
     if needs_reference_model(algo) and source.options["lora"] is None:
         return "they are the reference model"

@@ -7,7 +7,7 @@ from rlzoo.memory.formulas import Sharding
 from rlzoo.memory.inputs import MemoryInputs, optimizer_name
 from rlzoo.memory.workload import Workload
 from rlzoo.models.lora.adapters import lora_settings
-from rlzoo.utils.introspection import overrides
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, is_kind, is_node, target_of
 from rlzoo.utils.values import value_at
 

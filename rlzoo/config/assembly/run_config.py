@@ -7,6 +7,7 @@ from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.descriptions import plain_items
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
+from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.utils.introspection import (
     RECORD,
     constructor_signature,
@@ -62,12 +63,8 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
         accepted.pop("lr", None)  # a subclass's argument may be for numbers only
     config["algo"] |= accepted
     fixed = {name: value for name, value in unlisted.items() if name not in accepted}
-    if fixed and not is_own_class(type(algo)):
+    if fixed and not is_listed(class_path(type(algo))):
         config[FIXED_ARGUMENTS] = fixed
-
-
-def is_own_class(algorithm: type) -> bool:
-    return algorithm.__module__.startswith("rlzoo.")
 
 
 def open_arguments(algo: Algorithm) -> set[str]:

@@ -15,12 +15,14 @@ from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import expected_length, is_supervised, written_passes
 from rlzoo.config.program import keywords_given
 from rlzoo.config.schema import raise_problems
-from rlzoo.config.signatures import HYDRA, is_known
+from rlzoo.config.signatures import HYDRA, is_listed
 from rlzoo.config.subclasses import overridden_defaults
 from rlzoo.errors import UserError, first_line
 from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.overriding import overrides
+from rlzoo.utils.targets import target_of
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +113,7 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
                 return None, {key: "needs _partial_: true; it is built when the parameters exist."}
             reason = first_line(error.__cause__ or error)
             return None, {key: f"cannot be built with {describe_settings(node)}: {reason}"}
-        if isinstance(made, torch.optim.SparseAdam) and is_known(str(cfg.algo.get("_target_"))):
+        if isinstance(made, torch.optim.SparseAdam) and has_default_parameters(cfg):
             return None, {key: "is SparseAdam, which needs sparse gradients. Use Adam."}
     return made, {}
 
@@ -119,7 +121,15 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
 def trains_vectors(cfg: DictConfig) -> bool:
     """Whether the optimizer is sure to get more than matrices. Adapters are matrices, and a user's
     algorithm can choose its parameters."""
-    return not cfg.model.get("lora") and is_known(str(cfg.algo.get("_target_")))
+    return not cfg.model.get("lora") and has_default_parameters(cfg)
+
+
+def has_default_parameters(cfg: DictConfig) -> bool:
+    """Returns whether the settings tell which parameters the optimizer gets."""
+    if not is_listed(str(cfg.algo.get("_target_"))):
+        return False
+    hooks = ("build_models", "parameter_groups", "configure_optimizers")
+    return not any(overrides(target_of(cfg.algo), hook) for hook in hooks)
 
 
 def describe_settings(node: DictConfig) -> str:

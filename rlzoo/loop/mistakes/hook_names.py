@@ -1,16 +1,18 @@
 """Finds wrong names: methods that were meant as hooks, and an attribute that is rlzoo's."""
 
+import dis
 import inspect
 import re
 from collections.abc import Iterator
 from difflib import get_close_matches
+from itertools import pairwise
 from types import CodeType
 
-from lightning import LightningModule
+from lightning import Callback, LightningModule
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.hook_checks import user_classes
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.utils.overriding import added_classes
 
 MICROBATCH_HOOKS = ("score_batch", "policy_scores", "total_loss", "policy_loss", "auxiliary_loss")
 HOOKS = (
@@ -35,6 +37,11 @@ OTHER_NAMES = {
     "select_responses": "select",
     "select_rollouts": "select",
 }
+CALLBACK_HOOKS = {
+    "on_boundary",
+    *(name for name in dir(Callback) if name.startswith("on_") and name not in HOOKS),
+}
+SAMPLER_HOOKS = ("choose", "allocate", "observe", "keep", "weigh")
 MIN_SIMILARITY = 0.87  # of difflib: one wrong letter in eight
 
 
@@ -52,30 +59,46 @@ def warn_of_own_temperature(algo: PolicyAlgorithm, temperature: float) -> None:
 
 def warn_of_misnamed_hooks(algo: PolicyAlgorithm) -> None:
     for name, hook in misnamed_hooks(algo).items():
-        warn_of_mistake(
-            algo,
-            Mistake("hooks", name),
-            f"{type(algo).__name__}.{name} is not a hook, so rlzoo never calls it. Did you mean"
-            f" `{hook}`? help(rlzoo.PolicyAlgorithm.{hook}) has its arguments.",
+        message = f"{type(algo).__name__}.{name} {describe_misnamed(hook)}"
+        warn_of_mistake(algo, Mistake("hooks", name), message)
+
+
+def describe_misnamed(hook: str) -> str:
+    if hook in CALLBACK_HOOKS:
+        return (
+            "is a hook of callbacks, so rlzoo never calls it in an algorithm. Move it to a"
+            " Callback, which `configure_callbacks` may return."
         )
+    if hook in SAMPLER_HOOKS:
+        return "is a hook of samplers, so rlzoo never calls it in an algorithm. Move it to one."
+    return (
+        f"is not a hook, so rlzoo never calls it. Did you mean `{hook}`?"
+        f" help(rlzoo.PolicyAlgorithm.{hook}) has its arguments."
+    )
 
 
 def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
-    """The likely hook for each method with a similar name, unless the method may be a helper: its
-    classes use it, or its class or a subclass defines that hook too."""
-    classes = user_classes(algo)
-    included = [cls for cls in type(algo).__mro__ if cls not in classes]
-    used = {name for cls in classes for name in names_used_by(cls)}
+    """Returns the likely hook for each method with a similar name, or with that of a hook of other
+    objects. Possible helpers are left out: the classes use them, or also define that hook."""
+    classes = added_classes(algo)
     misnamed = {}
     for cls in classes:
         for name, member in vars(cls).items():
-            is_new = not any(name in vars(base) for base in included)
-            if not inspect.isfunction(member) or not is_new or name in used:
+            is_new = not any(hasattr(base, name) for base in (*cls.__bases__, PolicyAlgorithm))
+            if not inspect.isfunction(member) or not is_new:
                 continue
-            hook = similar_hook(name)
-            if hook and not any(hook in vars(x) for x in classes if issubclass(x, cls)):
+            is_of_others = name in CALLBACK_HOOKS or name in SAMPLER_HOOKS
+            hook = name if is_of_others else similar_hook(name)
+            is_helper = hook != name and any(hook in vars(x) for x in classes if issubclass(x, cls))
+            if hook and not is_helper and not is_used(name, cls, classes):
                 misnamed[name] = hook
     return misnamed
+
+
+def is_used(name: str, owner: type, classes: list[type]) -> bool:
+    """Returns whether one of the classes may call a method of `owner`. Its parents can do so only
+    through `self`, so their `batch.advantages` is no use of a method `advantages`."""
+    return any(name in names_used_by(cls, on_self=cls in owner.__mro__[1:]) for cls in classes)
 
 
 def similar_hook(name: str) -> str | None:
@@ -90,13 +113,17 @@ def stem(name: str) -> str:
     return re.sub(r"^(compute|calculate|get)|s$", "", name.lower().replace("_", ""))
 
 
-def names_used_by(cls: type) -> Iterator[str]:
+def names_used_by(cls: type, on_self: bool = False) -> Iterator[str]:
     """The attributes and strings in the methods of a class. A method's own name does not count,
-    since it may call `super()`."""
+    since it may call `super()`.
+
+    Args:
+        on_self: whether only the attributes of `self` count.
+    """
     for name, member in vars(cls).items():
         function = member.fget if isinstance(member, property) else member
         if callable(function) and (code := getattr(inspect.unwrap(function), "__code__", None)):
-            yield from {*names_in(code)} - {name}
+            yield from {*(attributes_of_self(code) if on_self else names_in(code))} - {name}
 
 
 def names_in(code: CodeType) -> Iterator[str]:
@@ -106,3 +133,14 @@ def names_in(code: CodeType) -> Iterator[str]:
             yield from names_in(constant)
         elif isinstance(constant, str):
             yield constant
+
+
+def attributes_of_self(code: CodeType) -> Iterator[str]:
+    for load, read in pairwise(dis.get_instructions(code)):
+        # From Python 3.13 on, one instruction may load two variables.
+        variable = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
+        if variable == ("self",) and read.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            yield read.argval
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from attributes_of_self(constant)

@@ -13,9 +13,9 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import describe_result
 from rlzoo.learning.selection import Selection
-from rlzoo.loop.hook_checks import user_classes
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
 from rlzoo.types import Credit, Rollouts
+from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import all_gather, world
 
 RANK_TOLERANCE = 0.01  # of the largest value; GPUs may round the same computation differently
@@ -53,8 +53,6 @@ def check_shaped_rewards(algo: PolicyAlgorithm, result: object, count: int) -> N
 
 def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit) -> None:
     """Raises a UserError unless the values for the loss fit the responses that train."""
-    if not user_classes(algo):
-        return
     name = type(algo).__name__
     sources: dict[str, Tensor | Sequence[Tensor]] = {}
     sources[f"{name}.compute_advantages returned advantages"] = credit.advantages
@@ -64,6 +62,8 @@ def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit
         source = f"{name}.score_batch, policy_scores or add_scores gave the score {score}"
         sources[source] = rollouts.scores[score]
     for source, values in sources.items():
+        if isinstance(values, Tensor) and values.shape == (len(rollouts),):
+            continue
         for i in rollouts.forward_indices:
             size = len(rollouts.responses[i])
             shape = tuple(torch.as_tensor(values[i]).shape)
@@ -76,7 +76,7 @@ def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit
 
 def compare_selections(algo: PolicyAlgorithm, groups: Sequence[Sequence[int]]) -> None:
     """Warns if the ranks train on different responses; collective."""
-    if not may_differ_by_rank(algo):
+    if world()[1] == 1 or not overrides(algo, "select"):
         return
     first, *others = all_gather([[int(i) for i in group] for group in groups])
     if any(other != first for other in others):
@@ -85,9 +85,12 @@ def compare_selections(algo: PolicyAlgorithm, groups: Sequence[Sequence[int]]) -
 
 def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
     """Warns if the ranks have different advantages; collective."""
-    if not may_differ_by_rank(algo):
+    if world()[1] == 1:
         return
-    first, *others = map(torch.tensor, all_gather([*map(weighted_sum, credit.advantages)]))
+    advantages = credit.advantages
+    is_flat = isinstance(advantages, Tensor) and advantages.ndim == 1
+    sums = torch.as_tensor(advantages).tolist() if is_flat else [*map(weighted_sum, advantages)]
+    first, *others = (torch.tensor(x, dtype=torch.float32) for x in all_gather(sums))
     tolerance = RANK_TOLERANCE * float(first.nan_to_num().abs().max()) + 1e-6
     if any((other - first).abs().gt(tolerance).any() for other in others):
         warn_of_ranks(algo, "compute_advantages")
@@ -97,10 +100,6 @@ def weighted_sum(values: Tensor) -> float:
     """Stands for the [] or [L] values of a response. It also changes with their order."""
     flat = torch.as_tensor(values).detach().to("cpu", torch.float32).flatten()
     return float((flat * torch.arange(len(flat)).cos()).sum())
-
-
-def may_differ_by_rank(algo: PolicyAlgorithm) -> bool:
-    return world()[1] > 1 and bool(user_classes(algo))
 
 
 def warn_of_ranks(algo: PolicyAlgorithm, hook: str) -> None:

@@ -8,19 +8,16 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.hook_checks import user_classes
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
-from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.utils.ranks import all_gather
 
 SAMPLE_SIZE = 2**19  # evenly spaced weights of each partition, about
 
 
 def watch_weight_edits(algo: PolicyAlgorithm) -> None:
-    """Starts an `EditWatch` under ZeRO, if the algorithm or a callback is a user's; collective."""
+    """Starts an `EditWatch` under ZeRO."""
     updates = getattr(algo.trainer.optimizers[0], "group_updates", None)
-    owners = [algo, *get_callbacks(algo.trainer)]
-    if updates is not None and any(all_gather(any(map(user_classes, owners)))):
+    if updates is not None:
         updates.around_step = EditWatch(algo, updates).around_step
 
 

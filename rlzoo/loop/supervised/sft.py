@@ -15,10 +15,13 @@ from rlzoo.learning.losses import LossOutput
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch, SchedulerFactory
+from rlzoo.utils.introspection import checks_arguments
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.values import AtLeast1, CountLimit, FixedRate
 
 
+@checks_arguments
 class SFT(PolicyAlgorithm):
     """Supervised fine-tuning on written solutions: minimises the mean -log pi per solution token.
 
@@ -72,9 +75,11 @@ class SFT(PolicyAlgorithm):
                 " generates none. Set a number, such as lr=1e-5."
             )
 
+    @default_hooks
     def default_optimizer(self) -> OptimizerFactory:
         return partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.05, fused=True)
 
+    @default_hooks
     def default_scheduler(self) -> SchedulerFactory:
         return self._cosine_schedule
 
