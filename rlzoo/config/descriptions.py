@@ -14,7 +14,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.utils.introspection import constructor_arguments, constructor_signature
-from rlzoo.utils.targets import target_of
+from rlzoo.utils.targets import is_routine, target_of
 from rlzoo.utils.values import MAX_ITEMS, described, is_described
 
 Target = Callable[..., Any]
@@ -50,7 +50,7 @@ class Describer:
         if local.is_local(value):
             self.implied.append(key)
             return self.describe(key, local.object_at(value))
-        if inspect.isroutine(value) or inspect.isclass(value):
+        if is_routine(value) or inspect.isclass(value):
             return self.import_path(key, value)
         if callable(value):
             return self.describe_mapping(key, node_of(value))
@@ -106,7 +106,7 @@ def node_of(thing: Any) -> dict[str, Any]:
     It has the class or function, the keywords of a `partial`, and the arguments that the object
     has kept: all of them for a dataclass or a subclass of rlzoo's components.
     """
-    if inspect.isroutine(thing) or inspect.isclass(thing):
+    if is_routine(thing) or inspect.isclass(thing):
         return {"_target_": thing}
     if isinstance(thing, partial):
         node = node_of(thing.func)
@@ -147,7 +147,7 @@ def functions_in(attribute: Any, description: Any) -> Any:
 def is_functions(value: Any) -> bool:
     """Whether a value is a function, a class or a `partial`, or a list of them."""
     items = value if isinstance(value, list | tuple) and value else [value]
-    return all(inspect.isroutine(x) or inspect.isclass(x) or isinstance(x, partial) for x in items)
+    return all(is_routine(x) or inspect.isclass(x) or isinstance(x, partial) for x in items)
 
 
 def default_arguments(target: Target) -> dict[str, Any]:

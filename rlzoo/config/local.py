@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import Any
 
 from rlzoo.errors import UserError
+from rlzoo.utils.targets import is_routine
 
 
 @dataclass(frozen=True, eq=False)
@@ -153,6 +154,6 @@ def name_in_program(path: str) -> str | None:
 
 def node(thing: Any, name: str) -> dict[str, Any]:
     """A configuration node that builds a class, calls a function, or returns an instance."""
-    if inspect.isclass(thing) or inspect.isroutine(thing):
+    if inspect.isclass(thing) or is_routine(thing):
         return {"_target_": path_of(thing, name)}
     return {"_target_": add_entry(name, Entry(thing, is_instance=True))}

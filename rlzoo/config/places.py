@@ -6,7 +6,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from rlzoo.config.environment_class import is_for_gymnasium
-from rlzoo.utils.targets import ancestors
+from rlzoo.utils.targets import ancestors, is_routine
 
 REWARD_PARAMETERS = (  # a reward has all of one of these
     {"prompts", "texts"},
@@ -37,7 +37,7 @@ def is_reward(target: Any) -> bool:
     """Whether a function or class is a reward or makes one, by the names of its parameters."""
     if "WeightedReward" in ancestors(target):
         return True
-    function = target if inspect.isroutine(target) else target.__call__
+    function = target if is_routine(target) else target.__call__
     code = getattr(inspect.unwrap(function), "__code__", None)
     return code is not None and any(
         required <= names for names in parameter_names(code) for required in REWARD_PARAMETERS
@@ -77,7 +77,7 @@ def is_tool(target: Any) -> bool:
     if inspect.isclass(target):
         return False
     try:
-        get_json_schema(target if inspect.isroutine(target) else target.__call__)
+        get_json_schema(target if is_routine(target) else target.__call__)
     except Exception:  # of several kinds, and whatever evaluating an annotation raises
         return False
     return True

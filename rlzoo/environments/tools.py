@@ -25,6 +25,7 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
 from rlzoo.utils.ranks import world
 from rlzoo.utils.rng import derive_seed
+from rlzoo.utils.targets import is_routine
 from rlzoo.utils.values import AtLeast1, Positive, Share
 
 log = logging.getLogger(__name__)
@@ -267,10 +268,10 @@ def as_function(tool: Tool) -> Tool:
             "environment.tools: a lambda has no name, type annotations or docstring to show to the"
             " policy. Write the tool with def. To bind arguments, use functools.partial."
         )
-    if inspect.isroutine(tool) or not callable(tool):
+    if is_routine(tool) or not callable(tool):
         return tool
     inner = tool.func if isinstance(tool, partial) else tool
-    source = inner if inspect.isroutine(inner) else type(inner).__call__
+    source = inner if is_routine(inner) else type(inner).__call__
     bound = tool.keywords if isinstance(tool, partial) else {}
     signature = inspect.signature(partial(inner, *tool.args) if isinstance(tool, partial) else tool)
     parameters = {name: x for name, x in signature.parameters.items() if name not in bound}

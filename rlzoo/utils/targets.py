@@ -1,8 +1,10 @@
 """Imports and calls the class or function that a node names: a mapping with `_target_` and the
 arguments of the call."""
 
+import inspect
 import pydoc
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from rlzoo.compatibility import present_name
@@ -31,6 +33,12 @@ def target_of(node: Node) -> Callable[..., Any]:
     if not callable(target):
         raise UserError(f"{path} cannot be imported: {reason}")
     return target
+
+
+def is_routine(value: object) -> bool:
+    """Tells whether a value is a function or a method. In Python 3.14, `inspect.isroutine` also
+    accepts a `partial`, which has no name."""
+    return inspect.isroutine(value) and not isinstance(value, partial)
 
 
 def is_kind(target: object, kind: type) -> bool:
