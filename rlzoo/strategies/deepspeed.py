@@ -16,7 +16,6 @@ from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
 from lightning.pytorch.utilities.types import STEP_OUTPUT
 from torch import Tensor, nn
-from torch.distributed.distributed_c10d import _set_pg_timeout
 from torch.optim import Optimizer
 
 from rlzoo.errors import import_optional
@@ -122,7 +121,7 @@ class DeepSpeed(DeepSpeedStrategy):
             dist_init_required=False,
         )
         # DeepSpeed copies the default group without its time-out.
-        _set_pg_timeout(self.timeout, zero_optimizer.dp_process_group)
+        zero_optimizer.dp_process_group.set_timeout(self.timeout)
         group_updates(zero_optimizer, self)
         return engine, zero_optimizer
 
