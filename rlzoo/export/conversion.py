@@ -121,6 +121,8 @@ def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> O
         origin["tokenizer"] = run.text("tokenizer")
     if (stop := run.value("datamodule.stop")) is not None:
         origin.setdefault("stop", [unescape(text) for text in as_list(stop)])
+    if isinstance(limit := run.value("datamodule.max_response_tokens"), int):
+        origin.setdefault("max_response_tokens", limit)
     return origin
 
 

@@ -14,8 +14,10 @@ import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.algos.base.pretrained import policy_origin
 from rlzoo.callbacks import Export
+from rlzoo.config.stored import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.export import export
+from rlzoo.export.conversion import complete_origin
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
@@ -241,6 +243,12 @@ def test_saved_policy_may_respond_as_long_as_in_training(own_limit, expected, tm
     algo.policy_origin = policy_origin(algo.policy_source, data)
     export(checkpoint_of(algo, tmp_path / "last.ckpt"), tmp_path / "out")
     assert GenerationConfig.from_pretrained(tmp_path / "out").max_new_tokens == expected
+
+
+@pytest.mark.parametrize("stored, expected", [(3072, 3072), ("auto", None)])
+def test_older_checkpoint_takes_the_limit_from_its_settings(stored, expected):
+    run = StoredRun({"datamodule": {"max_response_tokens": stored}})
+    assert complete_origin({}, run, is_model_given=False).get("max_response_tokens") == expected
 
 
 @pytest.mark.slow
