@@ -40,7 +40,7 @@ install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-newest-short test-newest-vllm test-editor test-like-macos test-arm
+.PHONY: newest test-newest test-newest-short test-newest-vllm test-python test-editor test-like-macos test-arm
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -53,6 +53,7 @@ help:
 	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
 	@echo "make test-newest-vllm            run the newest vLLM on simulated GPUs, beside the locked torch"
+	@echo "make test-python PYTHON=...      train, resume and export with FSDP, ZeRO-2 and vLLM in that Python"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
 	@echo "make test-editor                 check the examples of the manual with pyright"
 	@echo "make test-like-macos             run the quick tests under an imitation of macOS"
@@ -183,6 +184,18 @@ $(NEWEST_VLLM)/.installed: requirements/newest_vllm.txt | $(STAMP)
 test-newest-vllm: $(NEWEST_VLLM)/.installed
 	@echo "$$(grep '^vllm==' requirements/newest_vllm.txt) runs beside the locked $(TORCH), not the one it requires."
 	PYTHONPATH="$(CURDIR)/$(NEWEST_VLLM)" .venv/bin/python -m pytest -n 0 -v -m newest_vllm tests/simulated_gpu
+
+# A copy of the checkout gets a .venv of its own, which stays for the next call.
+PYTHON_COPY = build/python-$(shell '$(PYTHON)' -c 'import platform; print(platform.python_version())')
+
+test-python:
+	$(if $(PYTHON),,$(error Name the interpreter: make test-python PYTHON=python3.13))
+	@'$(PYTHON)' --version
+	@mkdir -p $(PYTHON_COPY)
+	@find $(PYTHON_COPY) -mindepth 1 -maxdepth 1 ! -name .venv -exec rm -rf {} +
+	@git ls-files -z --cached --others --exclude-standard | tar -c --null -T - | tar -x -C $(PYTHON_COPY)
+	$(MAKE) -C $(PYTHON_COPY) venv PYTHON="$$('$(PYTHON)' -c 'import sys; print(sys.executable)')"
+	cd $(PYTHON_COPY) && .venv/bin/python -m pytest -n 0 -v -m "" tests/platforms/test_python.py
 
 # The pages of rlzoo report in a real browser: Chromium has to be on PATH.
 test-browser: venv
