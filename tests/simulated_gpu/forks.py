@@ -18,7 +18,6 @@ VLLM_MODULES = (
     "vllm.entrypoints.llm",
     "vllm.v1.worker.gpu_worker",
     "vllm.v1.worker.gpu.model_runner",
-    "vllm.model_executor.models.qwen2",
 )
 
 
@@ -27,9 +26,11 @@ def import_gpu_worker() -> None:
 
     log = Path(os.devnull)
     with isolated(log):
-        import_vllm(log)
+        vllm = import_vllm(log)
         for name in VLLM_MODULES:
             importlib.import_module(name)
+        # The module of the tiny policy's family depends on the version of vLLM.
+        vllm.ModelRegistry.models["Qwen2ForCausalLM"].load_model_cls()
 
 
 def freeze_imports() -> None:
