@@ -10,8 +10,11 @@ from torchmetrics import MeanMetric
 import rlzoo
 from rlzoo import GRPO
 from rlzoo.callbacks import Validation
+from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.logs.loggers import CSVLogger, read_rows
 from rlzoo.logs.trackers import Tracker
+from rlzoo.loop.supervised import SFT, SFTDataModule
+from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers import forked
 from tests.lightning_table.programs import SIZES, checksum, fit, make_algo
 
@@ -187,6 +190,7 @@ def test_two_ranks_in_a_plain_trainer_log_the_same_rows(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_metrics_and_validations_of_lightning_join_their_rows(tmp_path):
     class WithMetric(GRPO):
         def build_models(self):
@@ -205,3 +209,20 @@ def test_metrics_and_validations_of_lightning_join_their_rows(tmp_path):
     first, middle, last = (row["val/reward"] for row in read_rows(tmp_path / "metrics.csv"))
     assert first and not middle
     assert float(last) == pytest.approx(float(trainer.callback_metrics["val/reward"]))
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_supervised_rows_have_the_values_of_their_block(tmp_path):
+    data = SFTDataModule(
+        ArithmeticPrompts(num_train=8, num_val=2),
+        load_tokenizer("tiny"),
+        batch_size=2,
+        updates_per_step=2,
+    )
+    parts = {"algo": SFT("tiny", scheduler=None), "data": data, "logger": CSVLogger(tmp_path)}
+    fit(tmp_path, LoggingCallback(), max_epochs=2, enable_checkpointing=False, **parts)
+    values = in_file(tmp_path)
+    assert values["mine/once"] == {1: 1}
+    for name in ("epoch_start", "epoch_end", "validation_end", "direct"):
+        assert values[f"mine/{name}"] == {1: 1, 2: 2}, name

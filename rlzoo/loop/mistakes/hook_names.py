@@ -83,8 +83,9 @@ def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
     classes = added_classes(algo)
     misnamed = {}
     for cls in classes:
+        bases = (*cls.__mro__[1:], *PolicyAlgorithm.__mro__)
         for name, member in vars(cls).items():
-            is_new = not any(hasattr(base, name) for base in (*cls.__bases__, PolicyAlgorithm))
+            is_new = not any(name in vars(base) for base in bases)
             if not inspect.isfunction(member) or not is_new:
                 continue
             is_of_others = name in CALLBACK_HOOKS or name in SAMPLER_HOOKS

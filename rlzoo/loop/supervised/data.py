@@ -42,6 +42,7 @@ from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
 from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, derive_seed, shuffled
 from rlzoo.utils.values import AtLeast1, PathText, Seed
@@ -63,6 +64,7 @@ POOL = 16  # updates whose examples are sorted by length together, to save paddi
 
 
 @checked
+@default_hooks
 class SFTDataModule(lightning.LightningDataModule):
     """Batches of (question, solution) pairs for `algo=sft`.
 

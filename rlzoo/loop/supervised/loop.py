@@ -16,18 +16,15 @@ from rlzoo.engines.diagnosis.mismatch import LogprobCheck
 from rlzoo.loop.boundary import Boundary
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.loader import UpdateLoader
-from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.loop.trainer_checks import refuse
 from rlzoo.loop.trainer_state import publish
 from rlzoo.samplers.base import Sampler
-from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import world
 
 if TYPE_CHECKING:
+    from rlzoo.loop.supervised.data import SFTDataModule
     from rlzoo.loop.supervised.sft import SFT
     from rlzoo.types import RolloutBatch, Update
-
-default_hooks(SFTDataModule)
 
 
 class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
