@@ -92,6 +92,6 @@ def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
         value_at(recorded, inputs.engine.key).update(values)
         data.resolved = with_settings(data.resolved, inputs.engine.key, values)
     data.resolved = data.resolved._replace(forecast=forecast)
-    run.offload = (
-        Offload(algo, run.engine, run.prefetches) if data.offloads_trainer else NoOffload()
-    )
+    run.offload = NoOffload()
+    if data.offloads_trainer:
+        run.offload = Offload(algo, run.engine, run.prefetches)

@@ -16,7 +16,7 @@ MIN_GENERATION_GAIN = 1.5
 # The strategies that `auto` may choose, from the simplest on.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
 # What has trained and resumed with tensor parallelism under each of these strategies, in
-# tests/simulated_gpu/test_vllm_training.py. With any other feature of
+# tests/simulated_gpu/test_tensor_parallel.py. With any other feature of
 # `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU for each engine.
 RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
 

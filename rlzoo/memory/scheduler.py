@@ -81,7 +81,7 @@ class Scheduler:
 
     def __init__(self, requests: Sequence[Request], capacity: float, rows: int) -> None:
         self.requests = requests
-        self.capacity = int(max(capacity, *map(sum, requests)))
+        self.capacity = max(int(capacity), *(x.cached + x.new for x in requests))
         self.rows = rows
         self.waiting = [*reversed(range(len(requests)))]
         self.running: dict[int, int] = {}

@@ -105,9 +105,8 @@ class LayoutSearch:
         sizes = self.sizes if size is None else (size,)
         forecasts = [self.forecast(sharding, x) for sharding in shardings for x in sizes]
         forecasts = [x for x in forecasts if self.fits(x) and (size or has_run(x))]
-        return [
-            x for x in forecasts if not fills_host(x.inputs, self.machine.host_bytes)
-        ] or forecasts
+        loadable = [x for x in forecasts if not fills_host(x.inputs, self.machine.host_bytes)]
+        return loadable or forecasts
 
     def allowed(self, shardings: Iterable[Sharding]) -> list[Sharding]:
         return [sharding for sharding in shardings if sharding not in self.obstacles]
@@ -176,9 +175,8 @@ class LayoutSearch:
             responses = forecast.inputs.step
             generation = generation_seconds(forecast, responses, self.gpu) if responses else 0
             trainer = sum(trainer_seconds(forecast, self.gpu, work).values())
-            candidates.append(
-                Candidate(layout_of(forecast.inputs), generation, generation + trainer)
-            )
+            layout = layout_of(forecast.inputs)
+            candidates.append(Candidate(layout, generation, generation + trainer))
         return candidates
 
     # --- the reasons ------------------------------------------------------------------------

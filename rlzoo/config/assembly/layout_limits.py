@@ -74,6 +74,7 @@ def engine_features(
         "LoRA": setting.adapters is not None,
         "quantization": setting.quantized,
         "a critic": setting.critic,
+        "a teacher": workload.algo.traits.teacher_models or workload.algo.traits.is_own_teacher,
         "partial rollouts": generation.partial_rollout_tokens,
         "extend_rollouts": workload.algo.extends_rollouts,
         "offload_trainer": generation.offload_trainer is True,
