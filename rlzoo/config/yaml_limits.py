@@ -1,5 +1,7 @@
 """Checks users' YAML files against the limits for settings, before they are loaded."""
 
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import yaml
@@ -19,6 +21,12 @@ def read_yaml_bytes(file: Path) -> bytes:
     return content
 
 
+def valid_events(content: str | bytes) -> Iterator[yaml.Event]:
+    """Yields the parser's events up to the first error, which the loader will report."""
+    with suppress(yaml.YAMLError):
+        yield from yaml.parse(content, yaml.SafeLoader)
+
+
 def check_yaml(content: str | bytes, file: Path) -> None:
     """Raises a UserError if YAML exceeds the limits, where an alias counts as what it repeats.
 
@@ -29,7 +37,7 @@ def check_yaml(content: str | bytes, file: Path) -> None:
     deepest = [0]  # the greatest depth so far in the document, and in each open collection
     num_values = 0
     size = 0
-    for event in yaml.parse(content, yaml.SafeLoader):
+    for event in valid_events(content):
         if isinstance(event, yaml.CollectionStartEvent):
             opened.append((event.anchor, num_values, size))
             deepest.append(len(opened))

@@ -103,6 +103,13 @@ def test_dataset(capsys):
     assert found["resident_mb"] > 0
 
 
+@pytest.mark.heavy
+def test_absurd_rows(capsys):
+    found = figures("absurd_rows", capsys, "--only", "run/jsonl/nesting|config/yaml/aliases")
+    assert found["run/jsonl/nesting"]["has_cause"] and found["config/yaml/aliases"]["has_cause"]
+    assert found["seconds"] > 0 and found["resident_mb"] > 0
+
+
 def test_mixture(capsys):
     sizes = ("--prompts", "32", "--samplers", "auto")
     found = figures("mixture", capsys, "--first", "arithmetic", "--second", "arithmetic", *sizes)
