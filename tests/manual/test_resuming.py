@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def reader(tmp_path_factory):
-    sizes = "num_train=64, num_val=2, val_responses=1, max_response_tokens=32"
+    sizes = "num_train=64, num_val=2, num_test=2, val_responses=1, max_response_tokens=32"
     few = {
         "prompts_per_epoch=8, responses_per_step=64": "prompts_per_epoch=4, responses_per_step=32",
         '"arithmetic",': f'"arithmetic", {sizes},',
@@ -70,3 +70,5 @@ def test_annotated_argument_has_no_effect(reader):
 
 def test_trainer_resumes_after_its_first_epoch(reader):
     assert (reader.scope["first"].global_step, reader.scope["resumed"].global_step) == (4, 8)
+    assert "test/avg_at_1" in reader.scope["resumed"].callback_metrics
+    assert not (reader.folder / "saved/checkpoints/earlier_1").exists()
