@@ -10,6 +10,8 @@
 
 # rlzoo
 - [a file over the size limit is no UserError, write_error, "code == errno.EFBIG", "False", tests/models/test_checkpoints.py]
+- [gloo stays on the loopback, choose_interface, "bindable and bindable[0] in usable", bindable, tests/utils/test_network.py]
+- [a partial is a function in Python 3.14, is_routine, "not isinstance(value, partial)", "True", tests/utils/test_targets.py]
 - [a program's collector is frozen, large_imports, not _is_command.get() or not gc.isenabled(), not gc.isenabled(), tests/utils/test_garbage.py]
 - [a command's exit loses what a file has buffered, flush_open_files, thing.flush(), pass, tests/utils/test_garbage.py]
 - [a command's exit leaves the user's archive open, prepare_exit, "if has_user_modules():\n    gc.unfreeze()\n    return", pass, tests/utils/test_garbage.py]
@@ -219,11 +221,13 @@
 - [the engine of a policy in 4 bits has unscaled adapters, scaled_adapter, "(weights.scale * b).to(weights.device, dtype)", "b.to(weights.device, dtype)", tests/models/test_quantization.py]
 - ["vLLM's precision of matrix products stays", isolated, "torch.set_num_threads(threads)\ntorch.set_float32_matmul_precision(precision)", "torch.set_num_threads(threads)", tests/engines/vllm/test_isolation.py]
 - ["an engine serves with the trainer's threads", torch_threads, "torch.set_num_threads(count)\ntry:\n    yield\nfinally:\n    torch.set_num_threads(before)", "try:\n    yield\nfinally:\n    torch.set_num_threads(before)", tests/engines/vllm/test_isolation.py]
-- ["vLLM's CUDA stream stays the trainer's", isolated, "with restored_affinity(), isolate_rng(), redirected(log_file), cuda_stream():\n    yield", "with isolate_rng():\n    yield", tests/engines/vllm/test_isolation.py]
+- ["vLLM's CUDA stream stays the trainer's", isolated, "with restored_affinity(), isolate_rng(), redirected(log_file), cuda_stream(), compiling_in_process():\n    yield", "with isolate_rng():\n    yield", tests/engines/vllm/test_isolation.py]
 - [vLLM's usage statistics stay on, turn_off_usage_stats, 'not os.environ.get("VLLM_NO_USAGE_STATS")', "False", tests/engines/vllm/test_usage_stats.py]
 - [numbers that tensor_parallel does not divide are left to vLLM, check_tensor_parallel, "(processes or 0) % size or (heads or 0) % size", "False", tests/engines/vllm/test_vllm_options.py]
 - [vLLM starts where Triton cannot compile, VLLMEngine.__init__, "self.cuda and (missing := missing_build_tools()) is not None", "False", tests/engines/vllm/test_build_tools.py]
-- ["vLLM draws on the trainer's CUDA stream", VLLMEngine._serving, "with torch_threads(self._threads), cuda_stream(self._stream):\n    yield", "with torch_threads(self._threads):\n    yield", tests/engines/vllm/test_isolation.py]
+- ["vLLM's compiled code runs in the trainer's classes", move_changes_to_subclass, "copy_function(forward)", forward, tests/engines/vllm/test_vllm_models.py]
+- [Inductor starts workers for vLLM, compiling_in_process, "1", "32", tests/engines/vllm/test_isolation.py]
+- ["vLLM draws on the trainer's CUDA stream", VLLMEngine._serving, "with torch_threads(self._threads), cuda_stream(self._stream), compiling_in_process():\n    yield", "with torch_threads(self._threads):\n    yield", tests/engines/vllm/test_isolation.py]
 - [a cache of a given size needs a share of the GPU free, vllm_arguments, gpu_memory_share if kv_cache_gb is None else 0.01, gpu_memory_share, tests/engines/vllm/test_vllm_options.py]
 - [vLLM takes process groups that are gone, forget_groups, "setattr(parallel_state, name, None)", pass, tests/loop/test_vllm_runs.py]
 
@@ -388,6 +392,7 @@
 # rlzoo/models
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
+- [a saved policy stops before its trained length, trained_generation_config, "config.max_new_tokens is not None", "False", tests/models/test_saving.py]
 - [a path of another Python is refused, stand_ins.allowed_globals, "f'{module}.PosixPath'", "'pathlib.PosixPath'", tests/models/test_checkpoints.py]
 - [a program's own file gets rlzoo's reader, loading.belongs_to, "any((part.resolve() == root for part in (path, *path.parents)))", "True", tests/models/test_serialization.py]
 - ["objects in FSDP's shards are read as they are", checkpoints.check_shards, "load_safely(io.BytesIO(shard.read(storage.length)))", "None", tests/models/test_shards.py]
