@@ -38,6 +38,7 @@ from rlzoo_bench.families._vllm_models import save_model
 from rlzoo_bench.generation.sampling_bias import QUESTIONS
 from rlzoo_bench.gpu._gpu_hook import Alternating
 from rlzoo_bench.gpu._gpu_kernels import decoding_attention, head_sums, state_decoding
+from rlzoo_bench.gpu._gpu_layouts import layout_speed
 from rlzoo_bench.gpu._gpu_speed import (
     engine_speed,
     norms,
@@ -760,5 +761,12 @@ ITEMS = {
         "Take engine.sleep_level=0 for models with ALiBi, and report the message.",
         alibi,
         gpus=1,
+    ),
+    32: Item(
+        "1.5B on all GPUs: the layout of auto and the runner-up, measured and estimated seconds",
+        1200,
+        "Set strategy and engine.tensor_parallel to a layout that passes, and report the message.",
+        layout_speed,
+        gpus=2,
     ),
 }

@@ -1,0 +1,73 @@
+"""The item of `gpu_check` that times the layout of `auto` beside the runner-up. Its figures are
+those by which the constants of `rlzoo.memory.speed` and `rlzoo.memory.communication` can be set."""
+
+from __future__ import annotations
+
+from rlzoo.cli.plan import Plan, plan_run
+from rlzoo.config.composition import compose_config
+from rlzoo.loop.launch.inputs import check_start
+from rlzoo.memory.layouts import layout_of
+from rlzoo_bench.gpu._gpu_speed import ONE_STEP
+from rlzoo_bench.gpu._gpu_workspace import ItemReport, Workspace, column
+
+NUM_STEPS = 2  # Only the last one is timed, since the first also compiles and checks.
+PHASES = {  # For each column of metrics.csv, the phases of the plan that it covers.
+    "time/sampling/train": ("generation",),
+    "time/training": ("training", "communication"),
+}
+
+
+def layout_speed(workspace: Workspace, report: ItemReport) -> None:
+    settings = run_settings(workspace)
+    plan = plan_of(workspace, settings)
+    chosen = layout_of(plan.memory.inputs)
+    others = [x.layout for x in plan.layouts if x.layout != chosen]
+    report.figures["chosen"] = str(chosen)
+    time_run(workspace, report, "chosen", settings)
+    if not others:
+        report.left_out.append(
+            "the runner-up: no other layout fits, or these GPUs have no data sheet"
+        )
+        return
+    report.figures["runner_up"] = str(others[0])
+    time_run(workspace, report, "runner_up", (*settings, *str(others[0]).split()))
+
+
+def run_settings(workspace: Workspace) -> tuple[str, ...]:
+    """Returns a short run on all GPUs, in which every group has a gradient."""
+    num_prompts = workspace.gpus * workspace.sized(8, 1)
+    return (
+        *(f"trainer.devices={workspace.gpus}", "model=hf", f"model.path={workspace.policy}"),
+        *(*ONE_STEP, "callbacks.checkpoint=null", "engine=vllm", "lr=1e-6", "algo.updates=1"),
+        "reward=rlzoo_bench.gpu._gpu_layouts.by_parity",
+        f"datamodule.prompts_per_epoch={num_prompts}",
+        f"datamodule.responses_per_step={8 * num_prompts}",
+        f"limits.max_responses={NUM_STEPS * 8 * num_prompts}",
+        "datamodule.max_prompt_tokens=128",
+        f"datamodule.max_response_tokens={workspace.sized(2048, 4)}",
+    )
+
+
+def by_parity(completion_ids: list[list[int]], **_: object) -> list[float]:
+    return [float(sum(ids) % 2) for ids in completion_ids]
+
+
+def plan_of(workspace: Workspace, settings: tuple[str, ...]) -> Plan:
+    """Plans a run of the random policy, whose responses nearly all reach the maximum length."""
+    cfg = compose_config([*workspace.trainer, *settings, "plan=true", "run_dir=unused"], "train")
+    check_start(cfg)
+    return plan_run(cfg, mean_lengths=(1.0,))
+
+
+def time_run(
+    workspace: Workspace, report: ItemReport, name: str, settings: tuple[str, ...]
+) -> None:
+    """Reports the measured seconds of a rollout step beside the estimated ones."""
+    (hours,) = plan_of(workspace, settings).hours
+    rows = workspace.run(name, *settings)
+    for metric, phases in PHASES.items():
+        figure = f"{name}_{phases[0]}"
+        report.figures[f"{figure}_s"] = column(rows, metric)[-1]
+        if hours:
+            estimate = 3600 * sum(hours[phase] for phase in phases) / NUM_STEPS
+            report.figures[f"{figure}_estimated_s"] = estimate
