@@ -17,6 +17,7 @@ from rlzoo.loop.engine_memory import cannot_wake, is_gpu_full
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.out_of_memory import free_cached_memory
 from rlzoo.loop.rehearsal import free_bytes
+from rlzoo.models.head_dtype import has_float32_head
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -55,7 +56,7 @@ class EngineControl:
     def set_head_dtype(self) -> None:
         """Gives the engine the algorithm's `head_dtype`."""
         if use_float32_head := capabilities(self.loop.data.engine).use_float32_head:
-            use_float32_head(self.loop.algo.has_float32_head)
+            use_float32_head(has_float32_head(self.loop.algo))
 
     def start(self, checks: EngineChecks) -> None:
         """Gives the engine its first weights, and compares it with the trainer; collective."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from lightning import LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
+from lightning.pytorch.utilities import rank_zero_info
 
 from rlzoo.algos.base.correction import resolve_auto_cap
 from rlzoo.callbacks.rollout_log import RolloutLog, SFTLog
@@ -187,7 +188,10 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         engine_dtype = capabilities(run.engine).dtype
         is_fitting = algo.trainer.state.fn == "fit"
         if is_fitting and (line := resolve_auto_cap(algo, engine_dtype, data.prefetch)):
-            run.bars.print_line(line)
+            self.engine_checks.log_result(line, summary=None)
+            # A plain Trainer shows no lines of rlzoo, but this one is about the loss.
+            if not run.bars.enabled:
+                rank_zero_info(line)
 
     def skip_lost_steps(self) -> None:
         """Moves past the steps that another run has drawn, and that the queue does not have."""

@@ -35,6 +35,8 @@
 - ["the first update is scored before training", LogprobPasses.unscored_updates, "return 1", "return 0", tests/algos/base/test_old_logprobs.py]
 - ["the pass that the engine's log-probs replace is made", LogprobPasses.must_score_old, "return False", "return True", tests/algos/base/test_old_logprobs.py]
 - [a partial rollout has no importance weights, LogprobPasses.tis_cap, "self.has_old_tokens and self.algo.uses_advantages", "False", tests/rollouts/test_partial_rollouts.py -k importance]
+- [an engine in half precision is not corrected, resolve_auto_cap, "engine_dtype in HALF_PRECISION", "False", tests/algos/base/test_correction.py -k only_auto]
+- [a loss leaves the importance weights out in silence, loss_with_correction_check, "influenced.excludes(loss.loss_sum)", "False", tests/algos/base/test_correction.py -k leaves_the_weights]
 - [rewards are never put on +-1, PolicyAlgorithm.shape_rewards, "self.reward_scale == 'plus_minus_one'", "False", tests/algos/test_algorithms.py]
 - [the overlong penalty is added with the wrong sign, PolicyAlgorithm.shape_rewards, rewards + self.overlong_penalty * penalty, rewards - self.overlong_penalty * penalty, tests/algos/test_algorithms.py]
 - [KL in the reward is a mean over tokens, PolicyAlgorithm.shape_rewards, kl.sum(), kl.mean(), tests/algos/test_algorithms.py]
@@ -109,6 +111,7 @@
 - [a study forgets the runs of earlier commands, command.finished_jobs, "seed.isdecimal()", "False", tests/evaluation/report/test_comparison.py]
 
 # rlzoo/compatibility
+- [a resumed run takes the new defaults for half precision, released_arguments, "recorded.get(name, released) == released", "False", tests/algos/base/test_correction.py -k released_one_neither]
 - [a name counts more than the column that is read, guess_reward, "reads_answer or any(map(TESTS.fullmatch, columns))", "False", tests/rewards/test_deciding.py]
 - [the value of an old key is lost, update_settings, "target[new.rpartition('.')[2]] = value", pass, tests/compatibility/test_released.py]
 
@@ -398,6 +401,7 @@
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layouts.py]
 
 # rlzoo/models
+- [the float32 head rounds its logits, Head.output, "self.float32_output", "False", tests/models/test_float32_head.py]
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
 - [a saved policy stops before its trained length, trained_generation_config, "config.max_new_tokens is not None", "False", tests/models/test_saving.py]

@@ -48,9 +48,10 @@ MISTAKES = {  # the law that each breaks, and a part of the message
     "OwnTemperature": ("hooks", "temperature"),
 }
 METHODS = {  # with their arguments, and the laws that cannot be decided
-    **dict.fromkeys(("FIPO", "VESPO", "REAL", "RLSD", "SAGE", "EMAPG", "ResRL"), ({}, set())),
+    **dict.fromkeys(("FIPO", "VESPO", "RLSD", "SAGE", "EMAPG", "ResRL"), ({}, set())),
     **dict.fromkeys(("RLExtra", "TrajectoryBalance"), ({}, set())),
     "P3O": ({"skip": ["microbatches"]}, {"metrics"}),  # its sample size is that of a microbatch
+    "REAL": ({}, {"correction"}),  # its loss reads no advantages
     "TOPD": ({}, {"direction"}),  # it has no rewards
     "SeededChoice": ({}, {"microbatches", "padding", "metrics", "groups", "resume"}),
     "Thresholds": ({}, {"groups"}),

@@ -37,14 +37,14 @@ from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.models.vocabulary import use_float32_output
 from rlzoo.types import BatchRow, collate
 
-VARIANTS = {
+VARIANTS: dict[str, dict[str, Any]] = {
     "rounded": {"algo.head_dtype": "model", "algo.tis_cap": None},
     "float32": {"algo.head_dtype": "float32", "algo.tis_cap": "auto"},
 }
 QUESTION = "A train goes 47 km in 3 hours. How far does it go in 10 hours? Explain each step."
 NUM_RESPONSES = 8  # of each seed
 RESPONSES_PER_STEP = 8
-TINY_RUN = {
+TINY_RUN: dict[str, Any] = {
     "engine": "transformers",
     "sampler": "uniform",
     "trainer.precision": "bf16-mixed",

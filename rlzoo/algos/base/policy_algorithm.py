@@ -45,13 +45,13 @@ from rlzoo.learning.shaping import kl_penalties, limited_lengths, plus_minus_one
 from rlzoo.learning.traits import kl_in_reward, needs_reference_model
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.loggers import AVG
-from rlzoo.models.fast_paths import choose_fast_paths, is_language_model
+from rlzoo.models.fast_paths import choose_fast_paths
 from rlzoo.models.frozen import checkpoint_key
+from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import check_same_lora, lora_of
 from rlzoo.models.quantization import Quantization
 from rlzoo.models.source import Policy
-from rlzoo.models.vocabulary import use_float32_output, wants_float32_head
 from rlzoo.rewards.parts import soft_overlong_penalty
 from rlzoo.types import (
     Credit,
@@ -65,7 +65,7 @@ from rlzoo.types import (
 )
 from rlzoo.types.images import vision
 from rlzoo.types.token_ids import TokenIds
-from rlzoo.utils.introspection import RECORD, checks_arguments
+from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.overriding import default_hooks, overrides
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.rng import default_seed, derive_seed
@@ -283,7 +283,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.tokens_per_microbatch = (
             AUTO_TOKENS if tokens_per_microbatch == "auto" else tokens_per_microbatch
         )
-        self.head_dtype = head_dtype
+        self.head_dtype: str = head_dtype
         self.pad_token_id = pad_token_id or 0
         self.max_logprob_gap = max_logprob_gap
         self.seed = default_seed() if seed is None else seed
@@ -576,35 +576,14 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             self.train_dataloader()  # raises the error that asks for a data module
         return self.loop
 
-    @property
-    def has_float32_head(self) -> bool:
-        """Whether `head_dtype` stands for float32 on the Trainer's device."""
-        strategy = getattr(self._trainer, "strategy", None)
-        device = getattr(strategy, "root_device", self.device)
-        return wants_float32_head(self.head_dtype, on_gpu=device.type == "cuda")
-
-    def _apply_head_dtype(self) -> None:
-        """Gives the policy and the frozen models the same kind of head."""
-        for model in filter(is_language_model, (self.policy, *self.frozen.values())):
-            use_float32_output(model.get_output_embeddings(), self.has_float32_head)
-
-    def restore_arguments(self, values: Mapping[str, Any]) -> None:
-        """Gives `tis_cap` or `head_dtype` the values of a resumed run, in place of "auto"."""
-        vars(self)[RECORD].update(values)
-        self.head_dtype = values.get("head_dtype", self.head_dtype)
-        if "tis_cap" in values:
-            self.has_auto_tis_cap = False
-        if self.is_built:
-            self._apply_head_dtype()
-
     def configure_model(self) -> None:
         super().configure_model()
-        self._apply_head_dtype()
+        apply_head_dtype(self)
 
     def on_fit_start(self) -> None:
         super().on_fit_start()
         # A subclass may have added frozen models after `configure_model`.
-        self._apply_head_dtype()
+        apply_head_dtype(self)
         frozen = list(self.frozen.values())
         context = self.trainer.precision_plugin.forward_context
         choose_fast_paths(self, self.policy, frozen, context, self.entropy_gradient)

@@ -1,6 +1,5 @@
 """What the assembly reads of algorithms and data modules, which are in later packages."""
 
-from collections.abc import Mapping
 from typing import Any, Literal, Protocol
 
 from transformers import PreTrainedTokenizerBase
@@ -9,6 +8,7 @@ from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import Trainable
+from rlzoo.models.head_dtype import ModelOwner
 from rlzoo.models.origin import Origin
 from rlzoo.models.source import PolicySource
 from rlzoo.rewards.weighted import WeightedReward
@@ -56,7 +56,7 @@ class RateChoice(Protocol):
     def fix(self, lr: LearningRate) -> None: ...
 
 
-class Algorithm(Trainable, Protocol):
+class Algorithm(Trainable, ModelOwner, Protocol):
     """A `PolicyAlgorithm` before its models are built."""
 
     policy_source: PolicySource
@@ -86,5 +86,3 @@ class Algorithm(Trainable, Protocol):
     def lr_choice(self) -> RateChoice: ...
 
     def build_models(self) -> None: ...
-
-    def restore_arguments(self, values: Mapping[str, Any]) -> None: ...

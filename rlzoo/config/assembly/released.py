@@ -34,8 +34,9 @@ from rlzoo.config.subclasses import (
 )
 from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
+from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
-from rlzoo.utils.introspection import constructor_signature
+from rlzoo.utils.introspection import RECORD, constructor_signature
 from rlzoo.utils.targets import ancestors
 from rlzoo.utils.values import value_at
 
@@ -93,7 +94,12 @@ def keep_released_arguments(
     if saved is None:
         return
     values = released_arguments(algorithm_arguments(algo), saved.settings.get("algo", {}))
-    algo.restore_arguments(values)
+    vars(algo)[RECORD].update(values)
+    if "tis_cap" in values:
+        algo.has_auto_tis_cap = False
+    if "head_dtype" in values:
+        algo.head_dtype = values["head_dtype"]
+        apply_head_dtype(algo)
     for key in ("algo", FIXED_ARGUMENTS):
         node = (config or {}).get(key, {})
         node.update({name: value for name, value in values.items() if name in node})

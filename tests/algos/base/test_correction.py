@@ -17,6 +17,7 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.learning.losses import LossOutput
 from rlzoo.loop.supervised.sft import SFT
 from rlzoo.models.checkpoints import run_state
+from rlzoo.models.head_dtype import has_float32_head
 from rlzoo.models.vocabulary import has_float32_output
 from tests.helpers import warm, zoo
 from tests.helpers.recorded import recorded_rollouts
@@ -123,7 +124,7 @@ def test_auto_head_is_float32_on_a_gpu_alone():
         for head_dtype, expected in {"auto": device == "cuda", "float32": 1, "model": 0}.items():
             algo = cls("tiny", head_dtype=head_dtype)
             algo.trainer = trainer
-            assert algo.has_float32_head == expected
+            assert has_float32_head(algo) == expected
 
 
 # --- whole runs in bfloat16 -----------------------------------------------------------------------
@@ -188,11 +189,14 @@ def fit(folder, num_steps, ckpt_path=None, **arguments):
 
 @pytest.mark.slow
 def test_trainer_gets_both_and_a_released_one_neither(tmp_path, monkeypatch, caplog):
-    on_any_device = "rlzoo.algos.base.policy_algorithm.wants_float32_head"
+    on_any_device = "rlzoo.models.head_dtype.wants_float32_head"
     monkeypatch.setattr(on_any_device, lambda head_dtype, on_gpu: head_dtype != "model")
+    lines = []
+    monkeypatch.setattr("rlzoo.loop.rollout_base.rank_zero_info", lines.append)
     checkpoint = tmp_path / "last.ckpt"
     assert fit(tmp_path, 1) == (2, {True})
     save_as_released(checkpoint)
     assert fit(tmp_path, 2, checkpoint) == (None, {False})
     assert recorded_arguments(checkpoint) == (None, "model")
     assert "Resumed with changes" not in caplog.text
+    assert len(lines) == 1 and SAID in lines[0]

@@ -20,6 +20,8 @@ PARTS = {
     *("divisor", "float_buffers", "from_data", "has_auto_microbatches", "is_built"),
     *(
         "checkpoint_preparer",
+        "fuses_bfloat16_norms",
+        "has_auto_tis_cap",
         "warn_once",
         "part_weights",
         "policy_origin",
