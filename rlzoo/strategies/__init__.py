@@ -15,6 +15,7 @@ from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
 from rlzoo.models.gather import local_shard
@@ -23,6 +24,9 @@ from rlzoo.utils.introspection import check_arguments, checked
 from rlzoo.utils.private_names import set_private
 from rlzoo.utils.ranks import world
 from rlzoo.utils.values import AtLeast1, Positive
+
+# A checkpoint has the indices of the optimizers without state under this key.
+UNUSED_OPTIMIZERS = "unused_optimizers"
 
 
 def auto(devices: AtLeast1 = 1, nodes: AtLeast1 = 1) -> DDPStrategy | str:
@@ -79,11 +83,30 @@ class FSDP(ModelParallelStrategy):
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
 
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Returns the state to save. PyTorch gives an optimizer without state one by a step with
+        zero gradients, after which Adam's first update would have about half its size."""
+        is_unused = not optimizer.state
+        state = super().optimizer_state(optimizer)
+        if is_unused:
+            optimizer.state.clear()
+        return state
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None
+    ) -> None:
+        unused = [i for i, optimizer in enumerate(self.optimizers) if not optimizer.state]
+        super().save_checkpoint(checkpoint | {UNUSED_OPTIMIZERS: unused}, filepath, storage_options)
+
     def load_checkpoint(
         self, checkpoint_path: str | Path, weights_only: bool | None = None
     ) -> dict[str, Any]:
         checkpoint = read_single_file(self, checkpoint_path, weights_only)
-        return checkpoint or super().load_checkpoint(checkpoint_path, weights_only)
+        checkpoint = checkpoint or super().load_checkpoint(checkpoint_path, weights_only)
+        for i, optimizer in enumerate(self.optimizers):
+            if i in checkpoint.get(UNUSED_OPTIMIZERS, ()):
+                optimizer.state.clear()
+        return checkpoint
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         load_file_weights(self.lightning_module, checkpoint, strict)
