@@ -38,6 +38,7 @@ settings.register_profile("same", derandomize=True, deadline=None)  # on a busy 
 settings.load_profile("same")
 DEAREST = (  # files of half a minute and more, so that the processes end together
     "test_gpu_items.py",
+    "test_tensor_parallel.py",
     "test_vllm_training.py",
     "test_vllm_engines.py",
     "test_combinations.py",

@@ -22,6 +22,7 @@
 - [one refused job ends a sweep, run.run, "if not sweep:\n    raise", raise, tests/utils/test_ranks.py]
 
 # rlzoo/algos
+- [a resumed run gets fused norms in bfloat16, PolicyModule.on_load_checkpoint, "checkpoint['fuses_bfloat16_norms']", "True", tests/simulated_gpu/test_bfloat16_norms.py]
 - [stored responses take no FLOPs, flops.training_flops, rollouts.with_stored or rollouts, rollouts, tests/algos/base/test_stored_responses.py]
 - [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/base/test_arguments.py]
 - [the gradient is divided by the ranks twice, microbatch.microbatch_loss, algo.trainer.world_size / batch.divisor, 1 / batch.divisor, tests/loop/test_two_ranks.py]
@@ -427,7 +428,8 @@
 - [the reference stays in float32, FrozenModels.freeze, "as_trained(model.eval().requires_grad_(False), trainer)", model.eval().requires_grad_(False), tests/models/test_precision.py]
 - ["a frozen model's score is the policy's", FrozenModels.scores, "nullcontext(self[name])", nullcontext(policy), tests/algos/base/test_extensions.py]
 - [the gradient of a rotary embedding is turned the wrong way, Rotation.backward, -sin, sin, tests/models/test_fused.py]
-- [norms of weights in half precision round less than before, fused.rms_norm, hidden.dtype == norm.weight.dtype == torch.float32, "True", tests/models/test_fused.py]
+- [norms in bfloat16 stay plain on a GPU, fused.has_norm_kernel, hidden.is_cuda, "False", tests/simulated_gpu/test_memory_traffic.py]
+- [norms in bfloat16 change on a CPU, fused.has_norm_kernel, hidden.is_cuda, "True", tests/models/test_fused.py]
 - ["FSDP's hooks do not run around calls", run_as_forward, "not isinstance(module, FSDPModule)", "True", "tests/strategies/test_steps.py -k fsdp"]
 - [prefetches of ZeRO-3 stay in flight, gathered_in_place, finish_prefetches(parameter), pass, "tests/strategies/test_prefetch.py::test_prefetching_changes_no_weight[step_kl]"]
 - ["a norm's sums do not follow the largest logit", add_to_gram, "gram.mul_(decay[:, None]).mul_(decay)", pass, tests/models/test_gradnorms.py]
@@ -578,6 +580,9 @@
 - [degenerate prompts are not replaced, Dynamic.done, prompt_id not in self._unanimous, "True", tests/rollouts/test_datamodule.py]
 
 # rlzoo/strategies
+- [a checkpoint under FSDP steps an unused Adam, FSDP.optimizer_state, optimizer.state.clear(), pass, tests/strategies/test_fsdp_optimizer.py]
+- [a resume under FSDP has a step of an unused Adam, FSDP.load_checkpoint, optimizer.state.clear(), pass, tests/strategies/test_fsdp_optimizer.py]
+- [a critic's head stays in float32 under ZeRO-3, deepspeed.match_sharded_dtype, sharded is None, "True", tests/simulated_gpu/test_bfloat16_norms.py]
 - [FSDP moves a whole model to the GPU, FSDP.setup, "shard(model, mesh, policy, self.root_device)", "shard(model.to(self.root_device), mesh, policy, self.root_device)", tests/simulated_gpu/test_fsdp_loading.py]
 - [one clip for all groups under DeepSpeed, GroupUpdates.checked_norms, norm + 1e-06, max(norms.values()) + 1e-06, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=ppo,parts=2,clip=0.05]"]
 - [an empty update is made under DeepSpeed, GroupUpdates.checked_norms, "subgroup_norms = [math.inf]", pass, "tests/strategies/test_steps.py::test_two_ranks_make_the_update_of_one_process[zero3-algo=raft,rights=0,decay=True,rejected=drop]"]

@@ -112,7 +112,7 @@ def test_log_probs_and_gradients_are_those_of_float32_on_a_cpu(
 @pytest.mark.slow
 @pytest.mark.parametrize("device", [CUDA])
 @pytest.mark.parametrize("autocast", [False, True], ids=["as_zero", "as_fsdp_and_lora"])
-def test_fused_bfloat16_layers_are_as_exact_as_plain_ones(
+def test_fused_bfloat16_layers_differ_only_by_rounding(
     device, autocast, policies, rollouts, record_property
 ):
     policy = copy.deepcopy(policies["packed"])

@@ -559,7 +559,7 @@ ITEMS = {
         environment,
     ),
     2: Item(
-        "log-probs, gradients and GVM's norms in bf16-mixed against float32; the float32 head",
+        "log-probs, gradients, GVM's norms and fused layers in bfloat16; the float32 head",
         180,
         "Train with trainer.precision=32-true meanwhile, and report the figures.",
         Pytest(
