@@ -35,12 +35,12 @@ def check_correction(probe: Probe) -> None:
         # Other laws report a gradient that is not finite or 0.
         if is_finite(unweighted) and any(x.any() for x in unweighted.values()):
             check_single_correction(step, unweighted)
-            with importance_weights(step) as weighted_step:
+            with with_cap(step) as weighted_step:
                 check_weighted(weighted_step, unweighted)
 
 
 @contextmanager
-def importance_weights(step: Step) -> Iterator[Step]:
+def with_cap(step: Step) -> Iterator[Step]:
     """Yields the step as a run with importance weights has it."""
     step.snapshot.restore()
     step.algo.tis_cap = step.algo.tis_cap or AUTO_CAP

@@ -402,7 +402,7 @@
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layouts.py]
 
 # rlzoo/models
-- [the float32 head rounds its logits, Head.output, "self.float32_output", "False", tests/models/test_float32_head.py]
+- [the float32 head rounds its logits, Head.output, "self.float32_output and self.dtype in HALF", "False", tests/models/test_float32_head.py]
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
 - [a saved policy stops before its trained length, trained_generation_config, "config.max_new_tokens is not None", "False", tests/models/test_saving.py]
