@@ -134,6 +134,9 @@
 - [the command line overrides the defaults of a subclass, keep_only_set_arguments, algorithm is None or is_repeated, "True", tests/api/test_three_ways.py]
 
 # rlzoo/data
+- [a row over the limits is parsed, oversized.batch_excess, "next(filter(None, map(json_column_excess, texts)), None)", None, tests/data/test_input_limits.py]
+- [a huge question is searched, RowReader.prompt, "check_texts(row, columns, self.searches_answers)", pass, tests/data/test_input_limits.py]
+- [a huge text is tokenized whole, long_rows.leading_tokens, "len(token_ids) > max_tokens + CUT_TOKENS", "False", tests/data/test_input_limits.py]
 - ["a chat gets a second system message", read_question, "turns[0]['role'] != 'system'", "True", tests/data/test_chats.py]
 - ["off switches nothing off", read_switch, "SWITCHES.get(str(value).lower(), value)", value, tests/data/test_foreign_templates.py]
 - ["a column is guessed where two could be meant", detect_answer, "[name for name in names if answers[name] != answers[names[0]]]", "[]", tests/data/test_columns.py]
@@ -481,6 +484,7 @@
 - [gradient norms without the temperature, Head.slope, self.transform.scale / self.temperature, self.transform.scale, tests/models/test_gradnorms.py]
 
 # rlzoo/rewards
+- [the power of a unit is the last number, grading._read_value, "without_symbol_digits(section)", section, tests/rewards/test_symbols.py]
 - [a game that is cut off keeps a positive reward, lower_aborted, "min(float(rollouts.rewards[is_scored].min()), 0.0)", "float(rollouts.rewards[is_scored].min())", tests/environments/agents/test_games.py]
 - [GDPO ignores that an episode was aborted, comparable_scores, "values.masked_fill(aborted, worst_score(values, weights.get(name, 1.0)))", "values", tests/environments/agents/test_gdpo_with_agents.py -k wrong_answer]
 - [GDPO counts the rewards of an agent twice beside a single function, reward_without_agent, "rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)", "rollouts.rewards", tests/environments/agents/test_gdpo_with_agents.py -k in_a_list]
