@@ -290,7 +290,7 @@ def is_within(run_dir: Path, checkpoint: Path) -> bool:
 
 def resumable_state(path: Path) -> dict[str, Any]:
     """The state in a checkpoint, or a UserError if it cannot be read."""
-    from rlzoo.models.checkpoints import read_state
+    from rlzoo.models.checkpoints import WEIGHTS_ALONE, read_state
 
     try:
         state = read_state(path)
@@ -298,7 +298,9 @@ def resumable_state(path: Path) -> dict[str, Any]:
         others = [other for other in saved_checkpoints(path.parent) if other != path.resolve()]
         fix = f"Resume another one: ckpt_path={others[-1]}." if others else "There is no other one."
         raise UserError(f"{error} {fix}") from error
-    if missing := [key for key in ("loops", "callbacks") if key not in state]:
+    # `resume=weights` also takes the best weights, which have no state of Lightning's loops.
+    required = ("callbacks",) if WEIGHTS_ALONE in state else ("loops", "callbacks")
+    if missing := [key for key in required if key not in state]:
         raise UserError(
             f"{path} is no checkpoint of a whole training: it has no {' and no '.join(missing)}."
             " If it holds the weights of a run, load them with init_from=CHECKPOINT."
