@@ -12,6 +12,7 @@ from rlzoo.loop.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.ranks import all_gather
 
 SAMPLE_SIZE = 2**19  # evenly spaced weights of each partition, about
+MIN_STRIDE = 31  # It keeps the sample of a small model cheap, and still meets every vector.
 
 
 def watch_weight_edits(algo: PolicyAlgorithm) -> None:
@@ -55,5 +56,5 @@ class EditWatch:
 
 def sample(partitions: Iterable[Tensor]) -> Tensor:
     """On the CPU, and without NaN, which the padding of a partition may hold."""
-    parts = [x.detach()[:: len(x) // SAMPLE_SIZE | 1].cpu() for x in partitions]
+    parts = [x.detach()[:: max(MIN_STRIDE, len(x) // SAMPLE_SIZE | 1)].cpu() for x in partitions]
     return torch.cat(parts or [torch.zeros(0)]).nan_to_num()
