@@ -20,7 +20,8 @@ SOURCES = [
 CODE = [path for folder, files in SOURCES for path in (ROOT / folder).rglob(files)]
 TEST_FILES = {path.name for path in CODE if path.is_relative_to(ROOT / "tests")}
 
-WRITTEN = {"table.md", "by_task.md"}  # pages that a study writes
+# Commands write these pages.
+WRITTEN = {"table.md", "by_task.md", "comparison.md", "policy/README.md"}
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 PAGE = re.compile(r"(?<![\w/.-])((?:[\w-]+/)*[\w-]+\.md)\b")
 SECTION = re.compile(r"(?<![\w/-])([\w/-]+\.md) (\d+(?:\.\d+)?)(?: and (\d+(?:\.\d+)?))?")
