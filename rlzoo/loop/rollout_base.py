@@ -193,6 +193,10 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             if not run.bars.enabled:
                 rank_zero_info(line)
 
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self.rollout_log.reserve_folders(trainer)
+        super().on_fit_start(trainer, pl_module)
+
     def skip_lost_steps(self) -> None:
         """Moves past the steps that another run has drawn, and that the queue does not have."""
         while self.data.steps_ahead > len(self.run.queue.steps):
