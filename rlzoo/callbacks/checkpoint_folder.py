@@ -9,6 +9,7 @@ from pathlib import Path
 
 from lightning import Trainer
 
+from rlzoo.callbacks.checkpoint_files import list_files
 from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
 from rlzoo.models.checkpoint_agreement import gather_until_equal
 from rlzoo.models.checkpoints import BEST, JOIN_SHARDS, SAVED, read_state
@@ -23,6 +24,18 @@ def is_own_name(name: str) -> bool:
     return name in ("last.ckpt", "best.ckpt") or any(x.fullmatch(name) for x in (SAVED, BEST))
 
 
+def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
+    """Returns the folder of a checkpoint if it is that of another run than the one in `folder`.
+
+    A lone copy or a file of ModelCheckpoint has no trunk, since it may be of the run in `folder`.
+    """
+    source = checkpoint.resolve().parent
+    if source == folder.resolve() or not list_files(source, SAVED):
+        return None
+    holds_run = (source / "last.ckpt").exists() or list_files(source, BEST)
+    return source if holds_run else None
+
+
 def keep_earlier_run(folder: Path) -> None:
     """Moves the checkpoints of an earlier run to where a new one does not remove them."""
     keep_foreign_checkpoints(folder)
@@ -31,8 +44,8 @@ def keep_earlier_run(folder: Path) -> None:
         return
     target = move_to_earlier(folder, files)
     log.warning(
-        f"This fit starts anew, so the checkpoints in {folder} were moved to {target}. To resume"
-        f" their run, pass ckpt_path={target / 'last.ckpt'}."
+        f"This fit does not continue the run in {folder}, so its checkpoints were moved to"
+        f" {target}. To resume it, pass ckpt_path={target / 'last.ckpt'}."
     )
 
 

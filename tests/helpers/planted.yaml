@@ -80,6 +80,7 @@
 - [a checkpoint claims a file that is still being written, Checkpoint.flush, "if hasattr(part, 'written'):\n    part.written()", "if hasattr(part, 'written'):\n    pass", tests/data/test_rollout_files.py]
 - [what is no longer kept stays, Checkpoint.publish, path.name not in kept, "False", tests/models/test_checkpoints.py]
 - [only rank 0 calls the hooks for the best weights, Checkpoint.dump_weights, weights = module.state_dict(), "return {}", tests/callbacks/test_best_weights.py]
+- [a branch deletes the run in its folder, Checkpoint.begin, is_new or self.trunk_folder, is_new, tests/lightning_table/test_checkpoint.py -k test_branch]
 - [a resume loses the best weights of Lightning's last validation, Checkpoint.restore_best, "self.add_to_best(scores.get(name), name)", pass, tests/lightning_table/test_checkpoint.py -k resume_keeps]
 - [a test of the best weights cuts the ledger back, RolloutLog.on_load_checkpoint, "trainer.state.fn != 'fit'", "False", tests/lightning_table/test_checkpoint.py -k changes_no_file]
 - [resume=weights builds a moved reference anew, Restore.on_fit_start, "pl_module.frozen.load_moved_models(self.state)", pass, tests/callbacks/test_restore.py -k one-one]

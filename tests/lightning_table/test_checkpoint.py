@@ -16,6 +16,7 @@ from lightning.pytorch.loggers import CSVLogger
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.callbacks import Checkpoint, RolloutLog, Validation
+from rlzoo.callbacks.checkpoint_folder import find_trunk
 from rlzoo.errors import UserError
 from rlzoo.models.gather import full_state, reshard
 from tests.helpers.forked import forks_for_spawn, free_port, on_ranks
@@ -23,7 +24,7 @@ from tests.lightning_table.programs import checksum, fit, make_algo, make_data, 
 
 # An epoch is one rollout step of one update, and the second step has the best score.
 SIZES = {"prompts_per_epoch": 2, "max_response_tokens": 4, "engine": "transformers"}
-SCORES = {0: 0.0, 1: 0.25, 2: 0.75, 3: 0.5, 4: 0.125}
+SCORES = {0: 0.0, 1: 0.25, 2: 0.75, 3: 0.5, 4: 0.125, 5: 0.0}
 MONITOR = "val/mine"
 ATTRIBUTES = (
     "monitor mode save_top_k best_model_score current_score kth_value best_k_models"
@@ -154,6 +155,38 @@ def test_fit_refuses_best_and_fast_dev_run_saves_nothing(run):
     algo = make_algo(updates=1)
     fit(run.folder, Checkpoint(run.folder), algo=algo, data=make_data(**SIZES), fast_dev_run=True)
     assert sorted(run.folder.glob("checkpoints/**/*")) == files
+
+
+@pytest.mark.slow
+def test_branch_takes_the_best_of_its_trunk_and_keeps_the_run_in_its_folder(run, tmp_path):
+    trunk = run.folder / "checkpoints"
+    trunk_files = sorted(trunk.iterdir())
+    train(tmp_path, Checkpoint(tmp_path, monitor=MONITOR), max_epochs=2, num_sanity_val_steps=0)
+    checkpoint = Checkpoint(tmp_path, monitor=MONITOR, keep_best=2)
+    train(tmp_path, checkpoint, max_epochs=5, ckpt_path=trunk / "last.ckpt")
+    assert by_step(checkpoint.best_k_models) == {2: 0.75, 3: 0.5}
+    assert (checkpoint.folder / "best.ckpt").samefile(trunk / "best.ckpt")
+    for name in ("last", "best"):
+        assert by_step(str(checkpoint.folder / "earlier_1" / f"{name}.ckpt")) == 2
+    assert sorted(trunk.iterdir()) == trunk_files
+    assert checkpoint.find_weights("weights_000002.ckpt").parent == checkpoint.folder
+
+
+@pytest.mark.parametrize(
+    ("names", "is_trunk"),
+    [
+        ("step_000001 last", True),
+        ("step_000001 weights_000001", True),
+        ("step_000001 step_000002", False),
+        ("epoch=1 last", False),
+    ],
+)
+def test_only_the_folder_of_another_run_is_a_trunk(names, is_trunk, tmp_path):
+    files = [tmp_path / f"{name}.ckpt" for name in names.split()]
+    for file in files:
+        file.touch()
+    assert find_trunk(files[0], tmp_path / "branch") == (tmp_path if is_trunk else None)
+    assert find_trunk(files[0], tmp_path) is None
 
 
 @pytest.mark.slow
