@@ -233,7 +233,7 @@
 - [vLLM's usage statistics stay on, turn_off_usage_stats, 'not os.environ.get("VLLM_NO_USAGE_STATS")', "False", tests/engines/vllm/test_usage_stats.py]
 - [numbers that tensor_parallel does not divide are left to vLLM, check_tensor_parallel, "(processes or 0) % size or (heads or 0) % size", "False", tests/engines/vllm/test_vllm_options.py]
 - [vLLM starts where Triton cannot compile, VLLMEngine.__init__, "self.cuda and (missing := missing_build_tools()) is not None", "False", tests/engines/vllm/test_build_tools.py]
-- ["vLLM's compiled code runs in the trainer's classes", move_changes_to_subclass, "copy_function(forward)", forward, tests/engines/vllm/test_vllm_models.py]
+- ["vLLM's compiled code runs in the trainer's classes", move_changes_to_subclass, "changes['forward'] = copy_function(forward)", pass, tests/engines/vllm/test_vllm_models.py]
 - [Inductor starts workers for vLLM, compiling_in_process, "1", "32", tests/engines/vllm/test_isolation.py]
 - ["vLLM draws on the trainer's CUDA stream", VLLMEngine._serving, "with torch_threads(self._threads), cuda_stream(self._stream), compiling_in_process():\n    yield", "with torch_threads(self._threads):\n    yield", tests/engines/vllm/test_isolation.py]
 - [a cache of a given size needs a share of the GPU free, vllm_arguments, gpu_memory_share if kv_cache_gb is None else 0.01, gpu_memory_share, tests/engines/vllm/test_vllm_options.py]
