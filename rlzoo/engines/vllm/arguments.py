@@ -1,5 +1,6 @@
 """The arguments with which vLLM starts, in the trainer's process and as a server."""
 
+import math
 from typing import Any
 
 from transformers import PretrainedConfig
@@ -10,6 +11,8 @@ from rlzoo.engines.vllm.overrides import with_float32_head
 from rlzoo.errors import UserError
 
 CPU_CACHE_GB = 1.0
+# vLLM pads the vocabulary to a multiple of this before it splits the embeddings.
+VOCABULARY_PADDING = 64
 
 
 def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, Any]:
@@ -78,7 +81,7 @@ def cpu_compilation_config() -> dict[str, Any]:
 def check_tensor_parallel(
     config: PretrainedConfig, size: int, processes: int | None = None
 ) -> None:
-    """Raises a UserError unless an engine can split the attention heads, and a node's ranks."""
+    """Raises a UserError unless an engine can split the model evenly, and a node's ranks."""
     heads = getattr(config.get_text_config(), "num_attention_heads", None)
     if (processes or 0) % size or (heads or 0) % size:
         devices = "" if processes is None else f"trainer.devices={processes} and "
@@ -86,3 +89,29 @@ def check_tensor_parallel(
             f"engine.tensor_parallel={size} must divide {devices}the model's {heads} attention"
             " heads."
         )
+    if size > 1 and (part := uneven_part(config, size)):
+        smaller = (x for x in range(size - 1, 1, -1) if not (processes or 0) % x)
+        even = next((x for x in smaller if not (heads or 0) % x and not uneven_part(config, x)), 1)
+        raise UserError(
+            f"engine.tensor_parallel={size}: vLLM cannot split the model's {part} evenly among so"
+            f" many GPUs. Set engine.tensor_parallel={even}."
+        )
+
+
+def uneven_part(config: PretrainedConfig, size: int) -> str | None:
+    """Returns a part besides the attention heads that vLLM cannot split among `size` GPUs."""
+    text = config.get_text_config()
+    if getattr(text, "is_heterogeneous", False):
+        text = text.per_layer_config[0]
+    counts = {name: value for name, value in text.to_dict().items() if isinstance(value, int)}
+    key_heads = counts.get("num_key_value_heads") or size
+    # With more GPUs than heads of keys and values, equally many GPUs hold a copy of each head.
+    if key_heads % size and size % key_heads:
+        return f"{key_heads} heads of keys and values"
+    vocabulary = counts.get("vocab_size", 0)
+    if VOCABULARY_PADDING * math.ceil(vocabulary / VOCABULARY_PADDING) % size:
+        return f"vocabulary of {vocabulary} tokens"
+    # A mixture of experts may have no MLP of this width.
+    has_experts = any(count for name, count in counts.items() if "expert" in name)
+    width = counts.get("intermediate_size", 0)
+    return f"MLP of width {width}" if width % size and not has_experts else None

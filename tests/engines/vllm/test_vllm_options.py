@@ -6,10 +6,12 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+from transformers import Gemma4TextConfig, LlamaConfig, Qwen3MoeConfig
 
 from rlzoo.config.components import compose
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.vllm import options as vllm_options
+from rlzoo.engines.vllm.arguments import check_tensor_parallel
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.engines.vllm.options import (
     SHORT_OPTIONS,
@@ -179,6 +181,21 @@ def test_engines_share_out_the_heads_of_the_model(size, fits):
     else:
         with pytest.raises(UserError, match=f"engine.tensor_parallel={size} .*4 attention heads"):
             make(tensor_parallel=size, processes=size)
+
+
+def test_engines_split_keys_vocabulary_and_mlp_evenly():
+    for key_heads, vocabulary, width in itertools.product((1, 4, 6), (150, 250), (48, 50)):
+        sizes = {"vocab_size": vocabulary, "intermediate_size": width, "hidden_size": 48}
+        config = LlamaConfig(num_attention_heads=12, num_key_value_heads=key_heads, **sizes)
+        padded = {150: 192, 250: 256}[vocabulary]
+        even = [x for x in (1, 2, 3, 4, 6, 12) if padded % x == 0 and width % x == 0]
+        even = [x for x in even if max(x, key_heads) % min(x, key_heads) == 0]
+        for size in (1, 2, 3, 4, 6, 12):
+            fix = f"Set engine.tensor_parallel={max(x for x in even if x <= size)}\\.$"
+            with nullcontext() if size in even else pytest.raises(UserError, match=fix):
+                check_tensor_parallel(config, size, 12)
+    check_tensor_parallel(Qwen3MoeConfig(intermediate_size=1), 4)
+    check_tensor_parallel(Gemma4TextConfig(), 2)
 
 
 def test_temperature_beyond_the_limit_of_vllm_is_explained():
