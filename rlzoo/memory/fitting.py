@@ -30,6 +30,7 @@ from rlzoo.memory.inputs import (
     reward_model_bytes,
     with_tensor_parallel,
 )
+from rlzoo.memory.layouts import parallel_sizes
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.flops import installed_gpu
 from rlzoo.models.loading import load_config
@@ -87,18 +88,24 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
         yield fixed, automatic
     if inputs.can_offload and inputs.offload_trainer is False:
         yield "offload_trainer=auto", inputs._replace(offload_trainer=None)
-    devices = engine.max_parallel
-    if engine.has_share and devices > engine.parallel and inputs.shape.heads % devices == 0:
-        text = f"{engine.key}.tensor_parallel={devices} {fixed}".strip()
-        yield text, with_tensor_parallel(automatic, devices)
-    yield from smaller_trainers(automatic)
+    devices = parallel_sizes(inputs)[-1]
+    can_spread = engine.has_share and devices > engine.parallel
+    spread = f"{engine.key}.tensor_parallel={devices}"
+    if can_spread:
+        yield f"{spread} {fixed}".strip(), with_tensor_parallel(automatic, devices)
+    for text, smaller in smaller_trainers(automatic):
+        shards = smaller.setting.sharding != inputs.setting.sharding
+        if shards and can_spread and exceeding_phase(forecast_memory(smaller)):
+            yield f"{text} {spread}", with_tensor_parallel(smaller, devices)
+        else:
+            yield text, smaller
 
 
 def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
     """Changes of a `Setting` that need less memory, by their text on the command line."""
     setting = inputs.setting
     changes: dict[str, dict[str, Any]] = {"": {}}
-    if setting.ranks > 1 and not setting.quantized:
+    if setting.ranks > 1 and not setting.quantized and not inputs.offload_trainer:
         half = "half" if setting.compute_dtype == "autocast" else setting.compute_dtype
         for sharding, name in {"zero2": "deepspeed_zero2", "fsdp": "fsdp"}.items():
             changes[f"strategy={name} "] = {"sharding": sharding, "compute_dtype": half}
@@ -124,6 +131,9 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
         is_chosen = setting.recompute or inputs.auto_recompute
         recompute = "" if is_chosen else "model.gradient_checkpointing=true"
         smaller = inputs._replace(setting=setting._replace(recompute=True, **change))
+        if "sharding" in change:
+            # A sharded trainer stays on the GPUs while the engine generates.
+            smaller = smaller._replace(can_offload=False)
         if smaller.setting.quantized and holds_whole_copy(inputs):
             text += "engine=transformers "  # which shares the trainer's weights in 4 bits
             decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest_generated)

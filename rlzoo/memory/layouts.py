@@ -61,6 +61,14 @@ def layout_of(inputs: MemoryInputs) -> Layout:
     return Layout(inputs.setting.sharding, tensor_parallel, inputs.setting.offload)
 
 
+def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
+    """Returns the powers of two that split a machine's GPUs, the heads of keys and values, and the
+    MLP evenly."""
+    counts = (inputs.engine.max_parallel, inputs.shape.key_heads, inputs.shape.inner)
+    sizes = (2**power for power in range(inputs.engine.max_parallel.bit_length()))
+    return tuple(size for size in sizes if not any(count % size for count in counts))
+
+
 def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
     """Returns the simplest layout that no other beats clearly. An engine gets several GPUs only if
     it does not fit on one, or if they have NVLink and generate much faster."""

@@ -122,7 +122,7 @@ def test_the_engine_gets_what_the_trainer_leaves(large):
 
 def test_resumed_run_keeps_the_microbatches_of_a_released_version(large):
     options = ("trainer=gpu", "model.gradient_checkpointing=true")
-    new = foreseen(large["1.5B"], *options, total=40e9)
+    new = foreseen(large["1.5B"], *options, total=36e9)
     released = 14_336  # what 93b21e86 chose
     assert new.tokens > released
     for recorded, expected in [(released, released), (new.tokens, new.tokens), (4096, new.tokens)]:
@@ -290,6 +290,19 @@ def test_7b_on_a_small_card_is_offered_qlora(card, options, advice, large):
     advised = foreseen(large["7B"], "trainer=gpu", *options, *shlex.split(advice), total=total)
     assert forecasts.exceeding_phase(advised) is None
     assert f"It should fit with {advice} (" in message
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("8")
+@pytest.mark.parametrize("devices", [7, 8])
+def test_advised_layouts_fit_and_split_the_model(devices, large):
+    run = ("trainer=gpu", f"trainer.devices={devices}")
+    message = refusal(foreseen(large["7B"], *run, total=36e9))
+    layouts = re.findall(r"(?:with|or) (strategy=[^(]*) \(", message)
+    assert bool(layouts) == (devices == 8) and "tensor_parallel=7" not in message
+    for layout in layouts:
+        advised = foreseen(large["7B"], *run, *layout.split(), total=36e9)
+        assert forecasts.exceeding_phase(advised) is None, layout
 
 
 def test_qlora_is_not_offered_to_a_sharded_run(large):
@@ -481,7 +494,7 @@ def test_a_cpu_tells_its_largest_phase_alone(large):
 
 def test_a_cpu_refuses_what_is_far_over_alone(large):
     rows = "engine.transformers.max_rows=1"
-    near = foreseen(large["1.5B"], rows, total=40e9)
+    near = foreseen(large["1.5B"], rows, total=36e9)
     assert max(near.phases.values()) > near.inputs.total
     forecasts.check_memory(near)
     assert "of the machine's memory" in refusal(foreseen(large["1.5B"], rows, total=10e9))

@@ -102,7 +102,8 @@ CASES = {  # A model, its settings, its machine, the layout, and a part of the r
     "staleness": ("7B", (*FEW, "datamodule.max_staleness=1"), {}, ("zero2", 1), "max_staleness"),
     "set_engine": ("7B", (*FEW, "engine.vllm.tensor_parallel=1"), {}, ("zero2", 1), "DDP does"),
     "set_strategy": ("7B", (*FEW, "strategy=fsdp"), {}, ("fsdp", 4), "generates an estimated"),
-    "zero1": ("7B", (*FEW, "strategy=deepspeed_zero1"), {}, ("zero1", 1), ""),
+    "zero1": ("7B", (*FEW, "strategy=deepspeed_zero1"), {}, ("zero1", 1), "ZeRO-1"),
+    "seven_gpus": ("7B", (*FEW, "trainer.devices=7"), {}, ("zero2", 1), "no power of two"),
     "no_deepspeed": ("7B", (), {"has_deepspeed": False}, ("fsdp", 1), "not installed"),
     "own_step": ("7B", (f"algo._target_={__name__}.OwnStep",), {}, ("fsdp", 1), "training_step"),
     "optimizer": (

@@ -12,12 +12,7 @@ import yaml
 from transformers import PreTrainedModel
 
 from rlzoo.config.assembly.given import Assumptions, Given
-from rlzoo.config.assembly.layout_limits import (
-    SHARDED,
-    engine_features,
-    parallel_sizes,
-    strategy_obstacles,
-)
+from rlzoo.config.assembly.layout_limits import SHARDED, engine_features, strategy_obstacles
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.settings import Settings
 from rlzoo.memory import layouts
@@ -86,7 +81,7 @@ class LayoutSearch:
             has_environment = given.environment is not None or bool(cfg.get("environment"))
             features = engine_features(cfg, workload, self.inputs, has_environment)
             self.untried = [x for x in features if x not in layouts.RUN_WITH_TENSOR_PARALLELISM]
-            self.sizes = (1,) if self.untried else parallel_sizes(self.inputs)
+            self.sizes = (1,) if self.untried else layouts.parallel_sizes(self.inputs)
 
     def forecast(self, sharding: Sharding, size: int) -> Forecast:
         return forecast_memory(with_tensor_parallel(self.inputs_for(sharding), size))
@@ -209,6 +204,10 @@ class LayoutSearch:
             return f"auto takes no tensor parallelism with {self.untried[0]}"
         if self.gpu.nvlink is None:
             return "these GPUs are not known to have NVLink"
+        if self.sizes == (1,):
+            return "no power of two splits both a machine's GPUs and the model evenly"
+        if all(x.layout.engine_gpus == 1 for x in candidates):
+            return "auto takes no tensor parallelism with a trainer in host memory or with ZeRO-1"
         return "tensor parallelism would gain too little"
 
     def why_nothing_fits(self, size: int) -> str:

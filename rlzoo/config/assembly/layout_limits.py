@@ -84,11 +84,3 @@ def engine_features(
         "speculative decoding": any(str(name).startswith("spec") for name in options),
     }
     return [name for name, value in features.items() if value]
-
-
-def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
-    """Returns the powers of two that split a machine's GPUs, the heads of keys and values, and the
-    MLP evenly."""
-    counts = (inputs.engine.max_parallel, inputs.shape.key_heads, inputs.shape.inner)
-    sizes = (2**power for power in range(inputs.engine.max_parallel.bit_length()))
-    return tuple(size for size in sizes if not any(count % size for count in counts))
