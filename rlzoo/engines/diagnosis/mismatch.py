@@ -255,11 +255,21 @@ def mismatch_figures(differences: Tensor) -> dict[str, float]:
     return {f"logprob_gap/{name}": value for name, value in figures.items()}
 
 
-def describe_mismatch(
-    figures: dict[str, float], cause: str, limit: float, is_corrected: bool = False
-) -> str:
-    """One line for the log, from `mismatch_figures`, the likely cause, the allowed mean, and
-    whether the run has importance weights."""
+def correction_note(module: TrainedModule) -> str:
+    """Returns what corrects a loss for the engine, or could. It is "" for a loss without
+    advantages, which importance weights multiply, and for one whose ratio is to the engine."""
+    if not getattr(module, "uses_advantages", True):
+        return ""
+    if getattr(module, "tis_cap", None) is not None:
+        return "Importance weights correct for it."
+    if getattr(module, "old_logprobs", None) == "engine":
+        return ""
+    return "algo.tis_cap=2 corrects for it."
+
+
+def describe_mismatch(figures: dict[str, float], cause: str, limit: float, note: str = "") -> str:
+    """Returns one line for the log, from `mismatch_figures`, the likely cause, the allowed mean,
+    and the `correction_note`."""
     mean, p99, largest, far = (figures[f"logprob_gap/{n}"] for n in ("mean", "p99", "max", "far"))
     if num_broken := figures.get("logprob_gap/not_finite"):
         return f"Engine and trainer cannot be compared: {num_broken} log-probs are not finite."
@@ -272,12 +282,7 @@ def describe_mismatch(
     if is_equal:
         return message
     correctable = cause.startswith(("precision", "the sampling", "the temperature"))
-    fix = (
-        " Importance weights correct for it."
-        if is_corrected
-        else " algo.tis_cap=2 corrects for it."
-    )
-    return f"{message} Likely cause: {cause}.{fix if correctable else ''}"
+    return f"{message} Likely cause: {cause}. {note if correctable else ''}".rstrip()
 
 
 class LogprobCheck(Callback):
@@ -321,8 +326,7 @@ class LogprobCheck(Callback):
         if figures := monitor.metrics():
             cause = "" if monitor.mean <= OTHER_KERNELS else monitor.find_cause(module)
             limit = monitor.allowed_mean(first=True)
-            is_corrected = getattr(module, "tis_cap", None) is not None
-            print_line(describe_mismatch(figures, cause, limit, is_corrected))
+            print_line(describe_mismatch(figures, cause, limit, correction_note(module)))
 
     def check_sampling(
         self, monitor: MismatchMonitor, module: TrainedModule, engine: Engine, max_tokens: int

@@ -23,7 +23,12 @@ from rlzoo.engines.diagnosis.causes import (
     response_logits,
     token_logprobs,
 )
-from rlzoo.engines.diagnosis.mismatch import MismatchMonitor, describe_mismatch, mismatch_figures
+from rlzoo.engines.diagnosis.mismatch import (
+    MismatchMonitor,
+    correction_note,
+    describe_mismatch,
+    mismatch_figures,
+)
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.models.lora.adapters import add_lora, merged_weights
 from rlzoo.models.policy import load_policy
@@ -106,7 +111,8 @@ def diagnose(
     with context():
         logprobs = trainer_logprobs(policy, rollouts, temperature)
     monitor.add(logprobs, torch.cat(rollouts.engine_logprobs))
-    return describe_mismatch(monitor.figures(), monitor.find_cause(module), monitor.limit)
+    cause = monitor.find_cause(module)
+    return describe_mismatch(monitor.figures(), cause, monitor.limit, correction_note(module))
 
 
 def fresh(dtype: torch.dtype = torch.float32) -> nn.Module:
@@ -343,8 +349,11 @@ def test_figures_and_correction_are_part_of_the_message():
     figures = mismatch_figures(torch.tensor([0.0, 0.0, 0.0, 0.4]))
     assert figures["logprob_gap/mean"] == pytest.approx(0.1)
     assert figures["logprob_gap/far"] == 0.25
-    assert "tis_cap" in describe_mismatch(figures, "precision", 1.0)
-    message = describe_mismatch(figures, "a cause", 1.0)
+    note = correction_note(SimpleNamespace(tis_cap=None))
+    assert "tis_cap" in describe_mismatch(figures, "precision", 1.0, note)
+    assert not correction_note(SimpleNamespace(tis_cap=None, uses_advantages=False))
+    assert not correction_note(SimpleNamespace(tis_cap=None, old_logprobs="engine"))
+    message = describe_mismatch(figures, "a cause", 1.0, note)
     assert "Likely cause: a cause." in message and "tis_cap" not in message
     agreement = describe_mismatch(mismatch_figures(torch.zeros(4)), "a cause", 1.0)
     assert agreement.startswith(
