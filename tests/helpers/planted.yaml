@@ -11,7 +11,7 @@
 # rlzoo
 - [a file over the size limit is no UserError, write_error, "code == errno.EFBIG", "False", tests/models/test_checkpoints.py]
 - [gloo stays on the loopback, choose_interface, "bindable and bindable[0] in usable", bindable, tests/utils/test_network.py]
-- [a partial is a function in Python 3.14, is_routine, "not isinstance(value, partial)", "True", tests/utils/test_targets.py]
+- [a partial is a function in Python 3.14, is_routine, "not isinstance(value, partial)", "True", tests/utils/test_routines.py]
 - [a program's collector is frozen, large_imports, not _is_command.get() or not gc.isenabled(), not gc.isenabled(), tests/utils/test_garbage.py]
 - [a command's exit loses what a file has buffered, flush_open_files, thing.flush(), pass, tests/utils/test_garbage.py]
 - [a command's exit leaves the user's archive open, prepare_exit, "if has_user_modules():\n    gc.unfreeze()\n    return", pass, tests/utils/test_garbage.py]
@@ -331,7 +331,7 @@
 - [MLflow writes what it does not open, MLflow._local_uri, "folder.exists() or not (find_spec('sqlalchemy') and find_spec('alembic'))", "True or not (find_spec('sqlalchemy') and find_spec('alembic'))", tests/logs/test_trackers.py]
 
 # rlzoo/loop
-- [a failed run is removed with the user's files, run_dir.remove_failed_run, "re.fullmatch(EARLY_FILES[folder], path.name)", "True", tests/utils/test_own_files.py]
+- [a failed run is removed with the user's files, run_dir.remove_failed_run, "re.fullmatch(EARLY_FILES[folder], path.name)", "True", tests/utils/test_file_record.py]
 - ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
 - [an error in an algorithm's hook reaches no other rank, call_unless_others_failed, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]
 - ["an outage loses the trained step", "ErrorExit.handle", "self._try_to_save(step, checkpoint, trainer)", "pass", "tests/loop/test_stops.py -k outage-reward-on_policy-auto"]
@@ -398,12 +398,12 @@
 - [nobody waits for the longest response, decoding_seconds, "max(0, min(work.longest, work.segment or work.longest) - steps.total())", "0", tests/cli/test_plan.py]
 - [preempted tokens are never computed again, Scheduler.admit, "max(0, self.generated(index) - self.reusable)", "0", tests/memory/test_step_time.py]
 - [machines talk as fast as their GPUs, waiting_seconds, "setting.nodes > 1", "False", tests/memory/test_step_time.py]
-- [auto takes tensor parallelism for any gain, layouts.choose, "generation_gain(candidate, candidates) >= MIN_GENERATION_GAIN", "True", tests/memory/test_layouts.py]
-- [auto shards where DDP fits, LayoutSearch.choose, "not self.ddp_fits", "True", tests/memory/test_layouts.py]
-- [auto takes a strategy that the start refuses, LayoutSearch.allowed, "sharding not in self.obstacles", "True", tests/memory/test_layouts.py]
-- [a resumed run chooses its layout anew, keeps_layout, "cfg.resume == 'exact'", "False", tests/memory/test_layouts.py]
-- [a sharded run fills its memory without checkpointing, fits_training, "max(0, free - slack)", "0", tests/memory/test_layouts.py]
-- [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layouts.py]
+- [auto takes tensor parallelism for any gain, layouts.choose, "generation_gain(candidate, candidates) >= MIN_GENERATION_GAIN", "True", tests/memory/test_layout_choice.py]
+- [auto shards where DDP fits, LayoutSearch.choose, "not self.ddp_fits", "True", tests/memory/test_layout_choice.py]
+- [auto takes a strategy that the start refuses, LayoutSearch.allowed, "sharding not in self.obstacles", "True", tests/memory/test_layout_choice.py]
+- [a resumed run chooses its layout anew, keeps_layout, "cfg.resume == 'exact'", "False", tests/memory/test_layout_choice.py]
+- [a sharded run fills its memory without checkpointing, fits_training, "max(0, free - slack)", "0", tests/memory/test_layout_choice.py]
+- [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layout_choice.py]
 
 # rlzoo/models
 - [the float32 head rounds its logits, Head.output, "self.float32_output and self.dtype in HALF", "False", tests/models/test_float32_head.py]
@@ -485,7 +485,7 @@
 - [gradient norms without the temperature, Head.slope, self.transform.scale / self.temperature, self.transform.scale, tests/models/test_gradnorms.py]
 
 # rlzoo/rewards
-- [the power of a unit is the last number, grading._read_value, "without_symbol_digits(section)", section, tests/rewards/test_symbols.py]
+- [the power of a unit is the last number, grading._read_value, "None if text == section else _stated_value(wanted, text)", "None", tests/rewards/test_symbols.py]
 - [a game that is cut off keeps a positive reward, lower_aborted, "min(float(rollouts.rewards[is_scored].min()), 0.0)", "float(rollouts.rewards[is_scored].min())", tests/environments/agents/test_games.py]
 - [GDPO ignores that an episode was aborted, comparable_scores, "values.masked_fill(aborted, worst_score(values, weights.get(name, 1.0)))", "values", tests/environments/agents/test_gdpo_with_agents.py -k wrong_answer]
 - [GDPO counts the rewards of an agent twice beside a single function, reward_without_agent, "rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)", "rollouts.rewards", tests/environments/agents/test_gdpo_with_agents.py -k in_a_list]
@@ -609,8 +609,8 @@
 
 # rlzoo/utils
 - [a class in rlzoo's package overrides nothing, overriding.is_base_class, cls in _defaults or cls in offered, "cls.__module__.startswith('rlzoo.') or cls in offered", tests/loop/test_class_location.py]
-- [an edited file counts as rlzoo's, own_files.is_unedited, "file_digest(path) in digests", "True", tests/utils/test_own_files.py]
-- [a user's file is removed, own_files.remove_own, "not foreign_files(folder, [name])", "True", tests/utils/test_own_files.py]
+- [an edited file counts as rlzoo's, own_files.is_unedited, "file_digest(path) in digests", "True", tests/utils/test_file_record.py]
+- [a user's file is removed, own_files.remove_own, "not foreign_files(folder, [name])", "True", tests/utils/test_file_record.py]
 - [a command overwrites a user's files, own_files.require_own, "foreign_files(folder, names)", "[]", tests/test_users_files.py]
 - [GPUs that torch cannot use are only counted, check_processes, "gpus and (reason := why_no_cuda()) is not None", "False and (reason := why_no_cuda()) is not None", tests/loop/launch/test_devices.py]
 - [a driver that is too old passes for one that hides its cards, why_no_cuda, "int(driver.partition('.')[0]) < oldest", "int(driver.partition('.')[0]) < 0", tests/loop/launch/test_devices.py]

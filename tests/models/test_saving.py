@@ -20,6 +20,7 @@ from rlzoo.export import export
 from rlzoo.export.conversion import complete_origin
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.utils.own_files import reserve
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers import warm
 from tests.helpers.covering import covering_cases
@@ -116,7 +117,7 @@ def test_saved_files_give_the_policy(
     algo.save_pretrained(out, tokenizer)
     second = tmp_path / "second"
     if target == "used":  # which `export` refuses
-        shutil.copytree(used_folder, second / "policy")
+        shutil.copytree(used_folder, reserve(second, "policy"))
         Export(second, tokenizer).on_train_end(SimpleNamespace(is_global_zero=True), algo)
     else:
         export(checkpoint_of(algo, tmp_path / "last.ckpt"), second)

@@ -66,6 +66,8 @@ def test_auto_shards_trains_and_resumes(tmp_path):
 def test_sharded_run_turns_checkpointing_on_first(strategy, tmp_path):
     sizes = ("prompts_per_epoch=16", "responses_per_step=32", "max_prompt_tokens=48")
     run = (f"strategy={strategy}", "limits.max_responses=32", *(f"datamodule.{x}" for x in sizes))
+    if strategy != "fsdp":  # DeepSpeed's default bucket takes 1 GB, whatever the model's size.
+        run += ("+strategy.options.reduce_bucket_size=100000",)
     assert not train_on_two(tmp_path / "large", *run)["model"]["gradient_checkpointing"]
     parts = training_parts(tmp_path / "large")
     capacity = sum(parts.values()) - parts["process"] - parts["logits"] - parts["activations"] / 2
