@@ -122,7 +122,7 @@ def test_the_engine_gets_what_the_trainer_leaves(large):
 
 def test_resumed_run_keeps_the_microbatches_of_a_released_version(large):
     options = ("trainer=gpu", "model.gradient_checkpointing=true")
-    new = foreseen(large["1.5B"], *options, total=36e9)
+    new = foreseen(large["1.5B"], *options, total=40e9)
     released = 14_336  # what 93b21e86 chose
     assert new.tokens > released
     for recorded, expected in [(released, released), (new.tokens, new.tokens), (4096, new.tokens)]:
@@ -494,7 +494,7 @@ def test_a_cpu_tells_its_largest_phase_alone(large):
 
 def test_a_cpu_refuses_what_is_far_over_alone(large):
     rows = "engine.transformers.max_rows=1"
-    near = foreseen(large["1.5B"], rows, total=36e9)
+    near = foreseen(large["1.5B"], rows, total=40e9)
     assert max(near.phases.values()) > near.inputs.total
     forecasts.check_memory(near)
     assert "of the machine's memory" in refusal(foreseen(large["1.5B"], rows, total=10e9))
