@@ -359,7 +359,7 @@ def read_csv(path: Path, content: Content) -> pyarrow.Table:
 def first_lines(file: IO[bytes], content: Content) -> list[str]:
     """Reads the lines that show how a CSV file is laid out; the last one may be cut off."""
     start = io.TextIOWrapper(file, content.encoding, newline="")
-    lines = []
+    lines: list[str] = []
     room = CSV_BLOCK
     while room and len(lines) < 100 and (line := start.readline(room)):
         lines.append(line)

@@ -160,7 +160,7 @@ def read_element(start: str, blocks: Iterator[str], number: int) -> tuple[str, s
         OverLimit: it is too large to look for its end, or it is too deep and has none.
     """
     scanner = Scanner()
-    pieces = []
+    pieces: list[str] = []
     for block in chain([start], blocks):
         for offset in range(0, len(block), PIECE):
             piece = block[offset : offset + PIECE]

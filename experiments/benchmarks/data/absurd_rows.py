@@ -79,7 +79,7 @@ COMMANDS = {
     "curate": ("curate", "data={file}", "curate=[exact_duplicates,near_duplicates,unverifiable]"),
     "config": ("run", "--config", "{file}"),
 }
-YAML = {
+YAML: dict[str, tuple[Callable[[], str], str]] = {
     "nesting": (lambda: f"lr: {DEEP}", "line 1: .* levels of nesting"),
     "size": (lambda: f"system: {words(60 * SETTINGS.size)}", "bytes, the limit"),
     "aliases": (
