@@ -147,6 +147,9 @@ def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, 
     """
     if sampler.reuse and "reuse" not in unset:
         sampler.reuse = "first_step"
+    # GVM stores n_max="auto" as a number, so its attribute does not look like its default.
+    if getattr(sampler, "has_auto_n_max", False) and sampler.n_max == RELEASED_GVM["n_max"]:
+        unset = {*unset, "n_max"}
     settings = released_gvm_settings(unset, {})
     vars(sampler).update(settings)
     return settings
