@@ -360,7 +360,8 @@ class VLLMServerEngine(VLLMBase):
             self.warn_once(
                 f"The logits of {address} leave its head in {actual}, but this run has"
                 f" head_dtype={setting}. That increases the log-prob mismatch a little. Start it"
-                f" with: {rlzoo_serve_command(self)} algo.head_dtype={setting}"
+                " with the setting that a training run has:"
+                f" {rlzoo_serve_command(self)} algo.head_dtype={setting}"
             )
 
     # --- weight syncs -------------------------------------------------------------------------
