@@ -42,7 +42,7 @@ def load(reader, name):
 
 
 def test_shown_output_is_printed(reader):
-    layout, _, prompt = re.findall(r"```text\n(.*?)\n```", (ROOT / PAGE).read_text(), re.DOTALL)
+    layout, *_, prompt = re.findall(r"```text\n(.*?)\n```", (ROOT / PAGE).read_text(), re.DOTALL)
     assert layout in reader.output_of("outputs/sums")
     assert prompt in reader.output_of("outputs/brief")
 
