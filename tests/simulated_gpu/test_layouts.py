@@ -12,10 +12,11 @@ from lightning import Trainer
 
 from rlzoo import FSDP, GRPO, RolloutDataModule
 from rlzoo.memory.inputs import SLACK
+from rlzoo.models.checkpoints import read_state, run_state
 from rlzoo.models.policy import load_policy
 from tests.helpers import forked
 from tests.helpers.torchrun import variables_of_rank
-from tests.loop.out_of_memory import column, saved_reductions
+from tests.loop.out_of_memory import column
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.memory import set_capacity, set_total_memory
 from tests.simulated_gpu.short_runs import QUICK, by_parity, learn, scale_to_tiny_policy, short_rows
@@ -72,7 +73,8 @@ def test_sharded_run_turns_checkpointing_on_first(strategy, tmp_path):
     parts = training_parts(tmp_path / "large")
     capacity = sum(parts.values()) - parts["process"] - parts["logits"] - parts["activations"] / 2
     train_on_two(tmp_path / "small", *run, capacity=capacity)
-    assert saved_reductions(tmp_path / "small") == {"gradient_checkpointing": True}
+    reductions = run_state(read_state(tmp_path / "small/checkpoints/last.ckpt"))["reductions"]
+    assert [name for name, value in reductions.items() if value] == ["gradient_checkpointing"]
 
 
 @pytest.mark.vllm
