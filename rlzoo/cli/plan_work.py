@@ -11,7 +11,8 @@ from rlzoo.config.placeholders import expected_length
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.logs.limits import AddedResponses
 
-QUESTIONS = {  # in the benchmarks of conf/eval
+# The number of questions in each benchmark of conf/eval.
+QUESTIONS = {
     "gsm8k": 1319,
     "math500": 500,
     "math_lighteval": 5000,
@@ -26,19 +27,19 @@ QUESTIONS = {  # in the benchmarks of conf/eval
 class Work(NamedTuple):
     """What a run does until its first limit, if its responses have some mean length."""
 
-    mean: float  # tokens of a response
-    steps: int  # rollout steps
-    updates: int  # at most: updates without a gradient are skipped
-    responses: int  # for training
-    plans: int  # of budgets
-    pilots: int  # responses
-    reused: int  # of the pilots, which are among `responses` too
+    mean: float  # The mean tokens of a response.
+    steps: int  # The number of rollout steps.
+    updates: int  # An upper bound, since updates without a gradient are skipped.
+    responses: int  # The number of responses for training.
+    plans: int  # How often the sampler allocates budgets.
+    pilots: int  # The number of pilot responses.
+    reused: int  # The number of pilots that also count in `responses`.
     validations: int
-    validated: int  # responses
-    ended_by: str | None  # the first limit; None if there is none and this is one epoch
-    added: int = 0  # responses that `extend_rollouts` generates
-    added_mean: float = 0.0  # new tokens of one
-    validated_length: float = 1.0  # of a response of validation, as a multiple of `mean`
+    validated: int  # The number of responses in all validations.
+    ended_by: str | None  # The first limit; None if there is none and this is one epoch.
+    added: int = 0  # The number of responses that `extend_rollouts` generates.
+    added_mean: float = 0.0  # The mean new tokens of an added response.
+    validated_length: float = 1.0  # A validation response is so many times as long as `mean`.
 
     @property
     def tokens(self) -> float:

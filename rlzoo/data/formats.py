@@ -398,7 +398,7 @@ def read_long_rows(
     """Reads a CSV file with rows of any size up to the limit, and counts them for the error."""
     text = io.TextIOWrapper(file, content.encoding, newline="")
     rows: list[list[str]] = []
-    size = 0  # of the row that is being read
+    size = 0  # The characters read so far of the current row.
 
     def lines() -> Iterator[str]:
         nonlocal size

@@ -33,8 +33,9 @@ NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
 SPARSE = ("tools", "tool_calls")  # columns and fields whose objects differ in their keys
 NUM_SAMPLED = 200  # rows of each file by which columns are detected
-SAMPLE_CHARS = 4096  # at each end of a huge text, by which its column is detected
-SAMPLE_VALUES = 8  # of a huge list or object
+# Column detection sees so many characters at each end of a huge text, and values of a huge list.
+SAMPLE_CHARS = 4096
+SAMPLE_VALUES = 8
 
 
 class InvalidRow(ValueError):

@@ -186,7 +186,8 @@ class Head(NamedTuple):
         return self.transform.slope(logits * self.temperature) / self.temperature
 
 
-HeadSettings = tuple[torch.dtype, float, LogitTransform, bool]  # of a `Head`, without its weights
+# The fields of a `Head` that follow its weight and bias.
+HeadSettings = tuple[torch.dtype, float, LogitTransform, bool]
 
 
 class Float32Linear(torch.autograd.Function):

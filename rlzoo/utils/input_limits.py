@@ -20,7 +20,7 @@ class Excess(NamedTuple):
 class InputLimits(NamedTuple):
     """How deep and how large something may be."""
 
-    subject: str  # for messages
+    subject: str  # What an error calls the limited thing, such as "a row".
     depth: int  # levels of lists and objects
     values: int  # elements of all lists and objects
     size: int  # bytes in a file, or characters of a text

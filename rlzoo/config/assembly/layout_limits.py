@@ -54,7 +54,8 @@ def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> di
 
 def averages_weights(cfg: Node) -> bool:
     targets = (target_of(node) for node in (cfg.get("callbacks") or {}).values() if is_node(node))
-    callbacks = (getattr(target, "instance", target) for target in targets)  # as in `find_sampler`
+    # A callback that a program passes as an object is the `instance` of its target.
+    callbacks = (getattr(target, "instance", target) for target in targets)
     return any(is_kind(x, WeightAveraging) or isinstance(x, WeightAveraging) for x in callbacks)
 
 
