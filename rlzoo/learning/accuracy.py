@@ -29,7 +29,7 @@ class PromptMean(Metric):
 
     @abstractmethod
     def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
-        """[P] scores from the counts [P] of each prompt."""
+        """Returns each prompt's score, [P], from its numbers of responses and of correct ones."""
 
     def update(self, correct: Tensor, group_ids: Tensor | None = None) -> None:
         """Adds prompts, each with all of its responses.
@@ -70,7 +70,10 @@ class PassAtK(PromptMean):
 
 
 def count_responses(correct: Tensor, group_ids: Tensor | None = None) -> tuple[Tensor, Tensor]:
-    """[P] float64 numbers of graded and of correct responses, of the prompts that have any."""
+    """Counts each prompt's graded and correct responses.
+
+    Both counts are [P] float64. Prompts without a graded response are left out.
+    """
     correct = correct.double()
     if group_ids is None and correct.ndim == 2:
         num_responses = (~correct.isnan()).double().sum(1)
@@ -88,13 +91,17 @@ def count_responses(correct: Tensor, group_ids: Tensor | None = None) -> tuple[T
 
 
 def pass_at_k(num_responses: Tensor, num_correct: Tensor, k: int) -> Tensor:
-    """[P] probability that k random responses of a prompt include a correct one, without bias: 1 -
-    C(n - c, k) / C(n, k) for c correct ones of n >= k (arXiv:2107.03374 Eq. 1).
+    """Returns the probability that k random responses of a prompt include a correct one, [P].
 
-    Of fewer than k responses, whether any is correct, which is a lower bound; NaN of none.
+    For c correct responses of n >= k, the unbiased estimate is 1 - C(n - c, k) / C(n, k)
+    (arXiv:2107.03374 Eq. 1).
+
+    A prompt with fewer than k responses gets 1 if any is correct and else 0, which is a lower
+    bound. A prompt without responses gets NaN.
     """
 
-    def log_falling_factorial(n: Tensor) -> Tensor:  # log(n! / (n - k)!); unused where n < k
+    # Computes log(n! / (n - k)!). The result is not used where n < k.
+    def log_falling_factorial(n: Tensor) -> Tensor:
         return torch.lgamma(n + 1) - torch.lgamma((n - k).clamp(min=0) + 1)
 
     num_wrong = num_responses - num_correct

@@ -12,7 +12,8 @@ from torch import Tensor
 from rlzoo.errors import UserError
 from rlzoo.types import Credit, Rollouts
 
-DEGENERATE = 1e-6  # range of a group's rewards up to which they count as equal
+# The rewards of a group count as equal if they differ by at most this much.
+DEGENERATE = 1e-6
 
 
 class GroupStats(NamedTuple):
@@ -31,7 +32,7 @@ class GroupStats(NamedTuple):
 
 
 def group_stats(rewards: Tensor, group_ids: Tensor) -> GroupStats:
-    """Statistics of each rollout's group. Groups may have any order and size.
+    """Returns the reward statistics of each rollout's group. Groups may have any order and size.
 
     Args:
         rewards: [N] float.
@@ -84,8 +85,10 @@ def group_advantages(
 def leave_one_out_advantages(
     rewards: Tensor, group_ids: Tensor, *, singleton: str = "zero"
 ) -> Tensor:
-    """RLOO: the reward minus the mean reward of the others in its group, [N] (arXiv:2402.14740
-    section 2.3). Arguments as in `group_advantages`."""
+    """RLOO: the reward minus the mean reward of the others in its group, [N].
+
+    See arXiv:2402.14740 section 2.3. The arguments are those of `group_advantages`.
+    """
     stats = group_stats(rewards, group_ids)
     advantages = (rewards - stats.mean) * stats.size / (stats.size - 1).clamp(min=1)
     alone = rewards if singleton == "reward" else torch.zeros_like(rewards)
@@ -115,9 +118,11 @@ def shrunk_advantages(rewards: Tensor, group_ids: Tensor) -> Tensor:
         zeros.index_add(0, inverse, part) for part in (torch.ones_like(wide), wide, wide**2)
     )
     sums = torch.stack([size, total, squares, size * (size - 1), total**2 - squares])
-    count, reward, square, pairs, product = sums.sum(1, keepdim=True) - sums  # of other groups
+    # For each group, the sums over all other groups.
+    count, reward, square, pairs, product = sums.sum(1, keepdim=True) - sums
     mean = reward / count.clamp(min=1)
-    mean_square = product / pairs.clamp(min=1)  # of the groups' means
+    # Estimates the mean of the squared group means, from pairs of rewards within a group.
+    mean_square = product / pairs.clamp(min=1)
     within = (square / count.clamp(min=1) - mean_square).clamp(min=0)
     between = torch.where(pairs > 0, (mean_square - mean**2).clamp(min=0), 0.0)
     total_variance = within + (size - 1) * between
@@ -131,7 +136,7 @@ def shrunk_advantages(rewards: Tensor, group_ids: Tensor) -> Tensor:
 
 
 def whiten(values: Tensor, weights: Tensor, *, epsilon: float = 1e-8) -> Tensor:
-    """Values minus their mean, over their standard deviation (unbiased, as in verl).
+    """Subtracts the mean and divides by the standard deviation (unbiased, as in verl).
 
     Args:
         values: any shape.
@@ -153,7 +158,7 @@ def whiten(values: Tensor, weights: Tensor, *, epsilon: float = 1e-8) -> Tensor:
 
 class TokenAdvantages(NamedTuple):
     advantages: Tensor  # [N, T]
-    returns: Tensor  # [N, T] targets of the critic
+    returns: Tensor  # [N, T] regression targets for the critic
 
 
 def generalized_advantages(
@@ -209,10 +214,11 @@ def split_groups(group_ids: Tensor, size: int) -> Tensor:
 
 
 def as_credit(result: Any, count: int, source: str) -> Credit:
-    """What an algorithm's `compute_advantages` returned, for some rollouts.
+    """Converts the result of an algorithm's `compute_advantages` to a `Credit` for `count`
+    rollouts.
 
     Raises:
-        UserError: it has not an advantage, or a value of a target, for each of them.
+        UserError: the number of advantages, or of a target's values, is not `count`.
     """
     credit = result if isinstance(result, Credit) else Credit(result)
     advantages = of_each_response(credit.advantages, count, source, "the advantage")
@@ -224,7 +230,10 @@ def as_credit(result: Any, count: int, source: str) -> Credit:
 
 
 def of_each_response(values: Any, count: int, source: str, what: str) -> Tensor | Sequence[Tensor]:
-    """[N] or N x [L] values, of which a list of numbers becomes a tensor."""
+    """Checks that there is one value or tensor per response, and returns [N] or N x [L] values.
+
+    A list of numbers becomes a tensor.
+    """
     size = len(values) if isinstance(values, Sequence) or getattr(values, "ndim", False) else None
     if size != count:
         found = "one value" if size is None else f"{size} values"
@@ -238,12 +247,12 @@ def of_each_response(values: Any, count: int, source: str, what: str) -> Tensor 
 
 
 def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
-    """[N] float32, the mean advantage of each response's tokens times the rollout's weight.
+    """Returns each response's mean token advantage times its rollout's weight, [N] float32.
 
     It is 0 for a rollout that does not train, and NaN under a loss without advantages.
 
     Args:
-        credit: advantages of the loss; None if it has none.
+        credit: the advantages; None if the loss uses none.
     """
     assert rollouts.selected is not None, "call `training_groups` first"
     if credit is None:
@@ -256,7 +265,8 @@ def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
         pairs = zip(credit.advantages, rollouts.masks, strict=True)
         means = [a[mask].float().mean() if a.ndim else a.float() for a, mask in pairs]
         advantages = torch.stack(means) if means else torch.zeros(0)
-        advantages[advantages.isnan() & (rollouts.lengths == 0)] = 0  # a prefix may be complete
+        # A response has no generated token if its prefix was already complete.
+        advantages[advantages.isnan() & (rollouts.lengths == 0)] = 0
     if rollouts.weights is not None:
         advantages = advantages * rollouts.weights
     return torch.where(rollouts.selected, advantages, 0.0)

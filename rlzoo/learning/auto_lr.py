@@ -1,15 +1,16 @@
 """`lr="auto"`: the learning rate at which a rollout step changes the policy by a set amount.
 
-The change is KL(policy before || policy after) per token, and its target a share of the entropy.
-The KL grows with the square of the rate. So the rate starts low, jumps by the square root of
-target / KL until it is near the target, and then follows it slowly, since each KL is noisy.
+The change is KL(policy before || policy after) per token, and its target is a fraction of the
+entropy. The KL grows with the square of the rate. So the rate starts low and jumps by the square
+root of target / KL until the KL is near the target. After that it adapts slowly, since each
+measured KL is noisy.
 
 That does not hold for a policy that is nearly deterministic. Its softmax is saturated, so it has
 hardly any gradient and shows hardly any KL, up to a rate that ruins it in one step. While a policy
 is in that state, the rate can only fall.
 
-A policy that learns from a teacher alone has a goal, and a step that is longer than the way there
-leads away from it. So its target is also at most a share of its KL from the teacher.
+A policy that learns only from a teacher overshoots if a step is larger than its distance from the
+teacher. So its target is also at most a fraction of its KL from the teacher.
 """
 
 from __future__ import annotations
@@ -20,36 +21,49 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-if TYPE_CHECKING:  # the report imports this module, and no torch
+# The report imports this module and must not load torch.
+if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
-TARGET_SCALE = 1.5  # see `target_share`
+# The numerator of the formula in `target_share`.
+TARGET_SCALE = 1.5
 TARGET_BOUNDS = (0.01, 0.25)
-TEACHER_SHARE = 0.1  # the largest target, over the KL from the teacher
-NEAR = 2.0  # the search ends when the rate is within this factor of the right one
-SEARCH_FACTORS = (0.2, 10.0)  # bounds of one change of the rate during the search
-FOLLOW_FACTORS = (0.5, 1.3)  # and after it
-BLIND_FACTOR = 3.0  # of the search, while the KL is smaller than that of rounding
-FOLLOW_GAIN = 0.5  # share of a correction that is made after the search, on a log scale
-DETERMINISTIC_BELOW = 0.1  # nats of entropy of a whole response
-MIN_ENTROPY = 0.01  # nats per token that the target of a nearly deterministic policy assumes
+# The target KL is at most this fraction of the policy's KL from the teacher.
+TEACHER_SHARE = 0.1
+# The initial search ends when the rate is within this factor of the one that meets the target.
+NEAR = 2.0
+# Bounds on the factor by which one step changes the rate during the initial search.
+SEARCH_FACTORS = (0.2, 10.0)
+# Bounds on the factor by which one step changes the rate after the search.
+FOLLOW_FACTORS = (0.5, 1.3)
+# The search multiplies the rate by this while the measured KL is below the rounding noise.
+BLIND_FACTOR = 3.0
+# After the search, each step applies only this fraction of the correction, on a log scale.
+FOLLOW_GAIN = 0.5
+# A policy is nearly deterministic if a whole response has less entropy than this, in nats.
+DETERMINISTIC_BELOW = 0.1
+# The target of a nearly deterministic policy assumes at least this entropy, in nats per token.
+MIN_ENTROPY = 0.01
 
 
 class PolicyChange(NamedTuple):
     """What a rollout step did to the policy, in nats per token."""
 
-    kl: float  # without `rounding`
-    entropy: float  # before the step
-    rounding: float = 0.0  # the KL that rounding alone shows
+    # KL from the policy before the step to the policy after it, with the rounding noise subtracted.
+    kl: float
+    entropy: float  # the policy's entropy before the step
+    # The KL that floating-point rounding produces even if the weights do not change.
+    rounding: float = 0.0
     is_deterministic: bool = False  # see `is_nearly_deterministic`
-    teacher_kl: float = math.inf  # before the step, if the policy learns from a teacher alone
+    # KL from the teacher before the step. Infinite unless the policy learns only from a teacher.
+    teacher_kl: float = math.inf
 
 
 def is_nearly_deterministic(response_entropy: float) -> bool:
-    """Whether a policy gives the same response to a prompt at least nine times in ten.
+    """Returns whether a policy gives the same response to a prompt at least nine times in ten.
 
     Args:
         response_entropy: summed over the tokens of a response, so that a long response with a
@@ -59,7 +73,7 @@ def is_nearly_deterministic(response_entropy: float) -> bool:
 
 
 def target_share(rollout_step: int, length: float) -> float:
-    """The KL of a rollout step over the entropy.
+    """Returns the target KL of a rollout step, as a fraction of the entropy.
 
     It falls with the length of a response, whose tokens all share one reward, and during a run,
     as ever more of a step's change is noise. The constants are fitted to small models
@@ -73,24 +87,26 @@ def target_share(rollout_step: int, length: float) -> float:
 
 
 def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> float:
-    """The factor on the peak rate with which a step at that rate would meet the target.
+    """Returns the factor on the peak learning rate that would make a step meet the target KL.
 
     Args:
         share: see `target_share`.
         schedule: the mean rate of the step's updates over the peak rate.
     """
     target = min(share * change.entropy, TEACHER_SHARE * change.teacher_kl)
-    target = max(target, change.rounding)  # less cannot be measured
+    target = max(target, change.rounding)  # A smaller KL cannot be measured.
     return schedule * math.sqrt(target / change.kl) if change.kl > 0 else math.inf
 
 
 @dataclass
 class AutoLR:
-    """The peak learning rate, which a schedule multiplies as it does any other."""
+    """Holds and adapts the peak learning rate. A schedule multiplies it like a fixed rate."""
 
     lr: float = START_LR
     is_searching: bool = True
-    deterministic_steps: int = 0  # in which the rate could not rise
+    # Counts the steps in which the policy was nearly deterministic, so that the rate could not
+    # rise.
+    deterministic_steps: int = 0
 
     def update(self, change: PolicyChange, share: float, schedule: float) -> None:
         """Corrects the rate after a rollout step; see `lr_correction`."""
@@ -117,25 +133,27 @@ def clamp(value: float, low: float, high: float) -> float:
 
 
 def has_auto_lr(optimizer: OptimizerFactory | None) -> bool:
-    """Whether an optimizer is a `partial` with `lr="auto"`, as the command line passes it."""
+    """Returns whether a factory is a `partial` with `lr="auto"`, as the command line passes it."""
     return isinstance(optimizer, partial) and str(optimizer.keywords.get("lr")) == "auto"
 
 
 def at_start_lr(optimizer: Any) -> Any:
-    """An optimizer's factory with a number in place of "auto"."""
+    """Returns the optimizer factory with `START_LR` in place of `lr="auto"`."""
     if not has_auto_lr(optimizer):
         return optimizer
     return partial(optimizer.func, *optimizer.args, **optimizer.keywords | {"lr": START_LR})
 
 
 def peak_lr(group: dict[str, Any]) -> float:
-    """The rate of a parameter group that its schedule multiplies."""
+    """Returns a parameter group's learning rate before the schedule's factor is applied."""
     return float(group.get("max_lr", group.get("initial_lr", group["lr"])))
 
 
 def set_peak_lr(optimizer: Optimizer, schedules: Iterable[Any], lr: float) -> None:
-    """Gives the first parameter group a peak rate. Other groups keep their ratio to it, except for
-    a critic, which keeps its rate."""
+    """Sets the peak learning rate of the first parameter group.
+
+    Other groups keep their ratio to it, except for a critic, which keeps its rate.
+    """
     groups = optimizer.param_groups
     factor = lr / peak_lr(groups[0])
     for index, group in enumerate(groups):

@@ -7,12 +7,14 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-SHAPE_ONLY = {  # functions with a float result that do not read the values of their argument
+# These functions return floats without reading the values of their argument.
+SHAPE_ONLY = {
     *(torch.zeros_like, torch.ones_like, torch.full_like, torch.empty_like),
     *(torch.rand_like, torch.randn_like),
     *(Tensor.new_zeros, Tensor.new_ones, Tensor.new_full, Tensor.new_empty, Tensor.new_tensor),
 }
-WITHOUT_GRADIENT = {  # functions with a float result that pass no gradient to their argument
+# These functions return floats but pass no gradient to their argument.
+WITHOUT_GRADIENT = {
     *(torch.detach, Tensor.detach, Tensor.data.__get__),  # type: ignore[attr-defined]
     *SHAPE_ONLY,
 }
@@ -29,7 +31,8 @@ class Dependents(TorchFunctionMode):
 
     def __init__(self, source: Tensor) -> None:
         super().__init__()
-        self.tensors = {id(source): source}  # a reference keeps each id unique
+        # Holding a reference to each tensor prevents Python from reusing its id.
+        self.tensors = {id(source): source}
 
     def __contains__(self, tensor: Tensor) -> bool:
         return id(tensor) in self.tensors
@@ -58,10 +61,13 @@ class Dependents(TorchFunctionMode):
 
 
 class Influenced(Dependents):
-    """A context that records the float tensors whose values are computed from a source, also
-    through `detach` and `no_grad`."""
+    """A context that records the float tensors whose values are computed from a source.
 
-    is_complete = True  # False once values have gone where it cannot follow them
+    Unlike `Dependents`, it follows values through `detach` and `no_grad`.
+    """
+
+    # Becomes False once values can no longer be traced, as in NumPy or under `torch.compile`.
+    is_complete = True
 
     def follows(self, func: Callable[..., Any], args: Sequence[Any]) -> bool:
         if torch.compiler.is_compiling() or (func in TO_PYTHON and args[0] in self):
@@ -75,7 +81,7 @@ class Influenced(Dependents):
 
 
 def float_tensors(value: Any) -> Iterator[Tensor]:
-    """The floating-point tensors of a value, also inside its lists and tuples."""
+    """Yields the floating-point tensors in a value, including those in nested lists and tuples."""
     if isinstance(value, list | tuple):
         for item in value:
             yield from float_tensors(item)

@@ -11,19 +11,22 @@ from torch.optim.lr_scheduler import LRScheduler
 from rlzoo.learning.optimization import advance_schedule, build_schedule
 from rlzoo.types import SchedulerFactory
 
-FROZEN_UPDATES = "frozen_updates"  # key of a checkpoint, and of the state of `GroupSchedules`
+# The key of the counts in a checkpoint and in the state of `GroupSchedules`.
+FROZEN_UPDATES = "frozen_updates"
 
 
 class GroupSchedules(LRScheduler):
-    """Copies of one schedule. Each is built on the whole optimizer, as torch requires, and only its
-    changes to its own group are kept.
+    """Runs a separate copy of one learning-rate schedule for each parameter group.
+
+    Each copy is built on the whole optimizer, as torch requires, and only its changes to its own
+    group are kept.
 
     Args:
         frozen_groups: returns the names of the groups that the present update leaves unchanged.
 
     Attributes:
-        frozen_updates: how many updates each group has waited, by name. None in a run of a
-            released version, whose schedules never wait.
+        frozen_updates: the number of updates for which each group was frozen, by name. None in a
+            resumed run of an older version, whose schedules also advance while a group is frozen.
     """
 
     def __init__(
@@ -46,7 +49,8 @@ class GroupSchedules(LRScheduler):
         """Undoes changes to the rate and the momentum of all groups but one."""
         others = [group for i, group in enumerate(self.optimizer.param_groups) if i != index]
         settings = [{key: x for key, x in group.items() if key != "params"} for group in others]
-        settings = copy.deepcopy(settings)  # a rate may be a tensor
+        # A deep copy, because a learning rate may be a tensor that changes in place.
+        settings = copy.deepcopy(settings)
         yield
         for group, before in zip(others, settings, strict=True):
             group.update(before)
@@ -60,7 +64,7 @@ class GroupSchedules(LRScheduler):
                 self.schedules[index].step()
 
     def advance(self, updates: int, frozen_updates: dict[str, int] | None) -> None:
-        """Moves new schedules to where those of a checkpoint were."""
+        """Advances freshly built schedules to the position that a checkpoint had reached."""
         self.frozen_updates = frozen_updates
         for index, name in enumerate(self.names):
             num_trained = updates - (frozen_updates or {}).get(name, 0)
@@ -71,7 +75,10 @@ class GroupSchedules(LRScheduler):
         return [group["lr"] for group in self.optimizer.param_groups]
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of the first schedule, which a single schedule can load, with the others'."""
+        """Returns the first schedule's state, with the states of the others under an extra key.
+
+        A single plain schedule can also load this layout.
+        """
         first, *others = (schedule.state_dict() for schedule in self.schedules)
         return {**first, "other_groups": others, FROZEN_UPDATES: copy.copy(self.frozen_updates)}
 
@@ -84,6 +91,6 @@ class GroupSchedules(LRScheduler):
 
 
 def count_frozen_updates(schedules: Iterable[Any]) -> dict[str, int] | None:
-    """The `frozen_updates` of a run, for a resume that builds its schedules anew."""
+    """Returns how long each group was frozen, for a resume that rebuilds its schedules."""
     counts = (x.frozen_updates for x in schedules if isinstance(x, GroupSchedules))
     return copy.copy(next(counts, {}))
