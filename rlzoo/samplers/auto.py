@@ -12,11 +12,11 @@ from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.samplers.rates import AcceptRateEstimates
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
-from rlzoo.utils.values import AtLeast1, Positive
+from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
 NUM_FEATURES = 256  # hash buckets of tokens and token pairs
 DECAY = 0.95  # weight of an observation, per rollout step since
-MEMORY = 0.99  # the same, of a prompt's own results, which have to last for a pass over the data
+MEMORY = 0.99  # This is the default of `Auto`'s `discount`.
 PRIOR_PRECISION = 0.5  # of each regression weight; of the constant, a hundredth of it
 NEWTON_STEPS = 20  # at most, of a fit
 MIN_VARIANCE = 1e-9  # of a prompt's reward, so that it has a logarithm
@@ -38,15 +38,19 @@ class Auto(Uniform):
         pool: number of candidates per chosen prompt.
         power: larger values prefer the best candidates more strongly. A very large one takes only
             these, and the policy forgets the others.
+        discount: weight of a prompt's own results, per rollout step since. They count for about
+            1 / (1 - discount) steps, which should be more than a pass over the data.
     """
 
     per_step = True
 
-    def __init__(self, pool: AtLeast1 = 8, power: Positive = 2.0) -> None:
+    def __init__(
+        self, pool: AtLeast1 = 8, power: Positive = 2.0, discount: ShareAbove0 = MEMORY
+    ) -> None:
         self.pool = pool
         self.power = power
         self.difficulty = Difficulty()
-        self.memory = AcceptRateEstimates(MEMORY)
+        self.memory = AcceptRateEstimates(discount)
         self.probabilities: dict[str, float] = {}  # of the choice, by prompt id
         self.sums = np.zeros((2, 3))  # see `updated_sums`
 
