@@ -1,4 +1,4 @@
-"""`rlzoo run algo=grpo sampler=gvm`: compose the configuration, train."""
+"""The training command, `rlzoo run algo=grpo sampler=gvm`: composes the settings and trains."""
 
 import errno
 import logging
@@ -49,14 +49,18 @@ from rlzoo.utils.garbage import command_process, large_imports
 FAILED = 2  # exit code of a run that was refused or failed
 INTERRUPTED = 130  # exit code of a run stopped by Ctrl-C
 READ_ONLY = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR)
-PREEMPTED = 143  # exit code of a run stopped by SIGTERM, SIGHUP or SLURM's SIGUSR1, once saved
+# The exit code of a run that saved and stopped after SIGTERM, SIGHUP or SLURM's SIGUSR1.
+PREEMPTED = 143
 EXCLUDE_KEYS = "hydra.job.config.override_dirname.exclude_keys"
-PARTS = {  # optional parts, by what they are needed for
-    "values": "rlzoo.config.config_file.expand_config_file",  # --config FILE, reward=[a,b]
+# Import paths of optional functions, which are loaded only when they are needed.
+PARTS = {
+    # expands --config FILE and reward=[a,b]
+    "values": "rlzoo.config.config_file.expand_config_file",
     "help": "rlzoo.cli.usage.help_text",
     "plan": "rlzoo.cli.plan.plan_lines",
     "trial": "rlzoo.cli.trial.try_run",
-    "UnknownKeys": "rlzoo.config.other_libraries.explain",  # and what else explains an error
+    # The remaining keys name error classes. Their functions add advice to the error's message.
+    "UnknownKeys": "rlzoo.config.other_libraries.explain",
     "DoesNotFit": "rlzoo.memory.fitting.explain",
 }
 
@@ -86,7 +90,8 @@ def main() -> None:
             sys.argv[1:] = arguments = complete_arguments(flags_first(arguments))
         multirun = bool({"-m", "--multirun"} & {*arguments})
         if multirun or not any(argument.startswith("run_dir=") for argument in arguments):
-            os.environ["RLZOO_RUN_NAME"] = run_name()  # Hydra composes more than once
+            # Hydra composes the settings more than once, so the run's name is fixed beforehand.
+            os.environ["RLZOO_RUN_NAME"] = run_name()
         if multirun:
             sys.argv.append(f"{EXCLUDE_KEYS}={constant_keys(arguments)}")
         if not flags:
@@ -114,27 +119,30 @@ def start_with_hydra() -> None:
 
 
 def expand_arguments(arguments: list[str]) -> list[str]:
-    """The command line in the form that Hydra reads, with the settings of `--config FILE`."""
+    """Rewrites the command line for Hydra, and inserts the settings of `--config FILE`."""
     if any(re.match(r"--config(=|$)|\+?reward=['\"]?\[", text) for text in arguments):
         arguments = get_method(PARTS["values"])(arguments)
     return quoted_homes(arguments)
 
 
 def start(cfg: DictConfig) -> None:
-    """Does what `hydra.main` does after composing, without composing twice more."""
+    """Runs the job as `hydra.main` would, without composing the settings twice more."""
     context = HydraContext(GlobalHydra.instance().config_loader(), Callbacks(cfg))
     run_job(run, cfg, "hydra.run.dir", None, context).return_value  # noqa: B018 (may raise)
 
 
 def run(cfg: DictConfig) -> float | None:
-    """Trains. A job of a sweep returns its best validation score, and if it fails, the sweeper
-    decides whether the others still run."""
-    for handler in logging.getLogger().handlers:  # Hydra has just made them
+    """Trains, and returns the best validation score if the run is a job of a sweep.
+
+    If such a job fails, the sweeper decides whether the others still run.
+    """
+    # Hydra has just replaced the logging handlers, so they need the filter.
+    for handler in logging.getLogger().handlers:
         handler.addFilter(is_for_terminal)
     hydra_config = HydraConfig.get()
     multirun = hydra_config.mode == RunMode.MULTIRUN
     if multirun:
-        cfg.run_dir = hydra_config.runtime.output_dir  # one directory per job of a sweep
+        cfg.run_dir = hydra_config.runtime.output_dir  # each job of a sweep has its own directory
     launcher = get_class(hydra_config.launcher._target_).__mro__
     sweep = multirun and not any("submitit" in base.__module__ for base in launcher)
     try:
@@ -147,7 +155,7 @@ def run(cfg: DictConfig) -> float | None:
 
 
 def job_score(cfg: DictConfig) -> float | None:
-    """The objective of a sweep; a failure if there is none and the sweeper optimizes it."""
+    """Returns a job's score for the sweeper, and fails if an optimizing sweeper would get none."""
     from rlzoo.loop.launch.summary import best_score
 
     score = best_score(cfg)
@@ -161,7 +169,8 @@ def job_score(cfg: DictConfig) -> float | None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
-        escape_file_texts(cfg)  # with flags, Hydra has composed it
+        # With Hydra's flags on the command line, Hydra composed `cfg` and has not escaped it.
+        escape_file_texts(cfg)
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():
             print("PyTorch is loading.", flush=True)
@@ -188,7 +197,9 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
     try:
         train(cfg)
         if is_first() and (SIGINT in received or (sweep and received)):
-            raise Preempted(Signals(min(received)).name)  # in the last step: nothing is to follow
+            # The signal came during the last step. Exit anyway, so that no further job or command
+            # starts.
+            raise Preempted(Signals(min(received)).name)
     except Preempted as signal_:
         if is_first():
             state = "saved." if last_checkpoint(cfg).exists() else "no checkpoint is saved."
@@ -206,21 +217,24 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Whether a signal has raised it. Lightning calls `sys.exit` after Ctrl-C, and has a subclass
-    of SystemExit for SIGTERM; any other call of `sys.exit` is the user's."""
+    """Returns whether an exception was caused by a signal.
+
+    Lightning calls `sys.exit` after Ctrl-C, and has a subclass of SystemExit for SIGTERM. Any other
+    call of `sys.exit` is the user's.
+    """
     if type(error) is SystemExit:
         return isinstance(error.__context__, KeyboardInterrupt)
     return isinstance(error, KeyboardInterrupt | SystemExit)
 
 
 def message_of(error: UserError) -> str:
-    """The message of an error, with the advice of an optional part if there is one."""
+    """Returns an error's message, with advice if `PARTS` has a function for the error's class."""
     part = PARTS.get(type(error).__name__)
     return str(get_method(part)(error) if part else error)
 
 
 def explain(error: BaseException, cfg: DictConfig) -> str | None:
-    """The message for an error that the user can fix; None for a bug."""
+    """Returns the message for an error that the user can fix, or None for a bug."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, UserError):
@@ -235,7 +249,8 @@ def explain(error: BaseException, cfg: DictConfig) -> str | None:
                 f" it writable and go on with run_dir={cfg.run_dir} ckpt_path=last."
             )
         if is_out_of_memory(cause) and hasattr(cause, "__notes__"):
-            return cause.__notes__[-1]  # of the loop
+            # The training loop has attached a note that explains how to save memory.
+            return cause.__notes__[-1]
         if "EADDRINUSE" in str(cause):
             return port_in_use(os.environ.get("MASTER_PORT", "chosen by Lightning"))
         if type(cause).__name__ == "MisconfigurationException":
@@ -247,7 +262,7 @@ def explain(error: BaseException, cfg: DictConfig) -> str | None:
 
 
 def inside(error: OSError, cfg: DictConfig) -> bool:
-    """Whether an error is about a file in the run directory."""
+    """Returns whether an error is about a file in the run directory."""
     folder = Path(cfg.run_dir).absolute()
     return error.filename is not None and folder in Path(str(error.filename)).absolute().parents
 

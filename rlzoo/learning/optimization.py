@@ -23,12 +23,16 @@ from rlzoo.utils.values import LearningRate
 
 log = logging.getLogger(__name__)
 
-# Arguments of the schedules of torch and transformers that are learning rates, or may hold some
+# These arguments of torch's and transformers' schedules set an absolute learning rate, or may
+# contain one.
 ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_specific_kwargs")
 
-LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")  # arguments of schedules
-MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"  # of transformers
-EMPTY_WARNING = 10  # updates in a row without a gradient before the first warning
+# These arguments of schedules give their length in updates.
+LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")
+# The name of a schedule function in transformers.
+MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"
+# The first warning comes after this many consecutive updates with a gradient of 0.
+EMPTY_WARNING = 10
 
 
 def get_constant_schedule_with_warmup(
@@ -40,7 +44,7 @@ def get_constant_schedule_with_warmup(
     bitsandbytes and Inductor where they are installed, which takes two seconds.
 
     Args:
-        num_warmup_steps: updates until the learning rate is reached.
+        num_warmup_steps: the number of updates until the full learning rate is reached.
         last_epoch: the index of the last update that was made, as in `LambdaLR`.
     """
     return LambdaLR(optimizer, partial(warmup_factor, num_warmup_steps), last_epoch)
@@ -51,7 +55,10 @@ def warmup_factor(num_warmup_steps: int, update: int) -> float:
 
 
 def is_relative(scheduler: SchedulerFactory | None) -> bool:
-    """Whether a schedule is known to multiply the optimizer's rate, and to name none itself."""
+    """Returns whether a schedule is known to only scale the optimizer's learning rate.
+
+    A schedule that sets an absolute rate, such as `max_lr`, does not.
+    """
     if scheduler is None:
         return True
     factory = scheduler if isinstance(scheduler, partial) else partial(scheduler)
@@ -63,12 +70,13 @@ def is_relative(scheduler: SchedulerFactory | None) -> bool:
 
 
 def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:
-    """An optimizer with a learning rate.
+    """Returns an optimizer factory that uses the learning rate `lr`.
 
     Raises:
         UserError: the optimizer has another learning rate, or takes none.
     """
-    own = getattr(optimizer, "keywords", {}).get("lr", lr)  # of a partial
+    # A `functools.partial` may already set a learning rate.
+    own = getattr(optimizer, "keywords", {}).get("lr", lr)
     if own != lr:
         raise UserError(f"lr={lr}, but the optimizer has lr={own}. Set only one of them.")
     try:
@@ -82,7 +90,7 @@ def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:
 
 
 def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) -> Any:
-    """Builds a schedule whose first update trains.
+    """Builds a schedule whose first update has a learning rate above 0.
 
     A warm-up of transformers multiplies the learning rate of update n (from 0) by n / steps, so
     that the first update changes nothing. Here the factor is (n + 1) / steps.
@@ -96,7 +104,7 @@ def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) ->
 
 
 def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
-    """The update at which SFT's default schedule reaches its minimum; None for other schedules.
+    """Returns the update at which SFT's default schedule reaches its minimum, or None for others.
 
     transformers lets this cosine rise again. But a run ends only after a whole step, so it may
     exceed `limits.max_updates`, which is the length of the schedule.
@@ -107,14 +115,15 @@ def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
     is_cosine = getattr(factory.func, "__name__", None) == MIN_LR_COSINE
     if not is_cosine or settings.get("num_cycles", 0.5) != 0.5:
         return None
-    if settings["num_training_steps"] is None:  # `check_schedule_length` reports it
+    # `check_schedule_length` raises the error for a missing length.
+    if settings["num_training_steps"] is None:
         return None
     end: int = max(settings["num_training_steps"], settings["num_warmup_steps"] + 1)
     return end
 
 
 def held_factor(factor: Callable[[int], float], end: int, update: int) -> float:
-    """The factor of an update, constant from `end` on."""
+    """Returns the schedule's factor for an update, held constant from update `end` on."""
     return factor(min(update, end))
 
 
@@ -138,20 +147,22 @@ class ShiftedSchedule(LambdaLR):
 
 
 def shifted_factor(factor: Callable[[int], float], update: int) -> float:
-    """The factor one update early during the warm-up, unchanged afterwards."""
+    """Returns the next update's factor during the warm-up, and this update's afterwards."""
     return max(factor(update), factor(update + 1))
 
 
 def advance_schedule(schedule: Any, updates: int) -> None:
     """Moves a new schedule forward by a number of updates."""
-    with warnings.catch_warnings(action="ignore"):  # torch expects an optimizer step before
+    # torch warns if a schedule steps before the optimizer has.
+    with warnings.catch_warnings(action="ignore"):
         for _ in range(updates):
             schedule.step()
 
 
 def check_schedule_length(scheduler: Any) -> None:
     """Raises a UserError for a schedule without a length, which would fail after its warm-up."""
-    settings = getattr(scheduler, "keywords", {})  # of a partial
+    # A `functools.partial` holds its arguments in `keywords`.
+    settings = getattr(scheduler, "keywords", {})
     for key in LENGTHS:
         if key in settings and settings[key] is None:
             raise UserError(
@@ -162,22 +173,24 @@ def check_schedule_length(scheduler: Any) -> None:
 
 
 def learning_rates(schedule: Any, updates: int) -> list[float]:
-    """The learning rate of each update. Raises a ValueError with the number of updates if the
-    schedule ends earlier."""
+    """Steps through a schedule and returns the learning rate of each update.
+
+    Raises a ValueError with the number of updates if the schedule ends too early.
+    """
     rates: list[float] = []
     with warnings.catch_warnings(action="ignore"):
         for _ in range(updates):
             rates.append(float(schedule.optimizer.param_groups[0]["lr"]))
             try:
                 schedule.step()
-            except ValueError as error:  # OneCycleLR
+            except ValueError as error:
+                # OneCycleLR raises when it is stepped beyond its length.
                 raise ValueError(f"ends after {len(rates) - 1:,} updates") from error
     return rates
 
 
 def schedule_problem(rates: Sequence[float], lr: float) -> str | None:
-    """Why a schedule with these learning rates does not fit the run, whose `lr` was set; None if it
-    does."""
+    """Explains why a schedule's `rates` do not suit a run with this `lr`, or returns None."""
     peak = max(rates)
     if peak < lr / 10:
         return f"the learning rate never exceeds {peak:.2g} (lr={lr:.2g}): the warm-up is too long"
@@ -192,14 +205,18 @@ def schedule_problem(rates: Sequence[float], lr: float) -> str | None:
 
 @dataclass
 class UpdateWatch:
-    """Decides which updates are skipped. A skipped update leaves the weights, Adam's state and the
-    schedule unchanged."""
+    """Decides which updates are skipped.
 
-    max_skipped: int  # non-finite updates in a row after which the run stops
-    skipped: str | None = None  # why the last update was skipped; None if it was made
-    # Gradient norms of each update that was made, by parameter group, unclipped
+    A skipped update leaves the weights, Adam's state and the schedule unchanged.
+    """
+
+    # The run stops after more than this many consecutive updates with a non-finite gradient.
+    max_skipped: int
+    skipped: str | None = None  # why the last update was skipped; None if it was applied
+    # For each applied update, the gradient norm of each parameter group before clipping.
     grad_norms: list[dict[str, float]] = field(default_factory=list)
-    lr: float | None = None  # of the last update that was made; None after it was logged
+    # The learning rate of the last applied update. It is reset to None once it has been logged.
+    lr: float | None = None
     skips_in_a_row: int = 0
     empty_in_a_row: int = 0
 
@@ -207,7 +224,7 @@ class UpdateWatch:
         """Records an update. Returns why it must be skipped, or None; the same on every rank.
 
         Args:
-            norms: of the averaged gradient before clipping, by parameter group.
+            norms: the norm of each parameter group's averaged gradient, before clipping.
             divisor: sum of the update's weights.
 
         Raises:
@@ -233,8 +250,10 @@ class UpdateWatch:
         return self.skipped
 
     def take_lr(self, optimizer: Optimizer) -> float:
-        """The learning rate of the last update; that of the next one if there was no update since
-        the last call."""
+        """Returns the learning rate to log, which is that of the last update.
+
+        If there was no update since the last call, it is that of the next update.
+        """
         lr = self.lr
         self.lr = None
         return float(optimizer.param_groups[0]["lr"]) if lr is None else lr
@@ -253,7 +272,7 @@ class UpdateWatch:
 def warn_of_lost_updates(optimizer: Optimizer) -> None:
     """Warns if weights in half precision are too coarse for the learning rate."""
     if getattr(optimizer, "clips_and_skips", False):
-        return  # DeepSpeed updates a float32 copy
+        return  # DeepSpeed updates a float32 copy of the weights.
     for group in optimizer.param_groups:
         lr = group.get("initial_lr", group["lr"])
         half = [p for p in group["params"] if p.dtype in HALF]
@@ -267,8 +286,10 @@ def warn_of_lost_updates(optimizer: Optimizer) -> None:
 
 
 def clip_gradients(optimizer: Optimizer, limit: float, frozen: Collection[str]) -> dict[str, float]:
-    """Clips each parameter group by its own norm; returns the norms before, by name of the group.
-    Drops the gradients of `frozen` groups."""
+    """Clips each parameter group by its own norm, and drops the gradients of `frozen` groups.
+
+    Returns the norms before clipping, by the name of the group.
+    """
     norms = {}
     for index, group in enumerate(optimizer.param_groups):
         name = group.setdefault("name", f"group_{index}" if index else "policy")
@@ -282,8 +303,11 @@ def clip_gradients(optimizer: Optimizer, limit: float, frozen: Collection[str]) 
 
 
 def clip_limit(value: float | None, algorithm: object = None) -> float:
-    """Largest gradient norm of a parameter group; infinite for null, 0 and negative values, which
-    would reverse the gradient. Raises a UserError for another way of clipping than by norm."""
+    """Returns the gradient norm at which a parameter group is clipped.
+
+    The limit is infinite for null, 0 and negative values, which would reverse the gradient. Raises
+    a UserError for any way of clipping other than by norm.
+    """
     if algorithm is not None and str(getattr(algorithm, "value", algorithm)) != "norm":
         raise UserError(
             f"trainer.gradient_clip_algorithm={algorithm} is not supported: gradients are clipped"
@@ -293,9 +317,11 @@ def clip_limit(value: float | None, algorithm: object = None) -> float:
 
 
 def skip_reason(grad_norm: float, divisor: float) -> str | None:
-    """Why an update must be skipped: "empty", "non_finite", or None. An update is empty if all
-    advantages are 0, as in groups whose rewards are all equal: Adam's momentum and weight decay
-    would still change the weights."""
+    """Returns why an update must be skipped: "empty", "non_finite", or None.
+
+    An update is empty if all advantages are 0, as in groups whose rewards are all equal. Adam's
+    momentum and weight decay would still change the weights.
+    """
     if divisor == 0 or grad_norm == 0:
         return "empty"
     return None if math.isfinite(grad_norm) else "non_finite"
@@ -311,14 +337,15 @@ class WeightedMeans:
     """
 
     def __init__(self) -> None:
-        self._sums: dict[str, Tensor] = {}  # name -> [2] float64, weighted sum and sum of weights
+        # Each name maps to [2] float64: its weighted sum and its sum of weights.
+        self._sums: dict[str, Tensor] = {}
 
     def update(self, sums: dict[str, Tensor], weight: Tensor) -> None:
         """Adds a microbatch.
 
         Args:
             sums: name -> [] weighted sum, not a mean.
-            weight: [] sum of the weights of all of them; 0 changes no mean.
+            weight: [] the sum of weights, which all of `sums` share. With 0, no mean changes.
         """
         weight = weight.detach().double()
         for name, weighted_sum in sums.items():
@@ -327,7 +354,10 @@ class WeightedMeans:
             self._sums[name] = self._sums[name] + added if name in self._sums else added
 
     def compute(self) -> dict[str, float]:
-        """The means over all ranks, sorted by name; NaN without weight. Collective."""
+        """Returns the means over all ranks, sorted by name. All ranks must call it.
+
+        A name whose weights sum to 0 gets NaN.
+        """
         names = list(self._sums)
         sums = torch.stack([self._sums[name] for name in names]).tolist() if names else []
         ranks = all_gather(dict(zip(names, sums, strict=True)))
@@ -340,7 +370,8 @@ class WeightedMeans:
 
     def copy(self) -> "WeightedMeans":
         means = WeightedMeans()
-        means._sums = dict(self._sums)  # `update` replaces tensors, and changes none
+        # A shallow copy is enough, since `update` never changes a tensor in place.
+        means._sums = dict(self._sums)
         return means
 
     def reset(self) -> None:

@@ -1,4 +1,4 @@
-"""Passes without training, which compute per-token scores of rollouts on all ranks."""
+"""Forward passes without gradient that compute per-token scores, such as old log-probs."""
 
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,12 +22,13 @@ def select_scores(
     forward: Callable[[], Scores],
     may_lack: bool = False,
 ) -> Scores:
-    """The scores of a microbatch that an algorithm declares.
+    """Returns the per-token scores of a microbatch that an algorithm declares in `names`.
 
     Args:
         computed: scores that do not need the policy's forward pass.
-        forward: that pass; called only if another score is needed.
-        may_lack: leaves out the names that no pass computes, since `add_scores` may.
+        forward: runs the policy's forward pass; called only if another score is needed.
+        may_lack: whether to omit a score that no pass computes, since the hook `add_scores` may
+            supply it.
 
     Raises:
         NoSuchScore: nothing computes one of them.
@@ -53,8 +54,11 @@ def scoring_batches(
     padded: bool = True,
     may_split: bool = True,
 ) -> list[list[list[Entry]]]:
-    """For each rank its microbatches of a pass without training, of at most `max_tokens` tokens.
-    There is always one, which may be empty. With `may_split` a larger episode is in pieces."""
+    """Returns each rank's microbatches for a scoring pass, of at most `max_tokens` tokens.
+
+    Every rank gets at least one, which may be empty. With `may_split`, a larger episode is split
+    into its sequences.
+    """
     tokens = map(rollouts.num_tokens, range(len(rollouts)))
     prompts = rollouts.group_ids.tolist()
     units = [[i] for i in indices]
@@ -63,7 +67,7 @@ def scoring_batches(
 
 
 def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[Entry]]]) -> int:
-    """Tokens of a pass that computes each prompt of a microbatch once."""
+    """Counts the tokens of a forward pass that computes each prompt once per microbatch."""
     tokens = 0
     for batch in itertools.chain(*batches):
         rows = [sequence for row in entry_rows(rollouts, batch) for sequence in row.sequences()]
@@ -84,11 +88,13 @@ def score_rollouts(
     """Fills `rollouts.scores`. Every rank scores a part of the rollouts and gets all scores.
 
     Args:
-        batches: see `scoring_batches`. An empty one gives `rollouts.scores` the names.
+        batches: the result of `scoring_batches`. Even an empty microbatch adds the names of the
+            scores to `rollouts.scores`.
         score_batch: computes the scores of a microbatch.
 
     Returns:
-        Indices of the rollouts that this rank scored, or their first piece.
+        Indices of the rollouts that this rank scored. A split episode counts for the rank that
+        scored its first sequence.
     """
     rank_scores: dict[str, dict[Entry, Tensor]] = {}
     scored = list[int]()
@@ -100,7 +106,8 @@ def score_rollouts(
                     f"The score {name} of a microbatch is {scores!r:.60}, but must be a tensor"
                     " [B, T], with the shape of batch.response_mask."
                 )
-            padded = zip(batch, rows, scores.cpu(), strict=False)  # an empty batch has one row
+            # Not strict, since an empty microbatch has one dummy row.
+            padded = zip(batch, rows, scores.cpu(), strict=False)
             rank_scores.setdefault(name, {}).update(
                 {entry: values[: len(row.response_ids)].clone() for entry, row, values in padded}
             )
@@ -115,7 +122,7 @@ def score_rollouts(
 
 
 class PackedScores(NamedTuple):
-    """The scores of a rank in one tensor, since each tensor of an exchange has a fixed cost."""
+    """A rank's scores in one tensor, since each tensor that ranks exchange has a fixed cost."""
 
     entries: list[Entry]
     sizes: list[int]
@@ -131,8 +138,10 @@ class PackedScores(NamedTuple):
 
 
 def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Tensor]]) -> None:
-    """Sets `rollouts.scores[name]` of some rollouts, from their scores or those of all their
-    pieces. The prompts of pieces get 0."""
+    """Stores scores in `rollouts.scores[name]`, for whole rollouts or for single sequences.
+
+    The prompt tokens between the sequences of an episode get 0.
+    """
     all_scores = rollouts.scores.setdefault(name, [torch.zeros(0)] * len(rollouts))
     for entry, values in scores:
         if isinstance(entry, Piece):

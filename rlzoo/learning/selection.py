@@ -1,4 +1,4 @@
-"""Which rollouts train: filters of groups, pairs, and the lists that stay in one update."""
+"""Selects the rollouts that train: filters on groups, preference pairs, and exclusions."""
 
 from collections.abc import Sequence
 
@@ -7,27 +7,33 @@ from torch import Tensor
 from rlzoo.learning.advantages import DEGENERATE, group_stats
 from rlzoo.types import Rollouts
 
-Selection = Tensor | Sequence[Sequence[int]]  # [N] bool, or lists of indices that train together
-MAX_SINGLE_SHARE = 0.1  # of a step's responses that may be alone in their group without a warning
+# Either a mask, [N] bool, or lists of the indices of rollouts that must train together.
+Selection = Tensor | Sequence[Sequence[int]]
+# A warning is logged if more than this fraction of a step's responses are alone in their group.
+MAX_SINGLE_SHARE = 0.1
 
 
 def kept_indices(rollouts: Rollouts) -> list[int]:
-    """Indices of the rollouts that the sampler leaves for training, in ascending order."""
+    """Returns the ascending indices of the rollouts that the sampler has not excluded."""
     if rollouts.sampler_mask is None:
         return list(range(len(rollouts)))
     return [int(i) for i in rollouts.sampler_mask.nonzero()[:, 0]]
 
 
 def excluded_responses(rollouts: Rollouts, overlong_filter: bool) -> Tensor:
-    """[N] bool: responses that must not train: truncated ones with `overlong_filter`, and those
-    that the sampler excludes."""
+    """Returns the mask of responses that must not train, [N] bool.
+
+    These are the ones that the sampler excludes, and with `overlong_filter` the truncated ones.
+    """
     excluded = rollouts.truncated & overlong_filter
     return excluded if rollouts.sampler_mask is None else excluded | ~rollouts.sampler_mask
 
 
 def selected_groups(selection: Selection, excluded: Tensor | None = None) -> list[list[int]]:
-    """Indices of the selected rollouts; those that must train together are in one list. A list with
-    an `excluded` rollout, [N] bool, is dropped."""
+    """Returns the selected rollouts as lists of indices that must train together.
+
+    A list that contains an `excluded` rollout, [N] bool, is dropped.
+    """
     if isinstance(selection, Tensor):
         groups = [[i] for i in selection.nonzero()[:, 0].tolist()]
     else:
@@ -36,15 +42,17 @@ def selected_groups(selection: Selection, excluded: Tensor | None = None) -> lis
 
 
 def add_unselected(groups: Sequence[Sequence[int]], rollouts: Rollouts) -> list[list[int]]:
-    """The groups, and every other rollout that the sampler keeps as a group of one, in order."""
+    """Adds each unselected rollout that the sampler keeps as a group of one, in index order."""
     selected = {i for group in groups for i in group}
     others = ([i] for i in kept_indices(rollouts) if i not in selected)
     return sorted([*map(list, groups), *others])
 
 
 def single_warning(rollouts: Rollouts, name: str) -> str | None:
-    """A warning if many responses are the only one of their prompt, which an algorithm that
-    compares responses cannot learn from."""
+    """Returns a warning if many prompts have only one response, or else None.
+
+    An algorithm that compares the responses to a prompt cannot learn from these.
+    """
     single = int((rollouts.group_ids.bincount() == 1).sum()) if len(rollouts) else 0
     if single <= MAX_SINGLE_SHARE * len(rollouts):
         return None
@@ -56,24 +64,25 @@ def single_warning(rollouts: Rollouts, name: str) -> str | None:
 
 
 def solved_groups(correct: Tensor, group_ids: Tensor) -> Tensor:
-    """[N] bool, rollouts of groups in which every response is correct.
+    """Marks the rollouts of groups in which every response is correct, [N] bool.
 
     Args:
-        correct: [N] bool, `Rollouts.correct`; here and below.
+        correct: [N] bool, `Rollouts.correct`.
         group_ids: [N] int64.
     """
     return group_stats(correct.float(), group_ids).low == 1
 
 
 def unsolved_groups(correct: Tensor, group_ids: Tensor) -> Tensor:
-    """[N] bool, rollouts of groups in which no response is correct."""
+    """Marks the rollouts of groups in which no response is correct, [N] bool."""
     return group_stats(correct.float(), group_ids).high == 0
 
 
 def mixed_groups(correct: Tensor, group_ids: Tensor) -> Tensor:
-    """[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).
+    """Marks the rollouts of groups that have both correct and wrong responses, [N] bool.
 
-    A group of one is never mixed and is dropped; official code keeps it (docs/formulas.md 7.2).
+    Reinforce-Rej and DAPO train on these. A group of one is never mixed and is dropped, while the
+    authors' code keeps it (docs/formulas.md 7.2).
     """
     return ~solved_groups(correct, group_ids) & ~unsolved_groups(correct, group_ids)
 
@@ -86,7 +95,7 @@ def best_and_worst(
     chosen_must_be_correct: bool = True,
     excluded: Tensor | None = None,
 ) -> list[tuple[int, int]]:
-    """(chosen, rejected) indices of each group: its best and its worst rollout.
+    """Returns one (chosen, rejected) pair of indices per group: its best and worst rollout.
 
     A group whose best and worst rewards are equal has no pair. Ties go to the first rollout.
 

@@ -1,4 +1,4 @@
-"""What a loss gets: advantages, microbatches and updates."""
+"""The inputs of a loss: advantages, microbatches and updates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-CUTS = "cuts"  # [4, Q] the `Sequences` of a microbatch, if they are not its rows
+# The name of a [4, Q] tensor with a microbatch's `Sequences`. It exists only if the sequences
+# differ from the rows.
+CUTS = "cuts"
 
 
 class BatchRow(NamedTuple):
@@ -27,18 +29,19 @@ class BatchRow(NamedTuple):
     prompt_ids: Sequence[int]
     response_ids: Tensor  # [L] int64
     tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
-    generated: Tensor | None = None  # [L] bool, see `Rollouts.generated`
-    media_hash: str = ""  # of the prompt
-    spans: tuple[Span, ...] = ()  # the sequences of an episode, unless all tokens follow the prompt
-    images: Images | None = None  # of the prompt
+    generated: Tensor | None = None  # [L] bool, True on tokens that the policy generated
+    media_hash: str = ""  # hash of the prompt's images
+    # The sequences of an episode. Empty if the response simply continues the prompt.
+    spans: tuple[Span, ...] = ()
+    images: Images | None = None  # the prompt's images
 
     @property
     def input_key(self) -> InputKey:
-        """See `Prompt.input_key`."""
+        """A key that is equal for rows with the same prompt; see `Prompt.input_key`."""
         return InputKey(tuple(self.prompt_ids), self.media_hash)
 
     def sequence(self, span: Span) -> BatchRow:
-        """One sequence of an episode as a row of its own."""
+        """Returns one sequence of an episode as a separate row."""
         from torch import Tensor
 
         part = slice(span.start, span.stop)
@@ -59,24 +62,26 @@ class BatchRow(NamedTuple):
         )
 
     def sequences(self) -> list[BatchRow]:
-        """Each sequence as a row of its own."""
+        """Returns each of the row's sequences as a separate row."""
         return [self.sequence(span) for span in self.spans] or [self]
 
 
 class Sequences(NamedTuple):
-    """The Q sequences that a forward pass reads of a microbatch; each [Q] int64."""
+    """The positions of the Q sequences in a microbatch. Each field is [Q] int64."""
 
-    starts: Tensor  # index of its first token in the flattened `input_ids`, ascending
+    # The index of each sequence's first token in the flattened `input_ids`, ascending.
+    starts: Tensor
     lengths: Tensor  # tokens, prompt included
     prompt_lengths: Tensor
-    prompt_rows: Tensor  # the first sequence whose prompt has the same `input_key`
+    # For each sequence, the index of the first sequence with the same prompt (`input_key`).
+    prompt_rows: Tensor
 
 
 class Credit(NamedTuple):
-    """What `compute_advantages` returns to pass further values to the loss, as `batch.NAME`."""
+    """A result of `compute_advantages` with extra values, which the loss reads as `batch.NAME`."""
 
-    advantages: Tensor | Sequence[Tensor]  # [N] of each rollout, or N x [L] of each token
-    # name -> [N] or N x [L], such as the critic's returns
+    advantages: Tensor | Sequence[Tensor]  # [N], one per rollout, or N x [L], one per token
+    # Extra values by name, each [N] or N x [L], such as the critic's returns.
     targets: Mapping[str, Tensor | Sequence[Tensor]] = {}
 
 
@@ -85,7 +90,10 @@ class NoSuchScore(UserError, AttributeError):
 
 
 class DeclaredScores(dict[str, list["Tensor"]]):
-    """`Rollouts.scores` as `compute_advantages` gets them: a missing one is explained."""
+    """The `Rollouts.scores` that `compute_advantages` gets.
+
+    A missing key raises an error that says how to declare it.
+    """
 
     def __missing__(self, name: str) -> list[Tensor]:
         raise NoSuchScore(
@@ -131,31 +139,35 @@ class RolloutBatch:
     weights: Tensor  # [B, T] float32, 0 off the response
     advantages: Tensor  # [B, T] float32
     engine_logprobs: Tensor  # [B, T] float32 nats
-    ALWAYS = tuple(__annotations__)  # the tensors above
+    ALWAYS = tuple(__annotations__)  # the names of the tensors above, which every microbatch has
 
     rewards: Tensor
     correct: Tensor
-    old_logprobs: Tensor  # this and the following ones exist if the algorithm's `scores` has them
+    # These three exist only if the algorithm declares them in `scores`.
+    old_logprobs: Tensor
     ref_logprobs: Tensor
     entropy: Tensor
 
     sampler_logprobs = renamed_attribute("engine_logprobs")
-    prompt_images: Sequence[Images | None] = ()  # [B] if a row has any
+    # The images of each row's prompt, [B]. Empty if no row has an image.
+    prompt_images: Sequence[Images | None] = ()
 
     def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
         self.__dict__.update(tensors)
-        self.divisor = divisor  # sum of the optimizer step's weights, all microbatches and ranks
+        # The sum of weights over all microbatches and ranks of the optimizer step.
+        self.divisor = divisor
 
     def __getattr__(self, name: str) -> Tensor:
-        """Raises the error for a missing attribute."""
+        """Raises an error that explains how to declare a missing score."""
         if name.startswith("_"):
-            raise AttributeError(name)  # `copy` and `pickle` look for such names
+            # `copy` and `pickle` probe for such names and expect a plain AttributeError.
+            raise AttributeError(name)
         raise NoSuchScore(self._explain_missing(name, sys._getframe(1)))
 
     def _explain_missing(self, name: str, reader: FrameType) -> str:
         place = f"{reader.f_code.co_filename}, line {reader.f_lineno}"
         known = [*self.tensors(), "given_mask"]
-        # The names of two models' log-probs are similar without being misspelt.
+        # No spelling hint for log-probs: the names of two models' log-probs always look alike.
         similar = [] if name.endswith("_logprobs") else get_close_matches(name, known, 1, 0.8)
         if similar:
             return f"batch.{name} does not exist ({place}). Did you mean batch.{similar[0]}?"
@@ -177,13 +189,13 @@ class RolloutBatch:
 
     @property
     def given_mask(self) -> Tensor:
-        """[B, T] bool, True on the tokens of `from_responses`, which the policy has not sampled."""
+        """[B, T] bool, True on tokens that were given through `from_responses`, and not sampled."""
         given: Tensor | int = vars(self).get("given_tokens", 0)
         return self.response_mask & (given != 0)
 
     @property
     def has_cuts(self) -> bool:
-        """Whether some row of `input_ids` is not one sequence."""
+        """Whether any row of `input_ids` holds something other than exactly one sequence."""
         return CUTS in vars(self)
 
     def read_sequences(self) -> Sequences:
@@ -197,8 +209,11 @@ class RolloutBatch:
         return Sequences(starts, lengths, self.prompt_lengths, self.prompt_rows)
 
     def to(self, device: torch.device | str, **_: object) -> RolloutBatch:
-        """The microbatch on a device. Tensors of equal type and shape are copied together, since
-        each copy to a GPU waits for the work before it."""
+        """Returns the microbatch on a device.
+
+        Tensors of equal type and shape are copied together, since each copy to a GPU waits for the
+        work before it.
+        """
         import torch
 
         tensors = self.tensors()
@@ -213,7 +228,7 @@ class RolloutBatch:
         return self.replaced(**moved)
 
     def replaced(self, **tensors: Tensor) -> RolloutBatch:
-        """A copy of the microbatch with some tensors replaced."""
+        """Returns a copy of the microbatch with some tensors replaced."""
         batch = type(self)(self.tensors() | tensors, self.divisor)
         if self.prompt_images:
             batch.prompt_images = self.prompt_images
@@ -221,8 +236,11 @@ class RolloutBatch:
 
 
 class EmptyStepBatch(RolloutBatch):
-    """The microbatch of a rollout step without responses. No `compute_advantages` has named the
-    targets that the loss reads, so every value that it lacks is 0, as its weights are."""
+    """The microbatch of a rollout step without responses. Any missing tensor reads as zeros.
+
+    `compute_advantages` has not run, so the names of the targets that the loss reads are unknown.
+    All weights are 0 as well.
+    """
 
     def __getattr__(self, name: str) -> Tensor:
         if name.startswith("_"):
@@ -236,11 +254,12 @@ class Update:
     Lightning's batch is an update, not a microbatch.
 
     Attributes:
-        index: of the update in its rollout step, from 0.
+        index: the update's position in its rollout step, from 0.
         last: whether the update is the last one of its rollout step.
-        first_microbatch: index of the first microbatch here, if `split` has divided the update.
-        is_last_part: False for a part of a divided update that others follow.
-        repack: makes the microbatches again, for the algorithm's present `tokens_per_microbatch`.
+        first_microbatch: the index of this part's first microbatch in the whole update, after
+            `split`.
+        is_last_part: False for every part of a split update but the last.
+        repack: rebuilds the microbatches after the algorithm's `tokens_per_microbatch` has changed.
     """
 
     repack: Callable[[], list[RolloutBatch]] | None = None
@@ -264,7 +283,10 @@ class Update:
         return self
 
     def split(self) -> list[Update]:
-        """Updates of one microbatch each; only the last one may end the rollout step."""
+        """Splits the update into one part per microbatch.
+
+        Only the last can end the rollout step.
+        """
         end = len(self.microbatches) - 1
         return [
             Update([batch], self.index, self.last and i == end, i, i == end)
@@ -275,10 +297,10 @@ class Update:
 def collate(
     rows: Sequence[BatchRow], pad_token_id: int = 0, divisor: float = 1.0, names: Iterable[str] = ()
 ) -> RolloutBatch:
-    """Pads rows to a microbatch; without rows it has one row of mask False.
+    """Pads rows into a microbatch. Without rows, it has one dummy row that is fully masked.
 
     Args:
-        divisor: of the optimizer step, see `RolloutBatch`.
+        divisor: the sum of weights over the whole optimizer step.
         names: per-token values that the microbatch has even if no row has them. The default of
             `weights` is 1 on the response, that of any other value 0.
     """
@@ -287,7 +309,8 @@ def collate(
     count = max(1, len(rows))
     width = max((len(row.response_ids) for row in rows), default=1)
     total = max((len(row.prompt_ids) + len(row.response_ids) for row in rows), default=2)
-    total = max(1, total)  # an episode without a call may have no token at all
+    # An episode whose agent never called the policy may have no tokens at all.
+    total = max(1, total)
     row_names = (name for row in rows for name in row.tokens)
     per_token = dict.fromkeys(("weights", "advantages", "engine_logprobs", *names, *row_names))
     tensors = {name: torch.zeros(count, width) for name in per_token} | {
@@ -321,17 +344,19 @@ def collate(
 
 
 def cut_rows(rows: Sequence[BatchRow], width: int) -> list[tuple[int, int, int, int]]:
-    """The values of `Sequences` for each sequence of rows that are padded to `width` tokens."""
+    """Returns the fields of `Sequences` for each sequence, for rows padded to `width` tokens."""
     table: list[tuple[int, int, int, int]] = []
     first_rows: dict[InputKey, int] = {}
     for i, row in enumerate(rows):
         if not len(row.response_ids):
             continue
-        start = i * width + len(row.prompt_ids)  # of the response
+        # The index of the response's first token in the flattened `input_ids`.
+        start = i * width + len(row.prompt_ids)
         for span in row.spans or [Span(None, 0, len(row.response_ids))]:
             sequence = row.sequence(span)
             prompt_length = len(sequence.prompt_ids)
             length = prompt_length + len(sequence.response_ids)
             prompt_row = first_rows.setdefault(sequence.input_key, len(table))
             table.append((start + span.start - prompt_length, length, prompt_length, prompt_row))
-    return table or [(0, 1, 1, 0)]  # as in a microbatch without rows
+    # Without any sequence, the dummy row of an empty microbatch is read.
+    return table or [(0, 1, 1, 0)]

@@ -6,20 +6,26 @@ from typing import NamedTuple
 
 
 class Episode(NamedTuple):
-    """How a response used tools, or how its agent ran."""
+    """Statistics of one response's tool use, or of its agent's run."""
 
-    turns: int = 1  # answers of the policy
-    calls: int = 0  # of tools
-    invalid_calls: int = 0  # that could not be parsed, or name no tool
-    seconds: float = 0.0  # in tools and the environment
-    failed: str | None = None  # why the environment failed; the response then does not train
-    tool_errors: int = 0  # calls in which the tool raised
-    sequences: int | None = None  # that the calls of the agent form; None without an agent
-    error: str | None = None  # that the agent raised, or a game that then did not finish
-    limit: str | None = None  # the setting at which the agent or the game was stopped
+    turns: int = 1  # how many times the policy answered
+    calls: int = 0  # tool calls
+    # Tool calls that could not be parsed or named an unknown tool.
+    invalid_calls: int = 0
+    seconds: float = 0.0  # time spent in tools and in the environment
+    # Why the environment failed, if it did. Such a response does not train.
+    failed: str | None = None
+    tool_errors: int = 0  # tool calls that raised an exception
+    # How many training sequences the agent's calls were merged into. None without an agent.
+    sequences: int | None = None
+    # The exception that ended an agent, or a game before it was finished.
+    error: str | None = None
+    # The name of the setting whose limit stopped the agent or the game.
+    limit: str | None = None
     retries: int = 0  # requests that the agent's client sent again
-    refused_calls: int = 0  # requests of the agent that got an error
-    skipped_calls: int = 0  # of tools, in the last turn that environment.max_turns allows
+    refused_calls: int = 0  # requests from the agent that were answered with an error
+    # Tool calls that were not run, because they came in the last turn of environment.max_turns.
+    skipped_calls: int = 0
 
     @property
     def is_aborted(self) -> bool:

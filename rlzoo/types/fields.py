@@ -1,9 +1,9 @@
-"""Declarations of the fields of `Rollouts`: a value of the step, of each response or of each token.
+"""Declares what each field of `Rollouts` holds: a value per step, per response or per token.
 
     entropies: Annotated[list[Tensor] | None, PerToken("float32")] = None
 
 A declaration knows how its values are sliced, joined and saved, so no other code lists the fields.
-A field that is None has no values; only `join` is called with that.
+A field that is None has no values, and `join` is the only method that may get None.
 """
 
 from __future__ import annotations
@@ -19,20 +19,22 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-OWN_NAME = "<name>"  # stands for the name of the field
+# A placeholder that `of_field` replaces by the name of the field.
+OWN_NAME = "<name>"
 
-Sizes = Sequence[int]  # [N] tokens of each response
+Sizes = Sequence[int]  # [N] number of tokens in each response
 
 
 @dataclass(frozen=True, kw_only=True)
 class Declaration(ABC):
-    """What the values of a field belong to, and where they are kept.
+    """Describes how a field of `Rollouts` is sliced, joined and stored.
 
     Args:
-        key: in the result of `Rollouts.store`; None: the value is not stored.
-        column: in the rollout files; None: there is none.
-        temporary: whether the value holds only for these responses together, as an advantage does.
-            `Rollouts.at` drops it and nothing reads it back. By default it has no key or column.
+        key: the field's key in the result of `Rollouts.store`. None does not store it.
+        column: the field's column in the rollout files. None writes no column.
+        temporary: whether the value is valid only for exactly this set of responses, as an
+            advantage is. `Rollouts.at` drops it and nothing reads it back. By default it has no key
+            or column.
     """
 
     key: str | None = OWN_NAME
@@ -40,7 +42,7 @@ class Declaration(ABC):
     temporary: bool = False
 
     def of_field(self, name: str) -> Self:
-        """The declaration with the field's name as its default key and column."""
+        """Returns the declaration with the field's name as its default key and column."""
         default = None if self.temporary else name
         key = default if self.key == OWN_NAME else self.key
         column = default if self.column == OWN_NAME else self.column
@@ -48,44 +50,47 @@ class Declaration(ABC):
 
     @abstractmethod
     def at(self, value: Any, indices: Sequence[int]) -> Any:
-        """The value for the responses at some indices."""
+        """Returns the field's value for the responses at `indices`."""
 
     @abstractmethod
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> Any:
-        """One value from those of several parts, which have responses of these sizes."""
+        """Joins the values of several `Rollouts`, whose response lengths are in `sizes`."""
 
     @abstractmethod
     def item(self, value: Any, i: int) -> Any:
-        """A copy of what belongs to response i, in types that a checkpoint may hold."""
+        """Returns a copy of response i's value, in types that a checkpoint can hold."""
 
     @abstractmethod
     def from_items(self, items: Sequence[Any], sizes: Sizes) -> Any:
-        """The inverse of `item`. An item is None if its response has no value."""
+        """Builds the field from the results of `item`.
+
+        An item is None if its response has no value.
+        """
 
     def pack(self, value: Any) -> Any:
-        """The value in a pickle, as ranks exchange it."""
+        """Converts the value to the form in which it is pickled and sent to other ranks."""
         return value
 
     def unpack(self, packed: Any, sizes: Sizes) -> Any:
         return packed
 
     def save(self, value: Any) -> Any:
-        """The value in types that a checkpoint may hold."""
+        """Converts the value to types that a checkpoint can hold."""
         return value
 
     def load(self, saved: Any) -> Any:
         return saved
 
 
-# Values of the step
+# Fields with one value per rollout step
 
 
 @dataclass(frozen=True, kw_only=True)
 class PerStep(Declaration):
-    """One value for all responses.
+    """A field with a single value that all responses share.
 
     Args:
-        combine: the value of joined rollouts from those of their parts; by default the last.
+        combine: merges the values when `Rollouts` are joined. The default keeps the last one.
     """
 
     key: str | None = None
@@ -115,7 +120,7 @@ class StepTotal(PerStep):
 
 
 class StepSet(PerStep):
-    """A frozenset; joined rollouts have the union."""
+    """A frozenset for the whole step. Joining rollouts takes the union."""
 
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> frozenset[Any]:
         return frozenset().union(*values)
@@ -127,17 +132,17 @@ class StepSet(PerStep):
         return frozenset(saved)
 
 
-# Values of each response and of each token
+# Fields with a value per response or per token
 
 
 @dataclass(frozen=True)
 class Tensors(Declaration):
-    """Values in tensors.
+    """The base class of fields that are held in tensors.
 
     Args:
-        dtype: its name in torch.
-        saved_as: the dtype in files, and of tokens also in pickles and stored responses.
-        fill: the value of responses that have none, among others that have.
+        dtype: the name of the torch dtype.
+        saved_as: the dtype in files. Per-token fields also use it in pickles and stored responses.
+        fill: the value for responses that lack this field while other responses have it.
     """
 
     dtype: str
@@ -155,11 +160,11 @@ class Tensors(Declaration):
 
     @abstractmethod
     def filled(self, sizes: Sizes) -> Any:
-        """The value of responses that have none."""
+        """Returns the field's value for responses that lack it."""
 
     @abstractmethod
     def concatenate(self, values: Sequence[Any]) -> Any:
-        """The values of several parts, one after the other."""
+        """Concatenates the values of several `Rollouts` in order."""
 
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> Any:
         if all(value is None for value in values):
@@ -169,7 +174,10 @@ class Tensors(Declaration):
 
 
 class PerResponse(Tensors):
-    """A number for each response: a tensor [N]. A hook may also assign a list or an array."""
+    """A field with one number per response, as a tensor [N].
+
+    A hook may also assign a list or an array.
+    """
 
     def at(self, value: Tensor, indices: Sequence[int]) -> Tensor:
         import torch
@@ -200,11 +208,12 @@ class PerResponse(Tensors):
 
 @dataclass(frozen=True)
 class PerToken(Tensors):
-    """A number for each token: a list of N tensors [L]. With `fill=None`, responses without values
-    have an empty tensor.
+    """A field with one number per token, as a list of N tensors [L].
+
+    With `fill=None`, a response without values has an empty tensor.
 
     Args:
-        in_batch: whether a microbatch has it under the name of the field, as [B, T] float32.
+        in_batch: whether microbatches have the field under its name, as [B, T] float32.
     """
 
     _: KW_ONLY
@@ -235,7 +244,7 @@ class PerToken(Tensors):
         ]
 
     def pack(self, value: Sequence[Tensor]) -> Tensor:
-        """One tensor for all responses, since ranks need 130 us to exchange a tensor."""
+        """Concatenates all responses into one tensor, since ranks need 130 us to exchange each."""
         import torch
 
         return torch.cat([torch.zeros(0, dtype=self.torch_dtype), *value]).to(self.saved_dtype)
@@ -245,7 +254,10 @@ class PerToken(Tensors):
 
 
 class PerTokenOrResponse(PerToken):
-    """A list of N tensors [L], or one tensor [N], in which responses without a value have 0."""
+    """A field that is either a list of N tensors [L] or a single tensor [N].
+
+    In the single tensor, a response without a value has 0.
+    """
 
     def at(self, value: Any, indices: Sequence[int]) -> Any:
         if isinstance(value, Sequence):
@@ -262,10 +274,10 @@ class PerTokenOrResponse(PerToken):
 
 @dataclass(frozen=True)
 class ObjectPerResponse(Declaration):
-    """An object or None for each response: a list of N.
+    """A field with one object, or None, per response, as a list of N.
 
     Args:
-        type_: str, or a NamedTuple of what JSON can hold.
+        type_: str, or a NamedTuple whose fields JSON can hold.
     """
 
     type_: type[Any]
@@ -290,8 +302,10 @@ class ObjectPerResponse(Declaration):
 
 
 class TuplePerResponse(ObjectPerResponse):
-    """A tuple of NamedTuples, or None, for each response: a list of N. The files have its column
-    only if a response has a tuple."""
+    """A field with a tuple of NamedTuples, or None, per response, as a list of N.
+
+    A rollout file has its column only if at least one response has a tuple.
+    """
 
     def item(self, value: Sequence[Any], i: int) -> list[dict[str, Any]] | None:
         return None if value[i] is None else [x._asdict() for x in value[i]]
@@ -308,7 +322,7 @@ class TuplePerResponse(ObjectPerResponse):
 
 @dataclass(frozen=True)
 class Named(Declaration):
-    """Several values of one kind: a dict by name. The files have them as `COLUMN/NAME`."""
+    """A field that is a dict of values of one kind. Rollout files name them `COLUMN/NAME`."""
 
     each: Tensors
 
@@ -336,13 +350,14 @@ def dtype_of(name: str) -> torch.dtype:
 
 
 def read_declarations(cls: type) -> dict[str, Declaration]:
-    """The declaration of each field of a dataclass, by its name.
+    """Returns the declaration of each field of a dataclass, by the field's name.
 
     Raises:
-        TypeError: a field has none.
+        TypeError: a field has no declaration.
     """
     declarations = {}
-    hints = get_type_hints(cls, localns={"Tensor": object}, include_extras=True)  # without torch
+    # `object` stands in for Tensor, so that reading the annotations does not import torch.
+    hints = get_type_hints(cls, localns={"Tensor": object}, include_extras=True)
     for name, hint in hints.items():
         declared, *_ = getattr(hint, "__metadata__", [None])
         if not isinstance(declared, Declaration):

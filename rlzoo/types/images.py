@@ -1,4 +1,4 @@
-"""The images of a prompt, as one value. `rlzoo.data.vision` does all the work on them."""
+"""Records that describe a prompt's images. `rlzoo.data.vision` loads and processes them."""
 
 from __future__ import annotations
 
@@ -9,46 +9,50 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-IMAGE = "<image>"  # stands for an image in the text of a prompt, whatever the model's own token is
+# The placeholder for an image in a prompt's text, whichever image token the model uses.
+IMAGE = "<image>"
 SMALLER_IMAGES = "Scale the images down with data.template.max_image_pixels, such as 262144."
 
 
 def vision(module: str) -> Any:
-    """A module of the package for images, which a run on text never imports."""
+    """Imports a module of `rlzoo.data.vision` on demand, so that text-only runs never load it."""
     return import_module(f"rlzoo.data.vision.{module}")
 
 
 class ImageFile(NamedTuple):
-    """An image on disk. Those inside a data set get a file in the cache."""
+    """An image on disk. Images that are embedded in a data set are written to the cache first."""
 
     path: str
-    digest: str  # of the file's bytes, hexadecimal
-    width: int  # pixels, as a viewer shows it
+    digest: str  # hexadecimal hash of the file's bytes
+    width: int  # in pixels, as an image viewer shows it
     height: int
 
 
 class Images(NamedTuple):
-    """The images of a prompt, in their order. A template sets the other fields when it encodes."""
+    """The images of a prompt, in order. Encoding the prompt fills in all fields but `files`."""
 
     files: tuple[ImageFile, ...]
-    max_pixels: int | None = None  # of each; a larger one is scaled down
-    model: str = ""  # directory or hub name of the model whose processor has counted their tokens
-    # The prompt with one placeholder for each image, as vLLM takes it
+    # An image with more pixels than this is scaled down.
+    max_pixels: int | None = None
+    # The directory or hub name of the model whose processor counted the image tokens.
+    model: str = ""
+    # The prompt's token ids with a single placeholder per image, as vLLM takes them.
     unexpanded_ids: tuple[int, ...] = ()
-    num_added_tokens: int = 0  # by which `Prompt.token_ids` are more
+    # How many more tokens `Prompt.token_ids` has than `unexpanded_ids`.
+    num_added_tokens: int = 0
 
     def open(self) -> list[Image]:
-        """The images in RGB, as the model's processor gets them."""
+        """Returns the images in RGB, as the model's processor gets them."""
         return [vision("files").decode(file, self.max_pixels) for file in self.files]
 
     def to_json(self) -> str:
-        """What a rollout file holds of them."""
+        """Serializes the files and the size limit, for a column of a rollout file."""
         files = [file._asdict() for file in self.files]
         return json.dumps({"files": files, "max_pixels": self.max_pixels})
 
     @classmethod
     def from_json(cls, text: str, model: str = "") -> Images:
-        """The inverse of `to_json`, for the processor of a model."""
+        """Reads the result of `to_json`. `model` names the model whose processor is to be used."""
         stored = json.loads(text)
         files = tuple(ImageFile(**file) for file in stored["files"])
         return cls(files, stored["max_pixels"], model)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def join_rollouts(
     parts: Sequence[AnyRollouts], prompts: list[Prompt], group_ids: Tensor
 ) -> AnyRollouts:
-    """The responses of several `Rollouts`, one after the other.
+    """Concatenates the responses of several `Rollouts` in order.
 
     Args:
         group_ids: [N] index of each response's prompt in `prompts`.
@@ -31,7 +31,7 @@ def join_rollouts(
 
 
 def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
-    """`Rollouts.join` without its checks."""
+    """Joins `Rollouts` by prompt id, like `Rollouts.join` but without checking them."""
     indices: dict[str, int] = {}  # prompt id -> index in the result
     prompts = list[Prompt]()
     group_ids = list[int]()
@@ -46,7 +46,7 @@ def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
 
 
 def check_joinable(parts: Sequence[RolloutFields]) -> None:
-    """Raises a UserError unless the parts that a hook has made can be joined."""
+    """Raises a UserError unless these `Rollouts`, which a user's hook made, can be joined."""
     if not parts:
         raise UserError("Rollouts.join got no parts. `rollouts.at([])` has no responses.")
     inputs: dict[str, InputKey] = {}

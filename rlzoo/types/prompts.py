@@ -65,19 +65,19 @@ def text_hash(text: str) -> int:
 
 
 def row_key(question: str | bytes, row_hash: int = 0, media_hash: str = "") -> int:
-    """`Prompt.row_key`, for rows that are no prompts yet."""
+    """Computes `Prompt.row_key` for a data row that has not been made into a `Prompt` yet."""
     key: int = xxhash.xxh3_64_intdigest(normalize_spaces(question)) ^ row_hash
     return key ^ text_hash(f"media {media_hash}") if media_hash else key
 
 
 class InputKey(NamedTuple):
-    """All that the model reads of a prompt."""
+    """Everything that the model reads of a prompt: its tokens and a hash of its images."""
 
     token_ids: tuple[int, ...]
-    media_hash: str = ""  # see `Prompt`
+    media_hash: str = ""  # hash of the prompt's images; empty for text
 
     def to_bytes(self) -> bytes:
-        """For digests. Checkpoints hold digests of these bytes."""
+        """Returns the key as bytes for hashing. Checkpoints store hashes of these bytes."""
         tokens = array("q", [len(self.token_ids), *self.token_ids])
         return tokens.tobytes() + to_bytes(self.media_hash)
 
@@ -98,21 +98,23 @@ class Prompt:
         opens_think: whether the rendered prompt ends in `<think>`, so that the response starts
             inside the reasoning and has no opening tag.
         turns: the full chat as messages with role and content, if the data has one. `question` is
-            then its text, and no template is applied.
-        is_text: whether the data has the chat as text, so that reward functions get texts.
+            then the chat's text, and no prompt template is applied.
+        is_text: whether the data has the chat as plain text, so that reward functions get strings
+            and not messages.
         observation: text that an environment adds to the question, if any.
-        row_hash: of `row` if an environment reads it, since prompts may then have the same question
-            and differ; else 0.
+        row_hash: a hash of `row` if an environment reads the row, since prompts with the same
+            question may then differ; else 0.
         ground_truth: the reference answer if it is an object or a list; `answer` is its JSON.
         grader: the class that scores answers to a generated task, such as
             `rlzoo.data.tasks.grading.TaskPool`; None: the reward compares them with `answer`.
         source: the name of its data set, if the data has several.
-        completion: the solution as messages, if `solution` does not have all of them: thoughts,
-            calls of tools, several turns.
+        completion: the solution as messages, if it has more than `solution` can hold: reasoning,
+            tool calls or several turns.
         template_arguments: what the row passes to the chat template, such as `tools`.
-        media_hash: a hexadecimal digest of what the model reads that the tokens do not determine,
-            as the pixels behind the placeholders of an image; empty for text.
-        images: if it has any; `rlzoo.data.vision.with_images` sets them and `media_hash`.
+        media_hash: a hexadecimal hash of model input that the tokens do not determine, such as the
+            pixels behind an image's placeholders; empty for text.
+        images: the prompt's images, if any; `rlzoo.data.vision.with_images` sets them and
+            `media_hash`.
     """
 
     id: str
@@ -136,15 +138,20 @@ class Prompt:
 
     @property
     def input_key(self) -> InputKey:
-        """Equal if the model reads the same, so that what it computes of one prompt holds for the
-        other. The prompt must be encoded."""
+        """A key that is equal for two prompts if the model reads the same input.
+
+        A computation on one of them can then be reused for the other. The prompt must be encoded.
+        """
         return InputKey(self.token_ids, self.media_hash)
 
     @property
     def row_key(self) -> int:
-        """64 bits that are equal for the same row of the data, whatever its id, its reference
-        answer, the spacing of its question and the template are. Default ids, repeats, the overlap
-        of splits and the fingerprint of a resume follow from it."""
+        """A 64-bit hash that identifies the prompt's row in the data.
+
+        It does not depend on the id, the reference answer, the spacing of the question or the
+        template. Default ids, the detection of duplicates and of overlap between splits, and the
+        data fingerprint of a resume all use it.
+        """
         return row_key(self.question, self.row_hash, self.media_hash)
 
     @property
@@ -159,7 +166,7 @@ class Prompt:
 
     @property
     def accepted_answers(self) -> Sequence[str]:
-        """The answers of which each is correct; `answer` is the first."""
+        """All answers that count as correct; `answer` is the first."""
         return self.row.get(ACCEPTED) or (self.answer,)
 
     @property

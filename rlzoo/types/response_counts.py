@@ -5,8 +5,12 @@ from typing import NamedTuple
 
 
 class ResponseCounts(NamedTuple):
-    """A pilot's share of `num_near_ties`, `num_unparsed_references` and `failed` of `Rollouts`."""
+    """One pilot response's part of the counters of `Rollouts`.
+
+    These are `num_near_ties`, `num_unparsed_references` and `failed`.
+    """
 
     near_ties: int = 0
     has_unparsed_reference: bool = False
-    failed_parts: Sequence[str] = ()  # of the reward, without those that score whole groups
+    # The reward parts that failed on the response, except those that score whole groups.
+    failed_parts: Sequence[str] = ()

@@ -1,4 +1,4 @@
-"""The responses of a rollout step, and what hooks ask about them.
+"""`Rollouts`: the responses of a rollout step, with the methods that an algorithm's hooks use.
 
 `rollout_fields.py` lists all their fields.
 """
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from rlzoo.compatibility import renamed_arguments, renamed_attribute
 from rlzoo.types.batches import BatchRow
-from rlzoo.types.episodes import Episode as Episode  # older pickles look for it here
+
+# Older pickles import `Episode` from this module.
+from rlzoo.types.episodes import Episode as Episode
 from rlzoo.types.joining import check_joinable, merge_groups
 from rlzoo.types.rollout_fields import FIELDS, RolloutFields
 from rlzoo.types.stored import StoredResponse, restore_responses, store_response
@@ -65,7 +67,8 @@ class Rollouts(RolloutFields):
         present = (name for name in FIELDS if state.get(name) is not None)
         values = {name: FIELDS[name].unpack(state[name], sizes) for name in present}
         vars(self).update(state)
-        vars(self).update(vars(Rollouts(**values)))  # with defaults for what an older pickle lacks
+        # The constructor supplies defaults for the fields that an older pickle lacks.
+        vars(self).update(vars(Rollouts(**values)))
 
     # --- a value for each response ----------------------------------------------------------
 
@@ -94,7 +97,9 @@ class Rollouts(RolloutFields):
 
     @property
     def judged(self) -> Tensor:
-        """[N] bool, responses whose reward calls them correct or wrong."""
+        """[N] bool, True where the reward gives a verdict (correct or wrong) and not only a
+        score.
+        """
         import torch
 
         without = self.sources_without_verdicts
@@ -103,14 +108,18 @@ class Rollouts(RolloutFields):
 
     @property
     def excluded(self) -> Tensor:
-        """[N] bool, responses whose reward does not count. They influence no estimate, baseline or
-        normalization, as if they had not been generated."""
+        """[N] bool, True on responses whose reward does not count.
+
+        They influence no estimate, baseline or normalization, as if they had not been generated.
+        """
         excluded = self.verdicts == UNVERIFIABLE
         return excluded | self.truncated if self.drop_truncated else excluded
 
     @property
     def sources(self) -> list[str | None]:
-        """[N] the data set of a mixture that each response's prompt is from; None without one."""
+        """[N] the name of the data set that each response's prompt is from; None without a
+        mixture.
+        """
         return [self.prompts[group].source for group in self.group_ids.tolist()]
 
     @property
@@ -144,22 +153,22 @@ class Rollouts(RolloutFields):
 
     @property
     def has_old_tokens(self) -> bool:
-        """Whether older weights than `policy_version` have sampled a token."""
+        """Whether any token was sampled by weights older than `policy_version`."""
         return any(ages.any() for ages in self.token_ages or ())
 
     @property
     def has_unknown_logprobs(self) -> bool:
-        """Whether a given response has come without log-probs."""
+        """Whether any response was given through `from_responses` without log-probs."""
         return any(mask.any() for mask in self.lacks_logprobs or ())
 
     # --- selecting, joining and storing responses -------------------------------------------
 
     def included(self) -> Rollouts:
-        """The rollouts without the excluded ones."""
+        """Returns the rollouts whose reward counts, leaving out the `excluded` ones."""
         return self.at((~self.excluded).nonzero()[:, 0].tolist()) if self.excluded.any() else self
 
     def without_added(self) -> Rollouts:
-        """The responses that the sampler has asked for, whatever `extend_rollouts` has returned."""
+        """Returns the responses that the sampler asked for, without those of `extend_rollouts`."""
         if self.before_extension is not None:
             return self.before_extension
         if not self.is_added.any():
@@ -186,41 +195,44 @@ class Rollouts(RolloutFields):
         return store_response(self, i)
 
     def from_stored(self, responses: Sequence[StoredResponse]) -> Rollouts:
-        """Results of `store` as rollouts of this step, which must have their prompts."""
+        """Converts results of `store` back to rollouts. This step must contain their prompts."""
         return restore_responses(self, responses)
 
     # --- the sequences that the trainer reads -----------------------------------------------
 
     @property
     def forward_indices(self) -> list[int]:
-        """The rollouts in the training passes; all, if that is not yet known."""
+        """Indices of the rollouts that need a training pass, or of all if that is not yet known."""
         if self.needs_forward is None:
             return list(range(len(self)))
         return [i for i, is_needed in enumerate(self.needs_forward.tolist()) if is_needed]
 
     def num_tokens(self, i: int) -> int:
-        """Tokens of rollout i, prompt and response."""
+        """Returns the number of prompt and response tokens of rollout i."""
         return len(self.prompt_ids(i)) + len(self.responses[i])
 
     def prompt_ids(self, i: int) -> Sequence[int]:
-        """The prompt tokens of rollout i; empty if it is an episode whose calls never read them."""
+        """Returns rollout i's prompt tokens, or () for an episode whose calls never read them."""
         turns = self.turns[i]
         if turns is not None and all(turn.context is not None for turn in turns):
             return ()
         return self.prompts[int(self.group_ids[i])].token_ids
 
     def spans(self, i: int) -> tuple[Span, ...]:
-        """The sequences of episode i; () if all its tokens follow the prompt."""
+        """Returns the sequences of episode i, or () if all its tokens simply continue the
+        prompt.
+        """
         return sequence_spans(self.turns[i], len(self.responses[i]))
 
     def sequence_lengths(self, i: int) -> list[int]:
-        """Tokens of each sequence of rollout i; their sum is `num_tokens`."""
-        first = -len(self.prompt_ids(i))  # position of the prompt
+        """Returns the length of each sequence of rollout i. They sum to `num_tokens`."""
+        # Positions count from the start of the response, so the prompt begins at a negative one.
+        first = -len(self.prompt_ids(i))
         lengths = [x.stop - (first if x.context is None else x.context) for x in self.spans(i)]
         return lengths or [self.num_tokens(i)]
 
     def rows(self, indices: Iterable[int] | None = None) -> list[BatchRow]:
-        """Some rollouts, or all, as `collate` takes them, without their scores."""
+        """Returns some rollouts, or all, as the rows that `collate` takes, without their scores."""
         per_token = self.batch_values()
         rows = []
         for i in range(len(self)) if indices is None else indices:

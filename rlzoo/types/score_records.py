@@ -1,25 +1,34 @@
-"""What rewards that compare responses need of each response, on any rank and in later steps."""
+"""The data of a response that is kept so that its group can be scored again later, on any rank."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 
 class ScoreRecord(NamedTuple):
-    """A response as rewards read it, with its scores from the parts that score it alone.
+    """A response's text, with its scores from the reward parts that score single responses.
 
-    With it, a group can be scored again when it grows, without another call of those parts. It has
-    only types that a checkpoint may hold.
+    A group can then be scored again when it grows, without calling those parts again. It has only
+    types that a checkpoint can hold.
     """
 
     text: str = ""
-    messages: list[dict[str, Any]] | None = None  # with tools, what follows the prompt
-    transcript: str | None = None  # the same as text
-    scores: Mapping[str, float] = {}  # by column, unweighted; NaN without a score
+    # For a response with tools, the chat messages that follow the prompt.
+    messages: list[dict[str, Any]] | None = None
+    # Those messages rendered as one text.
+    transcript: str | None = None
+    # The unweighted scores by the name of their column. NaN means no score.
+    scores: Mapping[str, float] = {}
     verdict: int = 0  # a value of `rlzoo.rewards.base.Verdict`
-    decider: float = float("inf")  # index among the deciding parts of the one that gave the verdict
-    is_judged: bool = True  # see `Rollouts.judged`
+    # Which reward part gave the verdict, as an index among the parts that can decide it.
+    decider: float = float("inf")
+    # False if the reward gives only a score, and no verdict.
+    is_judged: bool = True
     answer: str | None = None
-    is_excluded: bool = False  # by a part, whatever the verdict is
-    has_failed_episode: bool = False  # it then has no reward
-    group_size: int = 0  # responses of its group when the group was last scored; 0: not yet
-    failed_parts: Sequence[str] = ()  # that failed on it then
+    # Whether a reward part has excluded the response, whatever its verdict is.
+    is_excluded: bool = False
+    # Whether the episode failed, in which case the response has no reward.
+    has_failed_episode: bool = False
+    # The size of the response's group when it was last scored; 0 if it has not been scored yet.
+    group_size: int = 0
+    # The reward parts that failed on the response when its group was last scored.
+    failed_parts: Sequence[str] = ()

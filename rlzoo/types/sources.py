@@ -13,12 +13,13 @@ from typing import Any, SupportsFloat
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import DEFAULTS, RECORD, checked
 
-SOURCE_COLUMN = "data_source"  # as in verl
-OTHER_NAMES = ("fraction", "ratio", "probability", "share")  # of `weight`, in other libraries
+SOURCE_COLUMN = "data_source"  # verl uses the same column name
+# Other libraries use these names for a source's `weight`.
+OTHER_NAMES = ("fraction", "ratio", "probability", "share")
 SPLITS = {"train", "val", "valid", "validation", "dev", "eval", "test"}
 SUFFIXES = re.compile(r"(\.(jsonl?|ndjson|parquet|pq|[ct]sv|arrow|txt|gz|bz2|xz|zst))+$")
 
-Arguments = dict[str, Any]  # of a `Source`
+Arguments = dict[str, Any]  # keyword arguments of a `Source`
 
 
 @checked
@@ -35,10 +36,11 @@ class Source:
             the hub, rows, or a `PromptSource`.
         weight: its share of the training prompts, relative to the other weights. If no source has
             one, the shares follow the sizes.
-        reward: as in `RolloutDataModule`; None: that of its data, or else that of the run.
-        template: as in `RolloutDataModule`; None: that of the run, or else that of its data.
-        name: for a source in a list; None: the name of its data or file.
-        settings: of its data and reward, such as `question_column="problem"`.
+        reward: as in `RolloutDataModule`. None takes the data set's own reward, or else the run's.
+        template: as in `RolloutDataModule`. None takes the run's template, or else the data set's
+            own.
+        name: the name of a source that is given in a list. None uses the name of its data or file.
+        settings: further settings of the data and the reward, such as `question_column="problem"`.
 
     Raises:
         UserError: the weight is no number above 0.
@@ -47,7 +49,8 @@ class Source:
     def __init__(
         self,
         data: Any,
-        weight: SupportsFloat | None = None,  # `checked_weight` names the source
+        # No bounds here: `checked_weight` checks them, so that the error can name the source.
+        weight: SupportsFloat | None = None,
         *,
         reward: Any = None,
         template: Any = None,
@@ -63,7 +66,7 @@ class Source:
 
     @property
     def arguments(self) -> Arguments:
-        """Those that are not None, and the settings."""
+        """The constructor's arguments that are not None, merged with `settings`."""
         names = vars(self).keys() - {"settings", RECORD, DEFAULTS}
         named = {name: x for name, x in vars(self).items() if name in names and x is not None}
         return named | self.settings
@@ -80,7 +83,7 @@ def checked_weight(weight: Any, name: str | None) -> float:
 
 
 def checked_weights(weights: Mapping[str, Any]) -> dict[str, float] | None:
-    """The weight of each source; None if none has one."""
+    """Validates and returns the weight of each source, or None if no source has one."""
     missing = [name for name, weight in weights.items() if weight is None]
     if len(missing) == len(weights):
         return None
@@ -92,11 +95,11 @@ def checked_weights(weights: Mapping[str, Any]) -> dict[str, float] | None:
     return {name: checked_weight(weight, name) for name, weight in weights.items()}
 
 
-# Names
+# Naming the sources
 
 
 def named_sources(items: Mapping[Any, Any] | Sequence[Any]) -> dict[str, Arguments]:
-    """The arguments of each source by its name.
+    """Returns the arguments of each source, by the source's name.
 
     Args:
         items: each is a `Source`, a mapping of its arguments, or its data. In a mapping, a number
@@ -159,7 +162,11 @@ def path_of(data: Any) -> str | None:
 
 
 def default_names(paths: Sequence[str | None]) -> list[str]:
-    """File names without suffix, with as many folders as tell them apart; numbers without paths."""
+    """Names each source after its file, without the suffix.
+
+    Parent folders are added as far as needed to tell names apart. A source without a path gets a
+    number.
+    """
     parts = [
         PurePath(SUFFIXES.sub("", path or f"source_{i + 1}")).parts for i, path in enumerate(paths)
     ]
@@ -173,13 +180,13 @@ def default_names(paths: Sequence[str | None]) -> list[str]:
 
 
 def source_key(name: str) -> str:
-    """A name as a part of a dotted setting."""
+    """Turns a source's name into a valid part of a dotted setting, as in data.sources.KEY."""
     key = re.sub(r"[^A-Za-z0-9_-]+", "_", name).strip("_-")
     return key if key[:1].isalpha() else f"source_{key}".rstrip("_")
 
 
 def source_keys(names: Iterable[str]) -> dict[str, str]:
-    """A different `source_key` for each name."""
+    """Returns a unique `source_key` for each name."""
     keys: dict[str, str] = {}
     for name in names:
         key = source_key(name)
@@ -191,7 +198,7 @@ def source_keys(names: Iterable[str]) -> dict[str, str]:
 
 @contextmanager
 def naming_source(name: str | None) -> Iterator[None]:
-    """Adds the name of a source, if there is one, to a UserError and to the settings in it."""
+    """Prefixes a UserError with the source's name, and makes its settings point to that source."""
     try:
         yield
     except UserError as error:

@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 class StoredResponse(TypedDict):
     """A response for experience replay, in types that a checkpoint may hold; see `Rollouts`.
 
-    Every stored response has these keys. Further fields of `Rollouts` add theirs.
+    Every stored response has at least these keys. Other fields of `Rollouts` may add more.
     """
 
     prompt_id: str
     token_ids: Tensor  # [L] int32
-    logprobs: Tensor  # [L] float32 nats, of the policy that generated it
+    logprobs: Tensor  # [L] float32 nats, under the policy that generated the response
     policy_version: int
     reward: float
     parts: dict[str, float]
@@ -33,7 +33,7 @@ class StoredResponse(TypedDict):
 
 
 def store_response(rollouts: RolloutFields, i: int) -> StoredResponse:
-    """See `Rollouts.store`."""
+    """Returns response i as a dictionary; see `Rollouts.store`."""
     stored: dict[str, Any] = {"prompt_id": rollouts.prompts[int(rollouts.group_ids[i])].id}
     for name, declared in FIELDS.items():
         if declared.key:
@@ -43,7 +43,7 @@ def store_response(rollouts: RolloutFields, i: int) -> StoredResponse:
 
 
 def restore_responses(step: AnyRollouts, responses: Sequence[StoredResponse]) -> AnyRollouts:
-    """See `Rollouts.from_stored`."""
+    """Converts stored responses to rollouts of `step`; see `Rollouts.from_stored`."""
     import torch
 
     empty = step.at([]).without_totals()

@@ -1,4 +1,4 @@
-"""Token ids as an algorithm passes them to rlzoo."""
+"""Validates the token ids that an algorithm passes to rlzoo."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,7 +12,10 @@ TokenIds = Sequence[int] | Tensor  # [L]
 
 
 def as_token_ids(value: object, name: str, vocabulary: int) -> Tensor:
-    """[L] int64 on the CPU. Raises a UserError, with the argument's name, for any other value."""
+    """Converts token ids to a tensor, [L] int64 on the CPU.
+
+    Raises a UserError that names the argument if the value is anything else.
+    """
     token_ids = None
     with suppress(TypeError, ValueError, RuntimeError):
         token_ids = torch.as_tensor(value, device="cpu")

@@ -32,8 +32,10 @@ class Turn(NamedTuple):
     start: int
     stop: int
     context: int | None = None
-    reward: float | None = None  # of this call; the reward of the episode includes it
-    state: str | None = None  # in which the call began
+    # The reward of this call alone. The episode's reward includes it.
+    reward: float | None = None
+    # The environment's state when the call began.
+    state: str | None = None
 
 
 class Span(NamedTuple):
@@ -49,9 +51,12 @@ class Span(NamedTuple):
 
 
 def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
-    """The sequences of a response of `size` tokens, in the order of its tokens; () if all of them
-    follow the prompt."""
-    starts: dict[int, int] = {}  # by context
+    """Returns the sequences of a response of `size` tokens, in the order of their tokens.
+
+    The result is () if all tokens simply continue the prompt.
+    """
+    # Maps the position of each context to the start of the first turn that reads it.
+    starts: dict[int, int] = {}
     for turn in turns or ():
         if turn.context is not None:
             starts.setdefault(turn.context, turn.start)
@@ -64,7 +69,9 @@ def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
 
 
 def turns_fit(turns: Sequence[Turn], generated: Sequence[bool]) -> bool:
-    """Whether turns sample each generated token of a response once, and have finite rewards.
+    """Returns whether the turns cover each generated token exactly once and are otherwise valid.
+
+    Each context must precede its turn, and each reward must be finite.
 
     Raises:
         TypeError: a position or a reward is no number.
@@ -80,7 +87,7 @@ def turns_fit(turns: Sequence[Turn], generated: Sequence[bool]) -> bool:
 def turn_tokens(
     prompt_ids: Sequence[int], response_ids: Sequence[int] | Tensor, turn: Turn
 ) -> tuple[list[int], list[int]]:
-    """The token ids that a turn read, and those that it wrote."""
+    """Returns the token ids that a turn read, and those that it generated."""
     part = response_ids[turn.context or 0 : turn.stop]
     ids: list[int] = part.tolist() if hasattr(part, "tolist") else [*part]
     if turn.context is None:
