@@ -214,8 +214,7 @@ def split_groups(group_ids: Tensor, size: int) -> Tensor:
 
 
 def as_credit(result: Any, count: int, source: str) -> Credit:
-    """Converts the result of an algorithm's `compute_advantages` to a `Credit` for `count`
-    rollouts.
+    """Converts the result of `compute_advantages` to a `Credit` for `count` rollouts.
 
     Raises:
         UserError: the number of advantages, or of a target's values, is not `count`.

@@ -15,7 +15,8 @@ from torch.nn.functional import logsigmoid
 from rlzoo.errors import UserError
 from rlzoo.types import RolloutBatch
 
-MAX_LOG_RATIO = 20.0  # nats; log-ratios are clamped to it so that exp does not overflow
+# Log-ratios are clamped to this many nats, so that exp does not overflow.
+MAX_LOG_RATIO = 20.0
 KLEstimator = Literal["k1", "k2", "k3"]
 KL_ESTIMATORS = get_args(KLEstimator)
 TISMode = Literal["token_truncate", "token_mask", "geometric_mask"]
@@ -23,12 +24,12 @@ Method = TypeVar("Method", bound=Callable[..., object])
 
 
 class LossOutput(NamedTuple):
-    loss_sum: Tensor  # []  weighted sum over response tokens, carries the graph
-    metrics: dict[str, Tensor]  # each []  weighted sums over response tokens, detached
+    loss_sum: Tensor  # [] weighted sum over response tokens, with gradient
+    metrics: dict[str, Tensor]  # each [], a detached weighted sum over response tokens
 
 
 def as_loss_output(result: Any, algo: object, hook: str) -> LossOutput:
-    """What a loss hook of an algorithm returned, which may be the sum alone.
+    """Converts the result of a loss hook, a sum or a pair (sum, metrics), to a `LossOutput`.
 
     Raises:
         UserError: the loss or a metric is not one number.
@@ -45,23 +46,27 @@ def as_loss_output(result: Any, algo: object, hook: str) -> LossOutput:
 
 
 def describe_result(result: object) -> str:
-    """What a hook returned, for a message."""
+    """Describes the type and shape of a hook's result, for an error message."""
     if isinstance(result, Tensor):
         return f"a tensor {list(result.shape)} of {str(result.dtype).removeprefix('torch.')}"
     return "None" if result is None else f"a {type(result).__name__}"
 
 
 def zero_without_advantage(method: Method) -> Method:
-    """Declares that a method of an algorithm gives responses with advantage 0 no gradient, so that
-    they need no pass. An override has to declare it again."""
+    """Declares that an algorithm's method gives no gradient to responses with advantage 0.
+
+    The trainer can then skip their forward and backward pass. An override has to declare it again.
+    """
     vars(method)["zero_without_advantage"] = True
     return method
 
 
 def token_level(method: Method) -> Method:
-    """Declares that a method of an algorithm treats each token of a microbatch by itself, as a loss
-    that is a sum over tokens does. The sequences of a long episode may then be in different
-    microbatches. An override has to declare it again."""
+    """Declares that an algorithm's method treats each token independently of the others.
+
+    A loss that is a sum over tokens does so. The sequences of a long episode may then go into
+    different microbatches. An override has to declare it again.
+    """
     vars(method)["token_level"] = True
     return method
 
@@ -114,8 +119,9 @@ def sequence_clipped_surrogate_loss(
     clip_low: float | None = 3e-4,
     clip_high: float | None = 4e-4,
 ) -> LossOutput:
-    """GSPO's surrogate: one ratio per response, the geometric mean of its tokens' ratios
-    (arXiv:2507.18071 Eq. 5 and 7).
+    """GSPO's surrogate, summed over response tokens (arXiv:2507.18071 Eq. 5 and 7).
+
+    Each response has one ratio, the geometric mean of its tokens' ratios.
 
     The mean log-ratio is clamped to +-20 nats, the log-ratios of single tokens are not.
 
@@ -162,15 +168,17 @@ def clipped_weight_loss(
 def value_loss(
     values: Tensor, old_values: Tensor, returns: Tensor, weights: Tensor, clip: float | None = None
 ) -> LossOutput:
-    """Half the squared error of the critic, clipped around its values at sampling time
-    (docs/formulas.md 3.6): 0.5 * max((V - R)^2, (clip(V, V_old - clip, V_old + clip) - R)^2).
+    """Returns half the critic's squared error, clipped as in PPO (docs/formulas.md 3.6).
+
+    Each token contributes 0.5 * max((V - R)^2, (clip(V, V_old - clip, V_old + clip) - R)^2), where
+    V_old is the value at sampling time.
 
     Args:
         values: [B, T] critic output for the state before each token; carries gradient.
-        old_values: [B, T] the same at scoring time, no gradient.
-        returns: [B, T] targets of the values.
+        old_values: [B, T] critic output before the step's first update; no gradient.
+        returns: [B, T] regression targets for the values.
         weights: [B, T] float32; 0 off the response.
-        clip: half width; None does not clip.
+        clip: the largest distance from `old_values`; None does not clip.
     """
     error = (values - returns) ** 2
     was_clipped = torch.zeros_like(error)
@@ -189,7 +197,7 @@ def value_loss(
 
 
 def kl_estimate(logprobs: Tensor, other_logprobs: Tensor, estimator: str = "k3") -> Tensor:
-    """Per-token estimate of KL(pi || other) from tokens of pi, nats; same shape, has gradient.
+    """Estimates KL(pi || other) for each token sampled from pi, in nats and with gradient.
 
     With d = other_logprobs - logprobs: k1 is -d, k2 is d^2 / 2, k3 is exp(d) - d - 1 with d clamped
     to [-10, 10] (docs/formulas.md 4.1; Schulman, "Approximating KL divergence"). k1 and k3
@@ -210,8 +218,10 @@ def kl_estimate(logprobs: Tensor, other_logprobs: Tensor, estimator: str = "k3")
 def kl_to_reference(
     logprobs: Tensor, ref_logprobs: Tensor, weights: Tensor, estimator: str = "k3"
 ) -> Tensor:
-    """[] `kl_estimate` of KL(pi_theta || pi_ref), nats, summed over response tokens. Arguments as
-    in `clipped_surrogate_loss`."""
+    """Returns the weighted sum of KL(pi_theta || pi_ref) over response tokens, in nats.
+
+    The arguments are those of `clipped_surrogate_loss` and `kl_estimate`.
+    """
     policy, reference = (torch.where(weights != 0, x, 0.0) for x in (logprobs, ref_logprobs))
     return (weights * kl_estimate(policy, reference, estimator)).sum()
 
@@ -224,9 +234,10 @@ def importance_weights(
     low: float = 0.0,
     mode: TISMode = "token_truncate",
 ) -> Tensor:
-    """[B, T] weights that correct the log-prob mismatch between engine and trainer; no gradient.
+    """Returns [B, T] weights that correct the log-prob mismatch between engine and trainer.
 
-    With r = pi_old / pi_sampler of a token, 1 off the mask, they are
+    They have no gradient. With r = pi_old / pi_sampler for each token (1 outside the mask), they
+    are
 
     - "token_truncate": min(r, cap) (truncated importance sampling; Yao et al. 2025, "Your efficient
       RL framework secretly brings you off-policy RL training");
@@ -251,10 +262,11 @@ def importance_weights(
 def engine_old_logprobs(
     logprobs: Tensor, engine_logprobs: Tensor, mask: Tensor, cap: float | None
 ) -> Tensor:
-    """[B, T] old log-probs of a loss whose ratio is taken to the engine, truncated; no gradient.
+    """Returns [B, T] old log-probs for a loss whose ratio compares the policy to the engine.
 
     They are the engine's log-probs, or logprobs - log(cap) where pi_theta / pi_sampler exceeds
-    `cap`. The ratio of the loss is then `cap` and still has the gradient of log pi_theta.
+    `cap`, and have no gradient. The ratio of the loss is then `cap` and still has the gradient of
+    log pi_theta.
 
     Args:
         logprobs, engine_logprobs: [B, T] nats, from the policy being trained and from the engine.
@@ -277,24 +289,28 @@ def correct_off_policy(
     minimum: float = 0.0,
     mode: TISMode = "token_truncate",
 ) -> RolloutBatch:
-    """A microbatch with the log-probs that the ratio refers to, and with importance weights on its
+    """Applies the correction for the mismatch between engine and trainer to a microbatch.
+
+    The result has the old log-probs that the loss's ratio needs, and importance weights on its
     advantages (docs/formulas.md 4.4).
 
     Args:
-        logprobs: [B, T] of the policy, without gradient.
+        logprobs: [B, T] the policy's current log-probs, without gradient.
         by_engine: whether the old log-probs are the engine's, and not the trainer's.
-        has_ratio: whether the loss has the ratio to the old log-probs.
+        has_ratio: whether the loss contains the ratio of the policy to the old log-probs.
         cap, minimum, mode: see `importance_weights`; a cap of None gives no weights.
     """
     engine = batch.engine_logprobs
     mask = batch.response_mask
-    has_weight = by_engine and has_ratio  # in the ratio of the loss
+    # A ratio to the engine's log-probs already is the importance weight.
+    has_weight = by_engine and has_ratio
     if has_weight and (mode == "token_truncate" or cap is None):
         return batch.replaced(old_logprobs=engine_old_logprobs(logprobs, engine, mask, cap))
     if cap is None:
         return batch
     old = logprobs if by_engine else batch.old_logprobs
-    if hasattr(batch, "lacks_logprobs"):  # these tokens get a weight of 1
+    # Tokens without a log-prob from the engine get an importance weight of 1.
+    if hasattr(batch, "lacks_logprobs"):
         mask = mask & (batch.lacks_logprobs == 0)
     weights = importance_weights(old, engine, mask, cap, minimum, mode)
     if has_weight:
@@ -311,7 +327,9 @@ def dpo_loss(
     label_smoothing: float = 0.0,
     kind: str = "sigmoid",
 ) -> Tensor:
-    """[K] DPO loss of each preference pair (arXiv:2305.18290 Eq. 7; IPO: arXiv:2310.12036 Eq. 17).
+    """Returns each preference pair's DPO loss, [K].
+
+    See arXiv:2305.18290 Eq. 7, and for IPO arXiv:2310.12036 Eq. 17.
 
     With h = chosen_log_ratio - rejected_log_ratio and e = label_smoothing, kind "sigmoid" is
     -(1 - e) log sigma(beta h) - e log sigma(-beta h) and kind "ipo" is (h - 1 / (2 beta))^2.
@@ -333,7 +351,7 @@ def dpo_loss(
 
 
 def policy_log_ratio(logprobs: Tensor, old_logprobs: Tensor, weights: Tensor) -> Tensor:
-    """[B, T] log(pi_theta / pi_old), clamped to +-20 nats; 0 off the response."""
+    """Returns log(pi_theta / pi_old), [B, T], clamped to +-20 nats and 0 on masked tokens."""
     log_ratio = torch.where(weights != 0, logprobs - old_logprobs, 0.0)
     return log_ratio.clamp(-MAX_LOG_RATIO, MAX_LOG_RATIO)
 

@@ -14,19 +14,23 @@ from rlzoo.utils.rng import derive_seed
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
-PARTS_OF_RANK = 32  # minimum of an update that are assigned to ranks, to balance them
-AUTO_TOKENS = 16384  # tokens of a microbatch if the memory forecast gives no other number
+# Responses to one prompt are joined only up to 1/32 of a rank's tokens in an update, so that the
+# ranks can still be balanced.
+PARTS_OF_RANK = 32
+# The token budget of a microbatch, unless the memory forecast chooses another.
+AUTO_TOKENS = 16384
 
 
 class TokenWeights(NamedTuple):
-    per_token: Tensor  # [n] float32, weight of every response token of a rollout
-    divisor: float  # of the optimizer step's weighted sum
+    per_token: Tensor  # [n] float32, the weight of each token of a rollout
+    # The optimizer step's weighted sum is divided by this to give the loss.
+    divisor: float
 
 
 def token_weights(
     lengths: Tensor, rollout_weights: Tensor, aggregation: str, max_length: int
 ) -> TokenWeights:
-    """Weights of one optimizer step's tokens, over all its microbatches and ranks.
+    """Returns the token weights of one optimizer step, over all its microbatches and ranks.
 
     Args:
         lengths: [n] int64 response tokens.
@@ -35,7 +39,7 @@ def token_weights(
             divides by `max_length` instead of the response's length.
         max_length: length limit of a response, tokens.
     """
-    # A response without tokens is in no mean.
+    # A response without tokens does not count in any mean.
     weights = rollout_weights.double().masked_fill(lengths == 0, 0)
     lengths = lengths.double().clamp(min=1)
     if aggregation == "token_mean":
@@ -61,7 +65,8 @@ def split_updates(
     """Shuffles groups (single rollouts or pairs) and splits them evenly over optimizer steps.
 
     Args:
-        prompts: of each group. Those of a prompt follow each other, so that few updates share one.
+        prompts: the prompt of each group. Groups with the same prompt stay adjacent, so that a
+            prompt is seldom split over several updates.
     """
     order = np.random.Generator(np.random.Philox(key=seed)).permutation(num_groups)
     if prompts is not None:
@@ -78,7 +83,10 @@ def update_groups(
     rollout_step: int,
     pass_: int = 0,
 ) -> list[list[int]]:
-    """For each optimizer step of a pass, its indices into `groups`; see `assign_microbatches`."""
+    """Returns, for each optimizer step of a pass, the indices of the `groups` that it trains on.
+
+    The arguments are those of `assign_microbatches`.
+    """
     group_prompts = None if prompts is None else [prompts[group[0]] for group in groups]
     order = derive_seed(seed, "updates", rollout_step, pass_)
     return split_updates(len(groups), updates, order, group_prompts)
@@ -92,7 +100,8 @@ def join_prompts(
 ) -> list[list[Entry]]:
     """Joins groups of the same prompt, as long as they have at most `limit` tokens."""
     joined: list[list[Entry]] = []
-    last: dict[int, tuple[list[Entry], int]] = {}  # by prompt, with its tokens
+    # For each prompt, the list that is being filled and its number of tokens.
+    last: dict[int, tuple[list[Entry], int]] = {}
     for group in groups:
         size = sum(tokens[entry] for entry in group)
         prompt = prompts[rollout_of(group[0])]
@@ -107,9 +116,11 @@ def join_prompts(
 
 
 def balance(costs: Sequence[float], parts: int) -> list[list[int]]:
-    """Splits items into parts of nearly equal cost; returns indices, and a part may be empty.
-    Greedy: items go by descending cost to the part with the lowest sum so far. The largest part is
-    at most 4/3 of the optimum (Graham 1969)."""
+    """Splits items into parts of nearly equal cost, and returns the indices in each part.
+
+    A part may be empty. The method is greedy: items go by descending cost to the part with the
+    lowest sum so far. The largest part is at most 4/3 of the optimum (Graham 1969).
+    """
     split: list[list[int]] = [[] for _ in range(parts)]
     heap = [(0.0, part) for part in range(parts)]
     for item in sorted(range(len(costs)), key=lambda i: (-costs[i], i)):
@@ -120,15 +131,15 @@ def balance(costs: Sequence[float], parts: int) -> list[list[int]]:
 
 
 class Size(NamedTuple):
-    """Size of a group of rollouts that train together: a single one or a pair."""
+    """The size of a unit that must stay in one microbatch: a single rollout or a pair."""
 
-    rows: int  # of a forward pass: its sequences
-    longest: int  # tokens of its longest row, prompt included
-    tokens: int  # of all its rows
+    rows: int  # sequences in the forward pass
+    longest: int  # tokens in the longest sequence, prompt included
+    tokens: int  # tokens in all sequences together
 
 
 def group_size(tokens: Sequence[int]) -> Size:
-    """Size of a group, from the tokens of each row."""
+    """Returns the size of a group, given the number of tokens in each of its rows."""
     return Size(len(tokens), max(tokens), sum(tokens))
 
 
@@ -152,7 +163,8 @@ def pack(
     pack_share = pack_by_length if padded else pack_balanced
     split = [pack_share([sizes[i] for i in share], budget) for share in shares]
     count = max(map(len, split))
-    if not padded:  # split again instead of adding empty microbatches
+    # A rank with too few microbatches splits its share again, so that it runs no empty ones.
+    if not padded:
         split = [
             parts if len(parts) == count else balance([sizes[i].tokens for i in share], count)
             for share, parts in zip(shares, split, strict=True)
@@ -164,7 +176,7 @@ def pack(
 
 
 def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
-    """The fewest parts of at most `budget` tokens, with nearly equal sums.
+    """Splits items into the fewest parts of at most `budget` tokens, with nearly equal sums.
 
     From the 64th part on, the search takes larger steps and may return a few parts more.
     """
@@ -179,7 +191,7 @@ def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
 
 
 def pack_by_length(sizes: Sequence[Size], budget: int) -> list[list[int]]:
-    """Parts of similar length, of at most `budget` tokens each, padding included."""
+    """Groups items of similar length into parts of at most `budget` tokens, padding included."""
     parts: list[list[int]] = [[]]
     rows = 0
     width = 0
@@ -202,10 +214,10 @@ def microbatches(
     ranks: int,
     cuts: Cuts = NO_CUTS,
 ) -> list[list[list[Entry]]]:
-    """For each rank its microbatches of rollouts, an equal number of them; see `pack`.
+    """Returns the microbatches of each rank. All ranks get equally many; see `pack`.
 
     Args:
-        units: rollouts that stay together.
+        units: lists of rollouts that must stay in one microbatch.
         num_tokens, prompts, cuts: see `assign_microbatches`.
     """
     groups = cuts.split(units, budget, padded)
@@ -223,9 +235,11 @@ def microbatches(
 class Assignment(NamedTuple):
     """The rollouts of one microbatch of this rank."""
 
-    rollouts: list[Entry]  # indices, or pieces
-    per_token: Tensor  # [len(rollouts)] float32, weight of every response token of a rollout
-    divisor: float  # of the optimizer step, see `RolloutBatch`
+    # Indices of whole rollouts, or single sequences of long episodes.
+    rollouts: list[Entry]
+    per_token: Tensor  # [len(rollouts)] float32, the weight of each token of a rollout
+    # The loss of the whole optimizer step is its weighted sum divided by this.
+    divisor: float
 
 
 def assign_microbatches(
@@ -248,7 +262,7 @@ def assign_microbatches(
     seed: int,
     rollout_step: int,
 ) -> list[list[Assignment]]:
-    """The microbatches of this rank in each of `passes * updates` optimizer steps.
+    """Returns this rank's microbatches for each of the `passes * updates` optimizer steps.
 
     Every rank assigns all rollouts in the same way and keeps its part, so that divisors and numbers
     of microbatches need no communication.
@@ -260,12 +274,14 @@ def assign_microbatches(
         weights: [N] float32, weight of each rollout; None is 1.
         needs_forward: [N] bool, rollouts that need a pass, or None for all. Others only count in
             the divisor.
-        prompts: N, the prompt of each rollout. Rollouts of one go together, so that a pass computes
-            it once, as far as microbatches and ranks stay balanced. None splits them at random.
+        prompts: N, the prompt of each rollout. Rollouts with the same prompt share a microbatch
+            where the balance allows it, so that a forward pass computes the prompt once. None
+            splits them at random.
         updates: optimizer steps of one pass over the groups.
         passes: number of passes over the groups, each in another order.
         budget, padded: see `pack`.
-        cuts: of the episodes. A piece has the weights of its whole episode.
+        cuts: where episodes can be split into sequences. Each sequence keeps the token weights of
+            its whole episode.
     """
     weights = torch.ones(len(lengths)) if weights is None else weights
     steps = []
@@ -290,8 +306,10 @@ def assign_microbatches(
 def microbatch(
     rollouts: Rollouts, assignment: Assignment, credit: Credit, pad_token_id: int
 ) -> RolloutBatch:
-    """The assigned rollouts with their weights, rewards, advantages and scores, padded. Raises a
-    RuntimeError if a score is missing for some tokens."""
+    """Builds a padded microbatch with the weights, rewards, advantages and scores of rollouts.
+
+    Raises a RuntimeError if a score is missing for some tokens.
+    """
     outcomes = {"rewards": rollouts.rewards, "correct": rollouts.correct}
     scores: dict[str, Tensor | Sequence[Tensor]] = {**outcomes, **rollouts.scores, **credit.targets}
     rows = []
@@ -315,7 +333,7 @@ def microbatch(
 
 
 def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
-    """Tokens of a microbatch, as `pack` counts them against its budget."""
+    """Counts the tokens of a microbatch in the way that `pack` does for its budget."""
     lengths = batch.read_sequences().lengths
     if not padded:
         return int(lengths.sum())
@@ -323,7 +341,7 @@ def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
 
 
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
-    """Tokens of each sequence in the training passes, and generated tokens of each rollout."""
+    """Returns the length of each sequence that trains, and each such rollout's generated tokens."""
     indices = rollouts.forward_indices
     lengths = [length for i in indices for length in rollouts.sequence_lengths(i)]
     return torch.tensor(lengths, dtype=torch.long), rollouts.lengths[indices]

@@ -1,4 +1,4 @@
-"""Pieces of episodes: an episode that exceeds a microbatch passes one sequence at a time."""
+"""Splits an episode that is too long for one microbatch into its single sequences."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -9,27 +9,30 @@ from rlzoo.types import BatchRow, Rollouts, Span
 class Piece(NamedTuple):
     """One sequence of an episode."""
 
-    rollout: int  # index
+    rollout: int  # index of the episode's rollout
     span: Span
-    tokens: int  # prompt included
+    tokens: int  # length of the sequence, prompt included
 
 
-Entry = int | Piece  # a row of a microbatch: the index of a whole rollout, or a piece of one
+# A row of a microbatch: the index of a whole rollout, or one sequence of an episode.
+Entry = int | Piece
 
 
 class Cuts(NamedTuple):
-    """Where the episodes of a rollout step can be cut."""
+    """Describes how the episodes of a rollout step can be split into sequences."""
 
-    pieces: Mapping[int, Sequence[Piece]] = {}  # of each rollout that has several sequences
-    may_split: bool = True  # whether the pieces of one may be in different microbatches
+    # The sequences of each rollout that has more than one, by the rollout's index.
+    pieces: Mapping[int, Sequence[Piece]] = {}
+    # Whether the sequences of one episode may go into different microbatches.
+    may_split: bool = True
 
     def is_oversized(self, rollout: int, budget: int, padded: bool) -> bool:
-        """Whether it has several sequences, and more tokens in a pass than `budget`."""
+        """Returns whether a rollout has several sequences that together exceed `budget` tokens."""
         tokens = [piece.tokens for piece in self.pieces.get(rollout, ())]
         return bool(tokens) and (len(tokens) * max(tokens) if padded else sum(tokens)) > budget
 
     def split(self, units: Iterable[Sequence[int]], budget: int, padded: bool) -> list[list[Entry]]:
-        """The units, with a unit for each piece in the place of a single oversized episode."""
+        """Replaces each unit that is a single oversized episode by one unit per sequence."""
         split: list[list[Entry]] = []
         for unit in units:
             if self.may_split and len(unit) == 1 and self.is_oversized(unit[0], budget, padded):
@@ -39,7 +42,7 @@ class Cuts(NamedTuple):
         return split
 
     def lengths(self, entry: Entry, num_tokens: Sequence[int]) -> list[int]:
-        """Tokens of each sequence of an entry; `num_tokens` has those of each rollout."""
+        """Returns the length of each sequence of an entry, given the length of each rollout."""
         if isinstance(entry, Piece):
             return [entry.tokens]
         return [piece.tokens for piece in self.pieces.get(entry, ())] or [num_tokens[entry]]
@@ -54,7 +57,7 @@ def cuts_of(rollouts: Rollouts, may_split: bool = True) -> Cuts:
 
 
 def pieces_of(rollouts: Rollouts, i: int) -> list[Piece]:
-    """A piece for each of `rollouts.spans(i)`."""
+    """Returns one `Piece` for each sequence of rollout `i`."""
     if not (spans := rollouts.spans(i)):
         return []
     return [Piece(i, *pair) for pair in zip(spans, rollouts.sequence_lengths(i), strict=True)]
@@ -65,12 +68,12 @@ def rollout_of(entry: Entry) -> int:
 
 
 def cut_row(row: BatchRow, entry: Entry) -> BatchRow:
-    """What an entry has of the row of its rollout."""
+    """Returns the part of a rollout's row that an entry covers: one sequence, or all of it."""
     return row.sequence(entry.span) if isinstance(entry, Piece) else row
 
 
 def entry_rows(rollouts: Rollouts, entries: Sequence[Entry]) -> list[BatchRow]:
-    """`Rollouts.rows` of a microbatch that may have pieces."""
+    """Returns the rows of a microbatch whose entries are whole rollouts or single sequences."""
     indices = dict.fromkeys(map(rollout_of, entries))
     rows = dict(zip(indices, rollouts.rows(indices), strict=True))
     return [cut_row(rows[rollout_of(entry)], entry) for entry in entries]

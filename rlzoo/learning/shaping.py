@@ -10,9 +10,9 @@ from rlzoo.types import Rollouts
 
 
 def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
-    """[N] rewards, minus `right_reward` for wrong responses: 0 and 1 become -1 and 1.
+    """Subtracts `right_reward` from the rewards of wrong responses, so that 0/1 becomes -1/1.
 
-    Other parts of the reward stay, and so does the 0 of an unverifiable response.
+    Other parts of the reward are unchanged, and so is the 0 of an unverifiable response.
 
     Args:
         right_reward: reward for a correct answer, without the other parts.
@@ -35,7 +35,7 @@ def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
 
 
 def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
-    """[N] bool, wrong responses whose reward is negative because the answer is wrong.
+    """Marks the wrong responses whose reward is negative because of their answer, [N] bool.
 
     With several reward parts, the part that judges the answer gives 1 to every correct response.
     """
@@ -52,8 +52,11 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
 
 
 def limited_lengths(rollouts: Rollouts) -> Tensor:
-    """[N] int64, the tokens that count against the length limit: those of a response with the
-    replies of tools, or of an episode's longest sequence after its first prompt."""
+    """Returns each response's number of tokens that count against the length limit, [N] int64.
+
+    The replies of tools count. An episode with several sequences counts its longest one, without
+    the first prompt.
+    """
     lengths = [
         max((span.stop - span.start for span in rollouts.spans(i)), default=size)
         for i, size in enumerate(rollouts.sizes)
@@ -62,6 +65,6 @@ def limited_lengths(rollouts: Rollouts) -> Tensor:
 
 
 def kl_penalties(rollouts: Rollouts, coef: float, estimator: str) -> list[Tensor]:
-    """N x [L] penalty of each token: `coef` times the KL to the reference at sampling time."""
+    """Returns each token's penalty, N x [L]: `coef` times the old policy's KL to the reference."""
     pairs = zip(rollouts.scores["old_logprobs"], rollouts.scores["ref_logprobs"], strict=True)
     return [coef * kl_estimate(old, ref, estimator) for old, ref in pairs]

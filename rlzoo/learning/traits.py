@@ -4,24 +4,36 @@ from typing import Literal, NamedTuple, Protocol
 
 
 class Traits(NamedTuple):
-    """What an algorithm declares, since it does not show in its arguments."""
+    """Properties that an algorithm declares because they cannot be read from its arguments."""
 
-    responses_per_unit: int = 1  # responses that must be in one microbatch
-    has_separate_critic: bool = False  # whether a second model of the policy's size is trained
-    needs_reference_model: bool = False  # even if no score of the initial policy is declared
-    teacher_models: tuple[object, ...] = ()  # each a directory, hub name, address or function
-    uses_rewards: bool = True  # False if the values of rewards do not train, only correctness
-    splits_kl: bool = False  # whether `compute_advantages` subtracts the KL of each token
-    supports_auto_lr: bool = True  # False if the default learning rate must be a number
-    has_group_schedules: bool = False  # whether the schedule of a frozen parameter group waits
-    loads_critic: bool | None = None  # that of `init_from`; None drops it with a warning
-    compares_distributions: bool = False  # whether teachers run in each training pass
-    average_rate: float | None = None  # by which frozen["average"] follows the policy in each step
-    is_own_teacher: bool = False  # Whether a model of the policy's size scores with hints.
+    # How many responses must stay together in one microbatch, such as 2 for a preference pair.
+    responses_per_unit: int = 1
+    # Whether a critic of the policy's size is trained as a second model.
+    has_separate_critic: bool = False
+    # Whether a reference model is needed even if the algorithm does not declare `ref_logprobs`.
+    needs_reference_model: bool = False
+    # The teachers, each given as a directory, a hub name, a server address or a function.
+    teacher_models: tuple[object, ...] = ()
+    # False if training reads only whether a response is correct, and not the value of its reward.
+    uses_rewards: bool = True
+    # Whether `compute_advantages` itself subtracts the KL penalty of each token.
+    splits_kl: bool = False
+    # False if the learning rate must default to a number and not to "auto".
+    supports_auto_lr: bool = True
+    # Whether a parameter group's learning-rate schedule pauses while the group is frozen.
+    has_group_schedules: bool = False
+    # Whether to load the critic from the `init_from` checkpoint. None drops it with a warning.
+    loads_critic: bool | None = None
+    # Whether the loss compares whole distributions, so that teachers run in each training pass.
+    compares_distributions: bool = False
+    # The rate of the moving average of the policy, frozen["average"], per rollout step.
+    average_rate: float | None = None
+    # Whether the teacher is the policy itself, or a copy of it, with hints in its prompt.
+    is_own_teacher: bool = False
 
 
 class Described(Protocol):
-    """What the functions below read of a `PolicyAlgorithm`."""
+    """The attributes of a `PolicyAlgorithm` that the functions of this module read."""
 
     traits: Traits
     scores: tuple[str, ...]
@@ -33,7 +45,7 @@ class Described(Protocol):
 
 
 def needs_reference_model(algo: Described) -> bool:
-    """Whether the initial policy scores responses. With LoRA that takes no second model."""
+    """Returns whether responses are scored by the initial policy. LoRA needs no copy for it."""
     is_declared = "ref_logprobs" in (*algo.scores, *algo.credit_scores)
     return is_declared or algo.traits.needs_reference_model
 
@@ -43,5 +55,5 @@ def kl_in_reward(algo: Described) -> bool:
 
 
 def updates_per_step(algo: Described) -> int:
-    """Optimizer steps per rollout step."""
+    """Returns the number of optimizer steps per rollout step."""
     return algo.updates * algo.passes

@@ -1,4 +1,4 @@
-"""Types of arguments that several packages take."""
+"""Type aliases for arguments that several packages take."""
 
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
@@ -7,13 +7,13 @@ if TYPE_CHECKING:
     import torch
     from transformers import PreTrainedModel
 
-# Parameters of a gradient norm: conf/sampler/gvm.yaml explains them.
+# Names the parameters over which GVM takes its gradient norm; see conf/sampler/gvm.yaml.
 NormOf = Literal["head", "embed_tokens", "lm_head", "last_layer", "full"]
 PolicyFactory = Callable[[], "PreTrainedModel"]
 OptimizerFactory = Callable[[Iterable[dict[str, Any]]], "torch.optim.Optimizer"]
 SchedulerFactory = Callable[["torch.optim.Optimizer"], Any]  # builds a learning-rate schedule
 
 T = TypeVar("T")
-# A hook returns T here, which callers of `super()` may rely on. A type checker lets an override
-# return the other types that `PolicyAlgorithm` allows.
+# The return type of a hook. The base class returns T, so a caller of `super()` may rely on it. Type
+# checkers still let an override return the other types that `PolicyAlgorithm` accepts.
 Overridable: TypeAlias = T | Any

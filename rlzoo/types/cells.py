@@ -1,4 +1,4 @@
-"""Lists and objects that a cell of a data file holds as text."""
+"""Parses lists and objects that a cell of a data file holds as text."""
 
 import ast
 import re
@@ -10,10 +10,11 @@ from rlzoo.utils.input_limits import OverLimit, load_json
 
 
 def parse_literal(text: str) -> Any:
-    """The value of JSON text, whose numbers keep their digits, or of what pandas writes to CSV.
+    """Parses JSON, keeping the digits of its numbers, or a Python literal as pandas writes it.
 
     Raises:
-        ValueError: it is neither; the message is that of JSON. An OverLimit if it is too deep.
+        ValueError: the text is neither; the message is the JSON parser's. It is an OverLimit if the
+            text is nested too deeply.
     """
     try:
         return load_json(text, parse_float=Decimal, parse_int=Decimal)
@@ -21,9 +22,10 @@ def parse_literal(text: str) -> Any:
         raise
     except ValueError:
         text = re.sub(r"\barray\(|,\s*dtype=\w+\)", "", text)
-        if not re.search(r"""['"],\s*['"]""", text):  # an array of numpy has no commas
+        # NumPy prints arrays without commas between the items.
+        if not re.search(r"""['"],\s*['"]""", text):
             text = re.sub(r"""(?<=['"])\s+(?=['"])""", ", ", text)
-        # Python's parser has its own limits of nesting, at which it raises the last three.
+        # Python's parser raises one of the last three errors when the nesting is too deep.
         with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
             return ast.literal_eval(text)
         raise
