@@ -1,7 +1,7 @@
 """A prompt, and the two keys by which prompts are compared.
 
-`Prompt.input_key` says that the model reads the same, `Prompt.row_key` that two prompts are the
-same row of the data. Nothing compares tokens or questions in their place.
+Equal `Prompt.input_key`s mean that the model reads the same input, and equal `Prompt.row_key`s that
+two prompts are the same row of the data. Always compare these keys, and not tokens or questions.
 """
 
 from __future__ import annotations
@@ -17,17 +17,21 @@ import xxhash
 from rlzoo.types.cells import parse_literal
 from rlzoo.types.images import Images
 
-TOLERANCE = "answer_tolerance"  # key in `Prompt.row`, which is stored with the rollouts
-ACCEPTED = "any_of_answers"  # the same
+# Keys in `Prompt.row`, which is stored with the rollouts.
+TOLERANCE = "answer_tolerance"
+ACCEPTED = "any_of_answers"
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
 
 
 def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
-    """The value of a column. Dots lead into objects and lists, unless a column has that name; `:-1`
-    is all but the last of a list. A list may be stored as text, as a chat in a CSV file is.
+    """Returns the value of a column, which may be nested.
+
+    Dots lead into objects and lists, unless a column has that very name; `:-1` takes all but the
+    last item of a list. A list may be stored as text, as a chat in a CSV file is.
 
     Returns:
-        `default` if the row has no such column, None below a null.
+        The value; `default` if the row has no such column, and None if the path passes through a
+        null.
     """
     if name in row:
         return row[name]
@@ -52,15 +56,16 @@ def to_bytes(text: str) -> bytes:
 
 
 def normalize_spaces(text: str | bytes) -> bytes:
-    """A text in UTF-8 with one space for any run of white space, and none at its ends."""
+    """Returns a text as UTF-8, stripped and with each run of white space reduced to one space."""
     text = (to_bytes(text) if isinstance(text, str) else text).translate(SPACES)
-    while b"  " in text:  # three times as fast as split and join
+    # This loop is three times as fast as split and join.
+    while b"  " in text:
         text = text.replace(b"  ", b" ")
     return text.strip()
 
 
 def text_hash(text: str) -> int:
-    """64 bits, the same on every machine."""
+    """Returns a 64-bit hash that is the same on every machine."""
     return int(xxhash.xxh3_64_intdigest(to_bytes(text)))
 
 

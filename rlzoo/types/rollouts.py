@@ -97,9 +97,7 @@ class Rollouts(RolloutFields):
 
     @property
     def judged(self) -> Tensor:
-        """[N] bool, True where the reward gives a verdict (correct or wrong) and not only a
-        score.
-        """
+        """[N] bool, True where the reward says correct or wrong, and is not only a score."""
         import torch
 
         without = self.sources_without_verdicts
@@ -117,9 +115,7 @@ class Rollouts(RolloutFields):
 
     @property
     def sources(self) -> list[str | None]:
-        """[N] the name of the data set that each response's prompt is from; None without a
-        mixture.
-        """
+        """[N] the name of each response's data set in a mixture; None without a mixture."""
         return [self.prompts[group].source for group in self.group_ids.tolist()]
 
     @property
@@ -219,9 +215,7 @@ class Rollouts(RolloutFields):
         return self.prompts[int(self.group_ids[i])].token_ids
 
     def spans(self, i: int) -> tuple[Span, ...]:
-        """Returns the sequences of episode i, or () if all its tokens simply continue the
-        prompt.
-        """
+        """Returns the sequences of episode i, or () if it simply continues the prompt."""
         return sequence_spans(self.turns[i], len(self.responses[i]))
 
     def sequence_lengths(self, i: int) -> list[int]:
