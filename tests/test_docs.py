@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.doc_pages import GUIDE, HISTORY, INDEX, PAGES, REPORTS, ROOT, rows_of
+from tests.helpers.doc_pages import GUIDE, INDEX, PAGES, REPORTS, ROOT, rows_of
 from tests.helpers.layers import LAYERS
 
 SOURCES = [
@@ -123,7 +123,7 @@ def test_what_is_cited_exists():
 
 def test_links_lead_somewhere():
     broken = []
-    for page in (*PAGES, *REPORTS, HISTORY):
+    for page in (*PAGES, *REPORTS):
         for target in LINK.findall(page.read_text()):
             file, _, place = target.partition("#")
             to = page.parent / file if file else page

@@ -4,9 +4,8 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-HISTORY = ROOT / "CHANGELOG.md"  # names what is no more
 PATTERNS = ("*.md", "docs/**/*.md", "examples/*.md", "tests/*.md")
-PAGES = sorted({page for pattern in PATTERNS for page in ROOT.glob(pattern)} - {HISTORY})
+PAGES = sorted({page for pattern in PATTERNS for page in ROOT.glob(pattern)})
 REPORTS = sorted(ROOT.glob("experiments/**/*.md"))
 INDEX = ROOT / "docs/README.md"
 GUIDE = [f"docs/{name}" for name in re.findall(r"^\d+\. \[.+?\]\((.+?)\)", INDEX.read_text(), re.M)]
