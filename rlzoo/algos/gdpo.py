@@ -6,6 +6,7 @@ from torch import Tensor
 from rlzoo.algos.base.needs import SHAPING_SETTINGS, warn_if_set
 from rlzoo.algos.grpo import GRPO
 from rlzoo.learning.advantages import group_advantages
+from rlzoo.learning.requirements import learns_from
 from rlzoo.logs.scores import AGENT, is_agent_column
 from rlzoo.rewards.agent_outcomes import comparable_scores, reward_without_agent
 from rlzoo.rewards.failures import counted_scores
@@ -40,6 +41,7 @@ class GDPO(GRPO):
             self._warn_of_ignored_settings()
         return rollouts.rewards
 
+    @learns_from("reward_parts")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Returns [N] advantages, for which each part of the reward is standardized separately."""
         parts = counted_parts(rollouts, self.part_weights)

@@ -1,4 +1,3 @@
-import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, Unpack
 
@@ -7,13 +6,12 @@ from torch import Tensor
 
 from rlzoo.algos.grpo import GRPO
 from rlzoo.learning.advantages import group_advantages, group_stats
+from rlzoo.learning.requirements import learns_from
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts, Turn
 from rlzoo.types.kwargs import GiGPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
-
-log = logging.getLogger(__name__)
 
 ROUNDING = 2 * torch.finfo(torch.float32).eps  # of returns, relative to their episodes' rewards
 
@@ -54,16 +52,10 @@ class GiGPO(GRPO):
         self.gamma = gamma
         self.turn_coef = turn_coef
 
+    @learns_from("turn_states")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token has its episode's plus its turn's."""
         episodes = [turns or () for turns in rollouts.turns]
-        has_states = any(turn.state is not None for turns in episodes for turn in turns)
-        if rollouts.is_first and not has_states:
-            log.warning(
-                "algo=gigpo compares turns that began in the same state, but no turn of this"
-                " rollout step has a state: it trains as algo=grpo. Use an environment= with"
-                " `reset` and `step`, or an agent= that gives its calls a state."
-            )
         group_ids = self._compared_groups(rollouts)
         own = turn_advantages(episodes, rollouts.rewards, group_ids, self.gamma, self.scale_by_std)
         pairs = zip(super().compute_advantages(rollouts), rollouts.masks, strict=True)

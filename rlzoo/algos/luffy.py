@@ -9,6 +9,7 @@ from rlzoo.algos.grpo import GRPO
 from rlzoo.data.solutions import is_bare_answer, with_hashes
 from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
 from rlzoo.learning.microbatching import Aggregation
+from rlzoo.learning.requirements import learns_from
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.models.source import Policy
 from rlzoo.rollouts.extension import ResponseGenerator
@@ -77,13 +78,14 @@ class LUFFY(GRPO):
         self.shaping_gamma = shaping_gamma
         self.train_bare_answers = train_bare_answers
 
+    @learns_from("solutions")
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
         """Adds the written solution of each prompt to its group."""
         solved = [prompt for prompt in rollouts.prompts if prompt.solution]
         worked = [x for x in solved if self.train_bare_answers or not is_bare_answer(x)]
         solutions = scored_solutions(worked, generator)
         is_usable = ~is_wrong(solutions) & ~solutions.truncated
-        if len(rollouts) and not is_usable.any():
+        if len(rollouts) and solved and not is_usable.any():
             self.warn_once(
                 f"algo=luffy has no solution to train on in rollout step {rollouts.rollout_step}:"
                 f" {len(solved)} of {len(rollouts.prompts)} prompts have one."
@@ -98,8 +100,6 @@ class LUFFY(GRPO):
 
     def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
         """The most common reason why the solutions of so many prompts do not train, and the fix."""
-        if not num_solved:
-            return "Set data.solution_column."
         num_bare = num_solved - len(solutions)
         num_long = int(solutions.truncated.sum())
         num_wrong = len(solutions) - num_long

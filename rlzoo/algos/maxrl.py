@@ -29,4 +29,13 @@ class MaxRL(PolicyAlgorithm):
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
         mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
+        is_unweighted = (mean <= 0).all() and (rollouts.rewards < 0).any()
+        # With verdicts, negative rewards may only mean that the step was hard.
+        if rollouts.is_first and not rollouts.has_verdicts and is_unweighted:
+            self.warn_once(
+                f"{type(self).__name__} needs groups with a positive mean reward, but the largest"
+                f" mean is {float(mean.max()):.3g}. Choose a reward= that is never negative and"
+                " algo.reward_scale=zero_one, or use algo=grpo.",
+                kind="negative rewards",
+            )
         return torch.where(mean > 0, (rollouts.rewards - mean) / mean.clamp(min=1e-6), 0.0)

@@ -6,6 +6,7 @@ from torch import Tensor
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.base.needs import ignores
+from rlzoo.learning.requirements import learns_from
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts, SchedulerFactory
@@ -57,6 +58,7 @@ class RAFTPlusPlus(PolicyAlgorithm):
         """Gives every response the advantage 1."""
         return torch.ones(len(rollouts))
 
+    @learns_from("verdicts")
     def select(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Selects the correct responses."""
         return rollouts.correct

@@ -32,6 +32,7 @@ from rlzoo.loop.hook_checks import has_validation_hooks
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.loader import UpdateLoader
 from rlzoo.loop.mistakes.hook_names import warn_of_own_temperature
+from rlzoo.loop.requirement_checks import RequirementChecks
 from rlzoo.loop.step_records import pass_tokens
 from rlzoo.loop.step_start import StepStart
 from rlzoo.loop.trainer_checks import check_monitors
@@ -62,6 +63,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
     unsupported = (SFTLog,)
     rollout_log: RolloutLog
     validation: Validation | None
+    requirement_checks: RequirementChecks
     step_began = (0.0, 0.0)  # the ledger's seconds and idle seconds at the start of the step
     test_prompts: Sequence[Prompt] = ()
     step_start: StepStart | None = None  # from the budgets of a step until its first update
@@ -127,6 +129,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.rollout_log = self.find(RolloutLog) or RolloutLog()
         self.validation = self.find(Validation)
         self.engine_checks.setup(self, stage)
+        self.requirement_checks = RequirementChecks(self.algo, data)
         self.loader = UpdateLoader(self.updates, data.steps_per_epoch * self.updates_per_step)
         is_endless = self.run.is_endless(trainer.max_epochs) and trainer.max_steps == -1
         if stage == "fit" and is_endless and not (data.replay_files or self.find(Timer)):
@@ -272,6 +275,12 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             close(part)
         self.child_watch = None
 
+    def state_dict(self) -> dict[str, Any]:
+        state = super().state_dict()
+        if kinds := self.algo.warn_once.logged_kinds():
+            state["warnings"] = kinds
+        return state
+
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
@@ -283,7 +292,10 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
     ) -> None:
         super().on_load_checkpoint(trainer, pl_module, checkpoint)
-        self.run.queue.load_state_dict(run_state(checkpoint)["queue"], self.data)
+        state = run_state(checkpoint)
+        self.run.queue.load_state_dict(state["queue"], self.data)
+        if trainer.state.fn == "fit":
+            self.algo.warn_once.silence(state.get("warnings", []))
 
     def still_due(self, updates: list[Update]) -> list[Update]:
         """All updates of a rollout step, or fewer after a resume from within a step, so that later

@@ -1,6 +1,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from rlzoo.learning.requirements import learns_from
 from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
@@ -43,6 +44,7 @@ class GRESO(Uniform):
         noise = derive_seed(self.seed, "greso", self.offered, prompt_id) / 2**63
         return noise < self.chances[kind] ** visits
 
+    @learns_from("verdicts", "groups")
     def observe(self, observation: Observation) -> None:
         counts = dict.fromkeys(self.targets, 0)
         for prompt_id, correct in zip(observation.prompt_ids, observation.correct, strict=True):

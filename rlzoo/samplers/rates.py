@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlzoo.learning.requirements import learns_from
 from rlzoo.samplers.base import BoundedSampler, Observation, Reuse, best_first, round_to_total
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
@@ -146,6 +147,7 @@ class RateSampler(BoundedSampler):
         self.pilots = pilots
         self.reuse = reuse
 
+    @learns_from("verdicts")
     def observe(self, observation: Observation) -> None:
         self.rates.observe(observation)
 

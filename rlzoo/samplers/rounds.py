@@ -11,6 +11,7 @@ from torch import Tensor
 
 from rlzoo.compatibility.checkpoints import with_missing_keys
 from rlzoo.errors import UserError
+from rlzoo.learning.requirements import learns_from
 from rlzoo.rewards.base import ROUNDING
 from rlzoo.samplers.base import (
     BoundedSampler,
@@ -79,6 +80,7 @@ class Dynamic(Uniform):
         std = math.sqrt(num_prompts * (1 - share)) / share
         return round(mean + std) - num_prompts
 
+    @learns_from("groups")
     def observe(self, observation: Observation) -> None:
         is_mixed = self._mixed_mask(observation)
         groups = zip(observation.prompt_ids, is_mixed, strict=True)
@@ -152,6 +154,7 @@ class Speed(BoundedSampler):
         limit = total if self.n_max is None else (self.n_max - self.n_min) * len(prompt_ids)
         return round_to_total(np.ones(len(prompt_ids)), min(total, limit))
 
+    @learns_from("verdicts")
     def observe(self, observation: Observation) -> None:
         groups = zip(observation.prompt_ids, observation.correct, strict=True)
         self._mixed |= {i for i, correct in groups if any(correct) and not all(correct)}
@@ -214,6 +217,7 @@ class ReinforceAda(Sampler):
         responses = min(total, self.per_round * len(prompt_ids))
         return round_to_total(np.ones(len(prompt_ids)), responses)
 
+    @learns_from("verdicts")
     def observe(self, observation: Observation) -> None:
         for prompt_id, correct in zip(observation.prompt_ids, observation.correct, strict=True):
             self._correct[prompt_id] += sum(correct)

@@ -143,14 +143,11 @@ def test_luffy_adds_only_correct_solutions_that_fit(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "kind, warning", [(LUFFY, "0 of 1 prompts have one"), (VinePPO, "splits no response")]
+    "kind, warning", [(LUFFY, "needs worked solutions"), (VinePPO, "splits no response")]
 )
-def test_data_without_solutions_or_lines_is_named(kind, warning, tmp_path):
-    algo = watched(kind)
-    messages = []
-    algo.warn_once = lambda message, kind: messages.append(message)
-    fit(algo, tmp_path, [{"question": "What is 2 + 3?", "answer": "5"}], reward=checksum)
-    assert any(warning in message for message in messages)
+def test_data_without_solutions_or_lines_is_named(kind, warning, tmp_path, caplog):
+    fit(watched(kind), tmp_path, [{"question": "What is 2 + 3?", "answer": "5"}], reward=checksum)
+    assert caplog.text.count(warning) == 1
 
 
 @pytest.mark.slow

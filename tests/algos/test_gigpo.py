@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from tests.helpers.recorded import judged, recorded_rollouts
-from tests.helpers.recorded_episodes import Call, recorded_episodes, with_calls
+from tests.helpers.recorded_episodes import Call, with_calls
 from tests.helpers.zoo import build, gradient
 
 
@@ -46,12 +46,8 @@ def test_rounding_of_large_rewards_gives_equal_returns_no_advantage():
     assert found[0] == found[1] and found[2] == found[3]
 
 
-def test_responses_without_states_train_as_in_grpo_with_a_warning(caplog):
+def test_responses_without_states_train_as_in_grpo():
     rollouts = dataclasses.replace(recorded_rollouts(), rollout_step=0)
     algo = build("gigpo", max_logprob_gap=99.0)
     expected = gradient(build("grpo", max_logprob_gap=99.0), rollouts)
     assert expected.any() and torch.equal(gradient(algo, rollouts), expected)
-    assert "no turn of this rollout step has a state" in caplog.text
-    caplog.clear()
-    algo.compute_advantages(dataclasses.replace(recorded_episodes(), rollout_step=0))
-    assert not caplog.text

@@ -21,6 +21,7 @@ from rlzoo.algos.base.module import PolicyModule
 from rlzoo.algos.base.needs import Needs, warn_of_unmet_needs
 from rlzoo.algos.base.passes import OLD_TOKENS_CAP, LogprobPasses
 from rlzoo.algos.base.protocols import TeacherScores, TrainingLoop
+from rlzoo.algos.base.run_warnings import RunWarnings
 from rlzoo.compatibility import OldNameWarning
 from rlzoo.compatibility.moved_methods import MovedMethods
 from rlzoo.declarations import Effect
@@ -84,7 +85,6 @@ from rlzoo.utils.values import (
     Temperature,
     TISCap,
 )
-from rlzoo.utils.warn_once import WarnOnce
 
 if TYPE_CHECKING:
     from rlzoo.rollouts.extension import ResponseGenerator
@@ -294,7 +294,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.means = WeightedMeans()  # token means of the rollout step
         self.mismatch = MismatchMonitor(max_logprob_gap)
         self.logprob_passes = LogprobPasses(self)
-        self.warn_once = WarnOnce(log)
+        self.warn_once = RunWarnings(log)
         self.part_weights: dict[str, float] = {}  # of the reward's parts
 
     # --- hooks: the responses that train, and their advantages ------------------------------

@@ -6,6 +6,7 @@ from torch import Tensor
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.distillation.opsd import OPSD
 from rlzoo.learning.advantages import group_advantages
+from rlzoo.learning.requirements import learns_from
 from rlzoo.learning.traits import Traits
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, Overridable, Rollouts
@@ -49,12 +50,14 @@ class HDPO(OPSD):
         super().__init__(policy, optimizer, lr=lr, lora=lora, **shared)
         self.teacher_coef = teacher_coef
 
+    @learns_from("solutions", "verdicts", if_set="teacher_coef")
     def hints(self, rollouts: Rollouts) -> list[str | None]:
         """Returns the worked solution in groups without a correct response, and None elsewhere."""
         solved = {*rollouts.group_ids[rollouts.correct].tolist()}
         groups = rollouts.group_ids.tolist()
         return [None if g in solved else rollouts.prompts[g].solution for g in groups]
 
+    @learns_from("groups")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times the hint's."""
         by_reward = group_advantages(rollouts.rewards, rollouts.group_ids)

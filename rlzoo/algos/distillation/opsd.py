@@ -13,6 +13,7 @@ from rlzoo.algos.distillation.base import Distillation
 from rlzoo.algos.distillation.teacher_passes import TeacherInput, sequences_by_teacher
 from rlzoo.errors import UserError
 from rlzoo.learning.pieces import Entry, pieces_of
+from rlzoo.learning.requirements import learns_from
 from rlzoo.learning.scoring import write_scores
 from rlzoo.learning.traits import Traits
 from rlzoo.models.frozen import AVERAGE
@@ -111,6 +112,7 @@ class OPSD(Distillation):
             refuse_average_with(lora_of(self.policy))  # a loaded model may bring adapters
             self.frozen[AVERAGE] = self.policy_source.build()
 
+    @learns_from("solutions")
     def hints(self, rollouts: Rollouts) -> Sequence[str | Tensor | None]:
         """Returns the teacher's hint for each of the N responses: a text, token ids or None. The
         default is the worked solution of the response's prompt."""

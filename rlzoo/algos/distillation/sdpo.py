@@ -1,6 +1,7 @@
 from torch import Tensor
 
 from rlzoo.algos.distillation.opsd import OPSD
+from rlzoo.learning.requirements import learns_from
 from rlzoo.types import Rollouts
 
 
@@ -25,6 +26,7 @@ class SDPO(OPSD):
 
     smallest_group = 2
 
+    @learns_from("verdicts")
     def hints(self, rollouts: Rollouts) -> list[Tensor | None]:
         """Returns for each response the first other correct response of its group, or None."""
         groups = rollouts.group_ids.tolist()

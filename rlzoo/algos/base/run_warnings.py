@@ -1,0 +1,24 @@
+"""The warnings of an algorithm, which a run logs once, whatever its ranks and resumes are."""
+
+from collections.abc import Hashable, Iterable
+
+from rlzoo.utils.ranks import world
+from rlzoo.utils.warn_once import WarnOnce
+
+
+class RunWarnings(WarnOnce):
+    """Logs the first warning of each kind on rank 0, since all ranks see the same rollout steps."""
+
+    def __call__(self, message: str, kind: Hashable = None) -> None:
+        if world()[0] == 0:
+            super().__call__(message, kind)
+        else:
+            self.kinds.setdefault(message if kind is None else kind, message)
+
+    def logged_kinds(self) -> list[str]:
+        """Returns the kinds that a checkpoint keeps: those that are texts."""
+        return sorted(kind for kind in self.kinds if isinstance(kind, str))
+
+    def silence(self, kinds: Iterable[str]) -> None:
+        """Counts these kinds as logged, as the checkpoint of a resumed run says."""
+        self.kinds = dict.fromkeys(kinds, "") | self.kinds

@@ -1,0 +1,97 @@
+"""Declares what an algorithm or a sampler learns from, such as verdicts or worked solutions.
+
+`rlzoo.loop.requirement_checks` warns if a run lacks it.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Literal, NamedTuple, cast, get_args
+
+from rlzoo.errors import UserError
+from rlzoo.learning.losses import Method
+
+RequirementName = Literal["verdicts", "solutions", "groups", "reward_parts", "turn_states"]
+NAMES: tuple[RequirementName, ...] = get_args(RequirementName)
+
+
+class Requirement(NamedTuple):
+    """One input that an algorithm or a sampler learns from."""
+
+    owner: object  # The algorithm or the sampler.
+    name: RequirementName
+    switches: tuple[str, ...]  # The owner's settings that cause the requirement, if any do.
+
+
+class Declaration(NamedTuple):
+    """The arguments of `learns_from`."""
+
+    names: tuple[RequirementName, ...]
+    if_set: tuple[str, ...]
+
+    def requirements(self, owner: object) -> list[Requirement]:
+        """Returns the requirements that apply with the settings of an algorithm or a sampler."""
+        switches = tuple(name for name in self.if_set if getattr(owner, name))
+        if self.if_set and not switches:
+            return []
+        return [Requirement(owner, name, switches) for name in self.names]
+
+
+_recorded: ContextVar[list[Requirement] | None] = ContextVar("requirements", default=None)
+
+
+def learns_from(
+    *names: RequirementName, if_set: str | Sequence[str] = ()
+) -> Callable[[Method], Method]:
+    """Declares what a hook of an algorithm or a sampler needs. A run that lacks it warns once, in
+    its first rollout step, and names the setting to change.
+
+    The declaration counts whenever the hook runs in the preparation of a rollout step, as `select`,
+    `compute_advantages` and `observe` do. So an override keeps it if it calls `super()`.
+
+    Args:
+        names: "verdicts" (a reward that calls responses correct or wrong), "solutions" (worked
+            solutions in the data), "groups" (several responses to a prompt), "reward_parts" (a
+            reward of several parts) or "turn_states" (episodes whose turns have states).
+        if_set: names of arguments that the object keeps as attributes. If any are given, the
+            declaration holds only while one of them is neither 0, False nor None.
+    """
+    if not names or any(name not in NAMES for name in names):
+        raise UserError(
+            f"@learns_from got {names}. Give it one or more of {', '.join(map(repr, NAMES))},"
+            ' as in @learns_from("verdicts").'
+        )
+    declaration = Declaration(names, (if_set,) if isinstance(if_set, str) else tuple(if_set))
+
+    def declare(hook: Method) -> Method:
+        @functools.wraps(hook)
+        def recording_hook(self: object, /, *args: Any, **kwargs: Any) -> object:
+            if (recorded := _recorded.get()) is not None:
+                recorded.extend(declaration.requirements(self))
+            return hook(self, *args, **kwargs)
+
+        vars(recording_hook)["learns_from"] = (*getattr(hook, "learns_from", ()), declaration)
+        return cast(Method, recording_hook)
+
+    return declare
+
+
+@contextmanager
+def record_requirements() -> Iterator[list[Requirement]]:
+    """Collects the requirements of the hooks that run within the block."""
+    recorded: list[Requirement] = []
+    token = _recorded.set(recorded)
+    try:
+        yield recorded
+    finally:
+        _recorded.reset(token)
+
+
+def declared_requirements(owner: object) -> set[RequirementName]:
+    """Returns what an algorithm or a sampler learns from, without running its hooks. It misses the
+    declarations that an override only reaches through `super()`."""
+    hooks = inspect.getmembers_static(type(owner), inspect.isfunction)
+    declarations = [x for _, hook in hooks for x in getattr(hook, "learns_from", ())]
+    return {requirement.name for x in declarations for requirement in x.requirements(owner)}

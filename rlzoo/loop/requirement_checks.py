@@ -1,0 +1,139 @@
+"""Warns if a run lacks what its algorithm or its sampler learns from.
+
+Hooks declare that with `rlzoo.learning.requirements.learns_from`. No check depends on how well the
+policy answers, so a hard rollout step causes no warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from rlzoo.learning.requirements import Requirement, RequirementName
+from rlzoo.logs.scores import is_agent_column
+from rlzoo.rewards.by_source import RewardBySource
+from rlzoo.samplers.base import Sampler
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.types import Prompt, Rollouts
+
+MAX_COLUMNS = 12  # A warning lists at most this many columns of the data.
+
+
+class RequirementChecks:
+    """Compares requirements with the rollout steps of a run.
+
+    Each `describe_missing_` method returns the end of a sentence that begins with "NAME needs",
+    followed by the fix. It returns None if the run has what is needed.
+    """
+
+    def __init__(self, algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
+        self.algo = algo
+        self.data = data
+
+    def warn_of_missing(self, requirements: Iterable[Requirement], rollouts: Rollouts) -> None:
+        """Logs a warning for each requirement that the run lacks, unless it has logged one."""
+        if not len(rollouts):
+            return
+        checks: dict[RequirementName, Callable[[Rollouts, object], str | None]] = {
+            "verdicts": self.describe_missing_verdicts,
+            "solutions": self.describe_missing_solutions,
+            "groups": self.describe_missing_groups,
+            "reward_parts": self.describe_missing_parts,
+            "turn_states": self.describe_missing_states,
+        }
+        for requirement in requirements:
+            subject = f"{type(requirement.owner).__name__} needs"
+            kind = f"{subject} {requirement.name}"
+            if kind in self.algo.warn_once:
+                continue
+            if problem := checks[requirement.name](rollouts, requirement.owner):
+                advice = further_advice(requirement, rollouts.replayed)
+                self.algo.warn_once(" ".join([subject, problem, *advice]), kind=kind)
+
+    def describe_missing_verdicts(self, rollouts: Rollouts, owner: object) -> str | None:
+        unjudged = sorted(filter(None, rollouts.sources_without_verdicts))
+        if rollouts.has_verdicts and not unjudged:
+            return None
+        sources = self.data.train_prompts.sources
+        has_other_sources = sources is not None and not {*sources.names} <= {*unjudged}
+        reward = "the reward"
+        setting = "reward.correct_above"
+        if unjudged and has_other_sources:
+            if isinstance(owner, Sampler):
+                # `successes` stands in for the verdicts that only some sources lack.
+                return None
+            reward = f"the reward of {', '.join(unjudged)}"
+            if isinstance(self.data.reward, RewardBySource):
+                setting = " and ".join(f"data.sources.{x}.correct_above" for x in unjudged)
+        return (
+            f"to know which responses are correct, but {reward} gives only a score. Set {setting}"
+            " to the score that a correct response exceeds."
+        )
+
+    def describe_missing_solutions(self, rollouts: Rollouts, owner: object) -> str | None:
+        if any(prompt.solution for prompt in rollouts.prompts) or self.data_has_solutions:
+            return None
+        return (
+            "worked solutions, but the training prompts have none. Set data.solution_column to"
+            f" the column that has them, or choose other data.{list_columns(rollouts.prompts[0])}"
+        )
+
+    @cached_property
+    def data_has_solutions(self) -> bool:
+        """Whether a training prompt has a solution. Of large data, it reads a random sample."""
+        prompts = self.data.answers_to_check()
+        num_train = len(prompts) - len(self.data.val_prompts)
+        return any(prompt.solution for prompt in prompts[:num_train])
+
+    def describe_missing_groups(self, rollouts: Rollouts, owner: object) -> str | None:
+        if not rollouts.is_first or rollouts.group_ids.bincount().max() > 1:
+            return None
+        return (
+            "several responses to a prompt, to compare them, but each prompt has one. Set"
+            " datamodule.responses_per_prompt to at least 2, for example 8."
+        )
+
+    def describe_missing_parts(self, rollouts: Rollouts, owner: object) -> str | None:
+        weighted = {name for name, weight in self.algo.part_weights.items() if weight != 0}
+        parts = weighted | {*filter(is_agent_column, rollouts.parts)}
+        if not rollouts.is_first or len(parts) > 1:
+            return None
+        return (
+            "a reward of several parts, but only one part has a weight. List several, as in"
+            " 'reward=[math,mine.short]'."
+        )
+
+    def describe_missing_states(self, rollouts: Rollouts, owner: object) -> str | None:
+        states = (turn.state for turns in rollouts.turns for turn in turns or ())
+        if not rollouts.is_first or any(state is not None for state in states):
+            return None
+        return (
+            "turns that began in the same state, but no turn of this rollout step has a state. Use"
+            " an environment= with `reset` and `step`, or an agent= that gives its calls a state."
+        )
+
+
+def list_columns(prompt: Prompt) -> str:
+    """Returns a sentence that names the columns of a prompt's row; nothing if it has none."""
+    columns = [*prompt.row][:MAX_COLUMNS]
+    return f" Columns: {', '.join(columns)}." if columns else ""
+
+
+def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
+    """Returns the sentences that follow the fix: for a replay, and on dropping the requirement."""
+    sentences = []
+    if is_replayed:
+        sentences.append("With replay=, do so in the run that records the rollouts.")
+    owner = requirement.owner
+    group = "sampler" if isinstance(owner, Sampler) else "algo"
+    settings = [
+        f"{group}.{name}={'false' if getattr(owner, name) is True else 0}"
+        for name in requirement.switches
+    ]
+    if settings:
+        sentences.append(f"Or set {' and '.join(settings)}.")
+    return sentences
