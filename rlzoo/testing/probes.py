@@ -139,8 +139,9 @@ class Step:
     def batch(self, rows: Sequence[int]) -> RolloutBatch:
         algo = self.algo
         lengths = self.rollouts.lengths[self.rows]
-        ones = torch.ones(len(lengths))
-        weights = token_weights(lengths, ones, algo.aggregation, algo.max_response_tokens)
+        factors = self.rollouts.weights
+        factors = torch.ones(len(lengths)) if factors is None else factors[self.rows]
+        weights = token_weights(lengths, factors, algo.aggregation, algo.max_response_tokens)
         per_token = weights.per_token[[self.rows.index(i) for i in rows]]
         scored = algo.logprob_passes.with_update_scores(self.rollouts, 0)
         assignment = Assignment([*rows], per_token, weights.divisor)
