@@ -7,7 +7,7 @@ PolicyAlgorithm:
     _partial_: true      # built when the parameters exist
     lr: ${lr}            # peak learning rate; set by model=, since it depends on the size of the model
     betas: [0.9, 0.95]   # decay rates of Adam's averages; with 0.95, a burst of large gradients loses its influence after 20 updates
-    weight_decay: 0.01   # AdamW's decay per update, times lr; official code of the papers
+    weight_decay: 0.01   # AdamW's decay per update, times lr; as in the code of the papers Minimalist and GVM
     fused: true          # true: one pass over the weights, without temporary copies
   scheduler:
     _target_: rlzoo.learning.optimization.get_constant_schedule_with_warmup
@@ -21,7 +21,7 @@ GRPO:
     _target_: rlzoo.algos.distillation.teachers.Teachers
     _partial_: true
 PPO:
-  critic_lr: ${critic_lr}  # learning rate of the critic; set by model=, like lr; official code: 10 times the policy's
+  critic_lr: ${critic_lr}  # learning rate of the critic; set by model=, like lr; 10 times the policy's in the code of Minimalist and GVM
 SFT:
   optimizer:
     _target_: torch.optim.AdamW

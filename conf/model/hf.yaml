@@ -1,7 +1,7 @@
 # @package _global_
 # Any causal language model in Hugging Face format: model=hf model.path=PATH
 lr: ${default_lr:null}   # peak learning rate, or auto; default: by the model's size, LoRA and the rate that the model declares
-critic_lr: 1.0e-5        # learning rate of PPO's critic; official code
+critic_lr: 1.0e-5        # learning rate of PPO's critic, as in the code of Minimalist and GVM
 sizes:                   # defaults that depend on the model's size, read by the settings named here;
                          # at_most: less if the data has fewer prompts, or the model a shorter context
   prompts_per_epoch: ${at_most:1024}   # datamodule.prompts_per_epoch; GVM's paper

@@ -7,15 +7,15 @@ n_max: auto            # largest budget of a prompt; auto: 16, or twice the mean
 unsolved: posterior    # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated accept rate)
 power: 0.5             # exponent of the budgets; below 1 they differ less; paper: 1
 shrink: 2.0            # weight of the mean over all prompts in each prompt's estimates, in pilots; paper: 0
-max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; official code: 1
-min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; official code: 0
+max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; the authors' code has 1
+min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; the authors' code has 0
 rounding: largest_residual  # of budgets to whole numbers: largest_residual, or low_p_first (paper): round down, the rest goes to the lowest accept rates
-weighting: per_prompt_mean  # weight of a response in the loss: uniform (official code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
+weighting: per_prompt_mean  # weight of a response in the loss: uniform (the authors' code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
 max_weight: 10.0       # largest weight of a response with the latter two; the mean is 1
 discount: 0.99         # weight of earlier responses per rollout step since, with pilots=0
 pilots: 2              # responses per prompt before budgets are set; 0: estimated from earlier epochs; paper: 8
 reuse: auto            # true: a prompt's pilots train, as a part of its budget; auto: unless weighting is unbiased or rollouts are partial; first_step: only while on-policy; paper: false
 logprob: sum           # gradient of a response's log-prob: sum over tokens (paper) or mean
-average: mean          # how to average the norms of a prompt: mean (paper, official code) or rms (definition of G)
-norm_of: head          # parameters of the gradient: head (the output head in closed form, without a backward pass), embed_tokens (the input embedding; official code), lm_head (the output head by a backward pass), last_layer (of the decoder), full (all that train)
+average: mean          # how to average the norms of a prompt: mean (paper, the authors' code) or rms (definition of G)
+norm_of: head          # parameters of the gradient: head (the output head in closed form, without a backward pass), embed_tokens (the input embedding; the authors' code), lm_head (the output head by a backward pass), last_layer (of the decoder), full (all that train)
 cost: tokens           # the cost for which the variance is minimized: tokens (smaller budgets for long responses) or responses (paper)

@@ -7,5 +7,5 @@ n_min: 0               # no limit
 unsolved: floor        # a prompt without a correct pilot gets n_min
 power: 1.0             # budgets in proportion to the weights of Proposition 1
 shrink: 0.0            # estimates from a prompt's own pilots
-weighting: uniform     # all responses have the same weight; official code
+weighting: uniform     # all responses have the same weight, as in the authors' code
 cost: responses        # whatever their length
