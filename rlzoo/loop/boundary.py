@@ -1,4 +1,4 @@
-"""Calls the hooks of callbacks and algorithm between two steps."""
+"""Calls the hooks of the callbacks and of the algorithm between two rollout steps."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from rlzoo.loop.trainer_state import get_callbacks
 
 
 class Boundary:
-    """The end of one step. Its methods are collective.
+    """Runs the hooks at the end of one rollout step. All ranks must call its methods.
 
     Attributes:
-        errors: those of hooks and validation, which wait for `close`, so that the step is logged.
-        has_validation: whether a validation has started.
+        errors: holds back errors from hooks and validation until `close`, so that the step is still
+            logged.
+        has_validation: whether a validation has started at the end of this step.
     """
 
     def __init__(self, loop: LoopCallback[Any, Any], trainer: Trainer) -> None:
@@ -32,8 +33,11 @@ class Boundary:
             self._call_hooks("on_validation_start", "on_validation_epoch_start")
 
     def call_custom_callbacks(self) -> None:
-        """Calls `on_boundary(run, algo)` of every callback that defines it. It may add columns to
-        `run.row`, which also gets what was logged during the step, and end the run."""
+        """Calls `on_boundary(run, algo)` of every callback that defines it.
+
+        A callback may end the run, or add columns to the step's metrics row, `run.row`. The values
+        that were logged with `self.log` during the step are added to that row too.
+        """
         loop = self.loop
         callbacks = [x for x in get_callbacks(self.trainer) if hasattr(x, "on_boundary")]
         for callback in callbacks:
@@ -44,8 +48,11 @@ class Boundary:
             loop.end_if_requested(self.trainer)
 
     def add_hook_values(self) -> None:
-        """Adds to the row what Lightning's hooks have logged in the step. After a validation, that
-        includes `on_validation_epoch_end`, which may read all of the step's metrics."""
+        """Adds the values that Lightning's hooks logged in this step to its metrics row.
+
+        After a validation, this also calls `on_validation_epoch_end` and adds what it logs. That
+        hook runs this late so that it can read all metrics of the step.
+        """
         loop = self.loop
         loop.run.add_to_last_row(loop.step_metrics.hook_values.take_early())
         if not self.has_validation or self.errors.first is not None:
@@ -57,15 +64,18 @@ class Boundary:
             loop.run.last_row |= loop.step_metrics.report(loop.algo)
 
     def close(self) -> None:
-        """Raises the first error, or ends the validation, which lets EarlyStopping end the run and
-        ModelCheckpoint save. The row must be logged by now."""
+        """Raises the first postponed error, or else calls `on_validation_end` if needed.
+
+        In that hook, EarlyStopping may end the run and ModelCheckpoint may save. The step's metrics
+        row must be logged before this call.
+        """
         self.errors.raise_first()
         if self.has_validation:
             self._call_hooks("on_validation_end")
             self.loop.end_if_requested(self.trainer)
 
     def _call_hooks(self, *names: str) -> None:
-        """Calls hooks of Lightning's validation, which the loop's own stands in for."""
+        """Calls Lightning's validation hooks, since rlzoo validates in Lightning's place."""
         algo = self.loop.algo
         for name in names:
             for callback in get_callbacks(self.trainer):
@@ -80,4 +90,6 @@ class Boundary:
         except Exception as cause:
             name = f"{type(callback).__name__}.on_boundary"
             raise UserError(f"The callback {name} raised {describe_raised(cause)}.") from cause
-        loop.run.offload.bring_back()  # if it has generated responses
+        # If the callback generated responses, the trainer may have been offloaded. Move it back to
+        # the GPU.
+        loop.run.offload.bring_back()

@@ -1,7 +1,7 @@
-"""Notices that a signal has killed processes which a user's reward or environment has started.
+"""Detects that a signal has killed subprocesses of a user's reward or environment.
 
-Such a reward may take a killed test for a failed one, and raise no error. rlzoo's own processes
-outlive the signal (`rlzoo.utils.signals`).
+Such a reward may mistake a killed test for a failed test, and return a wrong score without an
+error. rlzoo's own subprocesses survive the signal (`rlzoo.utils.signals`).
 """
 
 import os
@@ -16,21 +16,25 @@ import psutil
 class ChildWatch:
     """Watches the child processes of this rank.
 
-    Only the code that has started a child learns why it has ended. So an idle child, the sentinel,
-    shows whether a signal has reached the children. Any other child that has ended since the last
-    check before that signal counts as killed.
+    Only the code that started a child can learn why it ended. So this class starts an idle child,
+    the sentinel, whose death shows that a signal has reached the children. Any other child that has
+    ended since the last check before that signal counts as killed.
     """
 
     def __init__(self) -> None:
         self.earlier_zombies = zombie_children()
-        self.usage = resource.getrusage(resource.RUSAGE_CHILDREN)  # grows with each reaped child
-        # It reads from a pipe, and thus ends with this process.
+        # The children's resource usage grows whenever a child is reaped, so it reveals that one has
+        # ended.
+        self.usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        # The sentinel is `cat` reading from a pipe, so it exits when this process does.
         program = shutil.which("cat", path=os.defpath) or "cat"
         self.sentinel = subprocess.Popen([program], stdin=subprocess.PIPE)
 
     def has_lost_children(self) -> bool:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        if not has_ended(self.sentinel.pid):  # `poll` would reap it, and change the usage
+        # `Popen.poll` is avoided here, since it would reap the sentinel and change the resource
+        # usage.
+        if not has_ended(self.sentinel.pid):
             self.usage = usage
             return False
         zombies = zombie_children() - self.earlier_zombies - {self.sentinel.pid}

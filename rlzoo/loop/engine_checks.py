@@ -1,4 +1,4 @@
-"""When the loop checks its inference engine. `rlzoo.engines.diagnosis` has the checks."""
+"""Decides when the inference engine is checked. `rlzoo.engines.diagnosis` has the checks."""
 
 from __future__ import annotations
 
@@ -22,20 +22,22 @@ if TYPE_CHECKING:
 
 
 class NoLogprobCheck(Callback):
-    """Keeps the loop from adding a `LogprobCheck` to callbacks that have none."""
+    """A marker callback that stops the loop from adding its default `LogprobCheck`."""
 
 
 class EngineChecks:
-    """Checks that the engine has the trainer's log-probs, and samples its tokens from them."""
+    """Checks that the engine's log-probs match the trainer's, and that it samples from them."""
 
-    tested_engine: Engine | None = None  # whose tokens have passed, also in an earlier `fit`
+    # The engine that has passed the test of sampled tokens, in this `fit` or an earlier one.
+    tested_engine: Engine | None = None
 
     def setup(self, loop: LoopCallback[RolloutDataModule, PolicyAlgorithm], stage: str) -> None:
         self.run = loop.run
         self.data = loop.data
         self.algo = loop.algo
         self.memory = loop.memory
-        self.passed: list[str] = []  # checks of this step, which share a line
+        # Summaries of the checks that passed in this step. They are printed together on one line.
+        self.passed: list[str] = []
         self.is_fitting = stage == "fit"
         self.logprob_check = loop.find(LogprobCheck)
         if self.logprob_check is None and not loop.find(NoLogprobCheck):
@@ -43,7 +45,7 @@ class EngineChecks:
         self.refuse_untested_drafts()
 
     def compare_logprobs(self) -> None:
-        """Compares engine and trainer after the first weight sync."""
+        """Compares the log-probs of engine and trainer after the first weight sync."""
         if self.logprob_check is None or self.data.replay_files:
             return
         algo = self.algo
@@ -63,10 +65,11 @@ class EngineChecks:
         self.log_result(line, "Engine and trainer agree on log-probs" if agrees else None)
 
     def log_result(self, line: str, summary: str | None) -> None:
-        """Writes the line of a check to `log.txt`.
+        """Writes the result of a check to `log.txt`, and reports it on the terminal.
 
         Args:
-            summary: for the terminal, if the check found nothing; None prints the whole line.
+            summary: a short text that the terminal shows instead of `line` if the check passed.
+                None prints the whole line.
         """
         if is_first():
             details.info(line)
@@ -76,7 +79,7 @@ class EngineChecks:
             self.passed.append(summary)
 
     def obstacle_to_sampling_test(self) -> str | None:
-        """Why the engine's tokens cannot be tested, with the fix; None if they can."""
+        """Returns why the engine's sampled tokens cannot be tested, and the fix, or None."""
         params = self.data.params
         if not self.is_fitting:
             return "a validation or test has none. Call Trainer.fit first"
@@ -97,8 +100,10 @@ class EngineChecks:
             refuse_drafts(self.run.engine, obstacle)
 
     def begin_token_sample(self) -> None:
-        """Collects the next responses for `check_sampling`: in a new run, and at every start of an
-        engine with speculative decoding."""
+        """Starts collecting the next responses for `check_sampling`, if that test is due.
+
+        It is due in a new run, and at every start of an engine with speculative decoding.
+        """
         if self.logprob_check is None:
             return
         self.logprob_check.sample = None
@@ -109,14 +114,20 @@ class EngineChecks:
             self.run.generator.on_sampled = self.logprob_check.sample.add
 
     def check_sampling(self) -> None:
-        """Runs the last check of a step, and prints those that have passed; collective."""
+        """Tests the sampled tokens if due, then prints the checks that passed in this step.
+
+        All ranks must call it.
+        """
         self.test_tokens()
         if self.passed:
             self.run.bars.print_line(", and ".join(self.passed) + ".")
             self.passed.clear()
 
     def test_tokens(self) -> None:
-        """Tests the sample of tokens, if one is due and has any; collective."""
+        """Tests whether the collected tokens were sampled from the policy's distribution.
+
+        Does nothing if no tokens were collected. All ranks must call it.
+        """
         run = self.run
         algo = self.algo
         check = self.logprob_check
@@ -124,7 +135,9 @@ class EngineChecks:
             return
         run.generator.on_sampled = None
 
-        def test() -> str | None:  # a repetition has smaller microbatches
+        # The microbatch size is read at each call, since a retry after running out of memory lowers
+        # it.
+        def test() -> str | None:
             return check.check_sampling(algo.mismatch, algo, run.engine, algo.tokens_per_microbatch)
 
         with run.ledger.phase("logprob_check"):

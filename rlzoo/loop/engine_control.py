@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 
 class EngineControl:
-    """Syncs the weights when they are stale, with less memory if the GPU is full.
+    """Syncs stale weights to the engine, and offloads the trainer if the GPU is too full.
 
     Attributes:
-        is_synced: whether the engine has the policy's weights.
+        is_synced: whether the engine has the policy's current weights.
     """
 
     weight_sync: WeightSync
@@ -38,7 +38,7 @@ class EngineControl:
         self.is_synced = False
 
     def start_early(self, trainer: Trainer) -> None:
-        """Starts the processes of an engine that has its own; collective."""
+        """Starts the engine's processes, if it runs in any. All ranks must call it."""
         loop = self.loop
         start_early = capabilities(loop.data.engine).start_early
         if start_early is None:
@@ -54,12 +54,15 @@ class EngineControl:
         start_early(setup)
 
     def set_head_dtype(self) -> None:
-        """Gives the engine the algorithm's `head_dtype`."""
+        """Makes the engine compute its logits in the algorithm's `head_dtype`."""
         if use_float32_head := capabilities(self.loop.data.engine).use_float32_head:
             use_float32_head(has_float32_head(self.loop.algo))
 
     def start(self, checks: EngineChecks) -> None:
-        """Gives the engine its first weights, and compares it with the trainer; collective."""
+        """Starts the engine with the policy's weights, and compares it with the trainer.
+
+        All ranks must call it.
+        """
         loop = self.loop
         self.set_head_dtype()
         start_engine = partial(self.weight_sync.begin, loop.run, loop.data, loop.algo)
@@ -68,12 +71,15 @@ class EngineControl:
             self.is_synced = True
             checks.compare_logprobs()
         loop.run.offload.bring_back()
-        checks.refuse_untested_drafts()  # those of servers are known only now
+        # Whether servers use speculative decoding is known only once they have started.
+        checks.refuse_untested_drafts()
         checks.begin_token_sample()
 
     def sync_weights(self) -> None:
-        """Takes the engine from the queued steps, and gives it the policy's weights unless it has
-        them; collective."""
+        """Pauses queued generation, and syncs the weights if the engine is stale or asleep.
+
+        All ranks must call it.
+        """
         loop = self.loop
         loop.run.queue.pause()
         if not self.is_synced or capabilities(loop.run.engine).asleep is not False:
@@ -101,7 +107,10 @@ class EngineControl:
 
     @contextmanager
     def waking(self) -> Iterator[None]:
-        """For a weight sync, whose checks call `policy_scores`, and which may find the GPU full."""
+        """Wraps a weight sync, and turns an out-of-memory error into one with advice.
+
+        The sync's checks call the hook `policy_scores`. Metrics that it logs here are discarded.
+        """
         loop = self.loop
         try:
             with loop.step_metrics.recording(discard=True):
@@ -109,6 +118,8 @@ class EngineControl:
         except RuntimeError as error:
             if isinstance(error, ServerError) or not is_gpu_full(error, loop.run.engine):
                 raise
-            if loop.memory.failure and loop.memory.failure.reductions:  # for the next start
+            # The memory guard has found settings that may fit at the next start, and will report
+            # them itself.
+            if loop.memory.failure and loop.memory.failure.reductions:
                 raise
             raise cannot_wake(loop.run, loop.algo.trainer) from error

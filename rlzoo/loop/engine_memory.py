@@ -1,4 +1,4 @@
-"""Says what holds a GPU's memory when the inference engine cannot wake."""
+"""Explains what is using the GPU's memory when the inference engine cannot wake up."""
 
 from collections.abc import Iterator
 
@@ -16,7 +16,7 @@ from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
 
 
 def is_gpu_full(error: RuntimeError, engine: Engine) -> bool:
-    """Whether an engine has found no room on the trainer's GPU."""
+    """Returns whether `error` means that the engine ran out of memory on the trainer's GPU."""
     is_on_gpu = torch.cuda.is_initialized() and not capabilities(engine).runs_in_own_process
     return is_on_gpu and is_out_of_memory(error)
 
@@ -29,7 +29,7 @@ def cannot_wake(run: Run, trainer: Trainer) -> UserError:
 
 
 def will_not_wake(run: Run, trainer: Trainer, missing_bytes: int) -> UserError:
-    """The error of a rehearsal that has found too little room for the engine."""
+    """Returns the error for a memory test at the start that left no room for the engine."""
     return UserError(
         "The engine could not wake after the first update: beside the weights and the optimizer's"
         f" states, the GPU lacks at least {missing_bytes / 1e9:.3g} GB for it."

@@ -1,5 +1,7 @@
-"""Lightning's count of epochs and updates, which is the only one: an epoch is the updates of the
-loop's data loader, and Lightning ends it."""
+"""Reads and restores Lightning's epoch and update counters; rlzoo keeps no epoch counter.
+
+An epoch is one pass over the loop's data loader of updates, and Lightning decides when it ends.
+"""
 
 from typing import Any
 
@@ -9,23 +11,23 @@ from rlzoo.compatibility.checkpoints import upgrade_epoch_count
 
 
 def updates_done(trainer: Trainer) -> int:
-    """The batches that Lightning has trained on in this epoch."""
+    """Returns the number of updates (Lightning's batches) that have begun in this epoch."""
     return trainer.fit_loop.epoch_loop.batch_progress.current.ready
 
 
 def is_update_applied(trainer: Trainer) -> bool:
-    """Whether the optimizer step of the latest batch has ended."""
+    """Returns whether the optimizer step of the latest batch has finished."""
     progress = vars(trainer.fit_loop.epoch_loop.batch_progress.current)
     return bool(progress["processed"] == progress["ready"])
 
 
 def is_last_update(trainer: Trainer) -> bool:
-    """Whether Lightning is at the last batch of its last epoch."""
+    """Returns whether Lightning is at the last batch of its last epoch."""
     return trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
 
 
 def updates_left(trainer: Trainer) -> int | None:
-    """The updates until `max_epochs` or `max_steps` ends the run; None if neither does."""
+    """Returns how many updates remain until `max_epochs` or `max_steps`; None without either."""
     counts = []
     if trainer.max_steps > 0:
         counts.append(trainer.max_steps - trainer.global_step)
@@ -39,12 +41,11 @@ def updates_left(trainer: Trainer) -> int | None:
 
 
 def progress_after(num_updates: int, epoch_length: int) -> dict[str, Any]:
-    """The counters in the state of Lightning's fit loop, as a checkpoint has them that was saved at
-    the end of an update.
+    """Returns the counters of Lightning's fit loop as they are saved at the end of an update.
 
     Args:
-        num_updates: of the run, at least 1.
-        epoch_length: updates of an epoch.
+        num_updates: the number of updates that the run has made, at least 1.
+        epoch_length: the number of updates in an epoch.
     """
 
     def counters(ready: int, processed: int, completed: int) -> dict[str, int]:
@@ -65,10 +66,10 @@ def progress_after(num_updates: int, epoch_length: int) -> dict[str, Any]:
 def restore_epochs(
     trainer: Trainer, checkpoint: dict[str, Any], num_updates: int, epoch_length: int, exact: bool
 ) -> None:
-    """Lets Lightning go on in the epoch of the checkpoint.
+    """Sets Lightning's counters so that a resumed run continues in the checkpoint's epoch.
 
     Args:
-        num_updates: of the run, by its position in the data.
+        num_updates: the number of updates so far, derived from the run's position in the data.
         exact: False after `resume=weights`, where Lightning does not read the checkpoint.
     """
     progress = progress_after(num_updates, epoch_length)
@@ -79,10 +80,13 @@ def restore_epochs(
 
 
 def correct_progress(trainer: Trainer) -> None:
-    """Corrects Lightning's progress after a resume between two epochs, which it takes for one
-    within an epoch. Later checkpoints would have a wrong progress, and a resume from them would
-    accumulate the microbatches of two updates."""
+    """Keeps Lightning from treating a resume between two epochs as one within an epoch.
+
+    Otherwise later checkpoints would have wrong progress counters, and a resume from them would
+    accumulate the microbatches of two updates.
+    """
     loop = trainer.fit_loop
-    total = vars(loop.epoch_progress.total)  # of a class that Lightning does not declare
+    # `vars` avoids a type error: Lightning's declared type for this tracker lacks `processed`.
+    total = vars(loop.epoch_progress.total)
     if loop.restarted_mid_epoch and total["processed"] == total["ready"]:
         loop.reset_restart_stage()

@@ -1,15 +1,16 @@
-"""Saves the trained steps before an error ends a run.
+"""Saves the last completed rollout step before an error ends a run.
 
-The rule is the same for every error. The run saves if
+The rule is the same for every error. The run saves a checkpoint if
 
-- its weights are those at the end of a rollout step, which no checkpoint has yet, and
+- its weights are those at the end of a rollout step that has not been saved yet, and
 - all ranks learn of the error, so that they can save together (`rlzoo.utils.ranks`).
 
 The checkpoint is the one that the run would have saved after that step, so a resume repeats the
-step that has failed. KeyboardInterrupt, which a second Ctrl-C raises, ends the run at once.
+step that failed. KeyboardInterrupt, which a second Ctrl-C raises, ends the run at once.
 
-A signal may be the cause of an error, since it may have ended a service too. So after a signal, a
-run that has lost no update ends as a preempted one. Nothing is closed before the save.
+A signal can itself cause an error, by also killing a service that the run uses. So after a signal,
+a run that has lost no update exits as preempted and not as failed. No resource is closed before the
+checkpoint is saved.
 """
 
 from __future__ import annotations
@@ -41,14 +42,16 @@ from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, rais
 
 log = logging.getLogger(__name__)
 
-VALIDATION_HOOK_PAIRS = (  # the inner one first
+# Each pair is a start hook and its end hook. The inner pair comes first, since it must be closed
+# first.
+VALIDATION_HOOK_PAIRS = (
     ("on_validation_epoch_start", "on_validation_epoch_end"),
     ("on_validation_start", "on_validation_end"),
 )
 
 
 class Loop(Protocol):
-    """What `ErrorExit` uses of `rlzoo.loop.lightning.LoopCallback`."""
+    """The members of `rlzoo.loop.lightning.LoopCallback` that `ErrorExit` uses."""
 
     run: Run
     checkpoint: Checkpoint | None
@@ -64,10 +67,11 @@ class Loop(Protocol):
 
 
 class ValidationStage(Enum):
-    """How far a validation is. Its hooks may swap the weights, as those of WeightAveraging do."""
+    """The stage of a running validation, whose hooks may swap weights (as in WeightAveraging)."""
 
     NONE = auto()
-    IN_HOOKS = auto()  # only some callbacks have started or ended it
+    # The start or end hooks are running, so only some callbacks have been called.
+    IN_HOOKS = auto()
     STARTED = auto()
 
 
@@ -80,11 +84,13 @@ class TrainedStep(NamedTuple):
 
 
 class ErrorExit:
-    """Knows whether the run has a step to save, and saves it after an error.
+    """Tracks whether the run has an unsaved rollout step, and saves it after an error.
 
     Attributes:
-        unsaved: the step whose weights the algorithm has; None during updates and once it is saved.
-        is_saved: whether no update has begun since the last checkpoint or the start.
+        unsaved: the finished step that produced the current weights; None during updates and once
+            that step is saved.
+        is_saved: True if no update has begun since the last checkpoint, or since the start of the
+            run.
     """
 
     def __init__(self, loop: Loop) -> None:
@@ -93,11 +99,12 @@ class ErrorExit:
         self.is_saved = True
         self.validation_stage = ValidationStage.NONE
         self._saving: TrainedStep | None = None
-        self._is_ranked = False  # whether the step has competed for the best weights
+        # Whether this step's score has already been considered for the best checkpoint.
+        self._is_ranked = False
 
     @property
     def may_be_preempted(self) -> bool:
-        """Whether the run has saved all that it would save after a signal."""
+        """Whether the run has nothing left to save, so that it may exit as preempted."""
         return self.is_saved or self.loop.checkpoint is None
 
     def mark_updating(self) -> None:
@@ -111,7 +118,10 @@ class ErrorExit:
 
     @contextmanager
     def regular_save(self, checkpoint: Checkpoint) -> Iterator[None]:
-        """Notes whether the block saves the step. A save that fails is not tried again."""
+        """Wraps a regular checkpoint save, and records whether it saved the step.
+
+        If the save fails, the error handler does not try it again.
+        """
         raise_errors_of_others()
         step = self.unsaved
         saved_at = checkpoint.saved_at
@@ -124,7 +134,7 @@ class ErrorExit:
             self.is_saved = True
 
     def run_fit_loop(self, run: Callable[[], None], trainer: Trainer) -> None:
-        """Runs Lightning's loop, and saves before anything cleans up after an error."""
+        """Runs Lightning's fit loop. After an error, saves the run before any cleanup."""
         unwrap_fit_loop(trainer)
         try:
             run()
@@ -137,7 +147,10 @@ class ErrorExit:
             raise
 
     def save_after_error(self, trainer: Trainer, error: BaseException) -> None:
-        """Applies the rule of this module. Raises Preempted after a signal."""
+        """Saves the last finished step, if the rule in the module's docstring allows it.
+
+        Raises Preempted if the run has received a signal.
+        """
         with warn_on_error("Saving the run"):
             try:
                 self.finish_trained_step(trainer, error)
@@ -150,8 +163,10 @@ class ErrorExit:
                 raise
 
     def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
-        """Ends a step whose updates are all done, if a callback's `on_train_batch_end` has failed
-        before the loop's. The step can then be saved."""
+        """Ends a rollout step if the error came just after its last update, so it can be saved.
+
+        This happens when another callback's `on_train_batch_end` fails before the loop's hook runs.
+        """
         phase = self.loop.training_phase
         if not phase.is_open or self.loop.checkpoint is None or not isinstance(error, Exception):
             return
@@ -160,10 +175,11 @@ class ErrorExit:
                 self.loop.finish_step(trainer)
 
     def handle(self, error: BaseException, trainer: Trainer) -> str | None:
-        """Gives up the step that has failed, and saves the last one if the rule allows it.
+        """Abandons the failed step, and saves the last finished one if that is possible.
 
         Returns:
-            The signal that a rank has received, if all ranks can end as a preempted run.
+            The name of the signal that any rank has received, if all ranks can exit as preempted.
+            Otherwise None.
         """
         run = self.loop.run
         checkpoint = self.loop.checkpoint
@@ -188,13 +204,17 @@ class ErrorExit:
         try:
             self._restore_weights(trainer)
             self._save(step, checkpoint, trainer)
-        except Exception as error:  # the error that ends the run is the one to raise
+        except Exception as error:
+            # Only warn, so that a failed save does not hide the error that ended the run.
             log.warning(f"Rollout step {step.rollout_step} is not saved: {one_line(error)}")
         finally:
             self._saving = None
 
     def _restore_weights(self, trainer: Trainer) -> None:
-        """Gives the algorithm its trained weights, or raises a UserError on all ranks."""
+        """Puts the trained weights back after offloading or an interrupted validation.
+
+        Raises a UserError on all ranks if the weights may be swapped, or are not finite.
+        """
         run = self.loop.run
         run.offload.bring_back()
         stages = set(all_gather(self.validation_stage))
@@ -210,7 +230,9 @@ class ErrorExit:
         data = self.loop.data
         data.rollout_step = step.rollout_step
         if self._is_ranked or run.last_row.get("rollout_step") != step.rollout_step:
-            run.last_row = {}  # so that no score counts twice, or for other weights
+            # Drop the metrics row, so that its score is not considered for the best checkpoint
+            # twice, or credited to another step's weights.
+            run.last_row = {}
         self.loop.drop_spoiled_rewards()
         checkpoint.save_if_due(run, data, trainer, preempted=True)
         wait_until_saved(trainer)
@@ -222,22 +244,27 @@ class ErrorExit:
             )
 
     def rewind_progress(self, checkpoint: dict[str, Any]) -> None:
-        """Gives the checkpoint after an error Lightning's counters at the end of its step.
-        Lightning does not resume exactly from all later points, such as the start of an epoch."""
+        """Resets Lightning's counters in a checkpoint saved after an error to the step's end.
+
+        Lightning cannot resume exactly from every later point, such as the start of an epoch.
+        """
         if self._saving is not None and checkpoint.get("loops"):
             checkpoint["epoch"] = self._saving.epoch
             checkpoint["loops"]["fit_loop"] = self._saving.fit_loop
 
 
 class PostponedErrors:
-    """Lets a trained step reach its callbacks and its log, although a part of its end fails."""
+    """Holds back errors at the end of a step, so that its callbacks and logging still run."""
 
     def __init__(self) -> None:
         self.first: Exception | None = None
 
     @contextmanager
     def catch(self) -> Iterator[None]:
-        """Keeps an error of the block on any rank, if all ranks can go on together; collective."""
+        """Catches an error that the block raises on any rank, and stores it for later.
+
+        The error is raised at once if the ranks cannot go on together. All ranks must call it.
+        """
         try:
             yield
             raise_errors_of_others()
@@ -252,14 +279,17 @@ class PostponedErrors:
 
 
 def share_errors_between_ranks(trainer: Trainer) -> None:
-    """Lets the ranks learn of each other's errors, until `attendance.leave`; collective."""
+    """Lets the ranks learn of each other's errors, until `attendance.leave` is called.
+
+    All ranks must call it.
+    """
     if trainer.world_size > 1:
         begin_attendance()
         meet_before_collectives(trainer)
 
 
 def end_failed_validation(trainer: Trainer) -> None:
-    """Lets callbacks and algorithm undo what they have done at the start of a validation."""
+    """Calls the end hooks of a failed validation, so that they undo what its start hooks did."""
     algo = trainer.lightning_module
     for start, end in VALIDATION_HOOK_PAIRS:
         for owner in [*get_callbacks(trainer), algo]:
@@ -267,19 +297,22 @@ def end_failed_validation(trainer: Trainer) -> None:
                 getattr(owner, end)(trainer, algo)
             elif overrides(owner, start):
                 arguments = (trainer, algo) if isinstance(owner, Callback) else ()
-                with suppress(Exception):  # it may read the scores, which are missing
+                # The end hook may fail when it reads the validation scores, which are missing.
+                with suppress(Exception):
                     getattr(owner, end)(*arguments)
 
 
 def wait_until_saved(trainer: Trainer) -> None:
-    """Waits for a thread that still writes the checkpoint; collective. Launchers and SLURM kill all
-    ranks when the first one ends."""
+    """Waits until a background thread has written the checkpoint. All ranks must call it.
+
+    Launchers and SLURM kill all ranks when the first one exits, so no rank may exit earlier.
+    """
     trainer.strategy.checkpoint_io.teardown()
     trainer.strategy.barrier("rlzoo.saved")
 
 
 def refuse_broken_update(module: nn.Module, updates: int) -> None:
-    """Raises a UserError if an update has made a parameter NaN or infinite, before it is saved."""
+    """Raises a UserError if an update made a parameter NaN or infinite, so it is not saved."""
     broken = [name for name in all_gather(not_finite(module.named_parameters())) if name]
     if broken:
         raise UserError(

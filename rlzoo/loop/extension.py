@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
     from rlzoo.callbacks.state import Run
 
-# The loss gets these from rlzoo, so attached values cannot have their names.
+# rlzoo sets these fields of a microbatch, so `extend_rollouts` must not attach scores with these
+# names.
 RESERVED = {*RolloutBatch.ALWAYS, "rewards", "correct", "old_logprobs", "given_mask"} - {
     "advantages"
 }
@@ -35,7 +36,10 @@ RESERVED = {*RolloutBatch.ALWAYS, "rewards", "correct", "old_logprobs", "given_m
 def extend(
     own: Rollouts, algo: PolicyAlgorithm, generator: ResponseGenerator, run: Run
 ) -> Rollouts:
-    """The responses that train, from the step's own; collective."""
+    """Calls `extend_rollouts` on the step's responses, and returns the responses to train on.
+
+    All ranks must call it.
+    """
     hook = f"{type(algo).__name__}.extend_rollouts"
     history = generator.history
     try:
@@ -55,10 +59,12 @@ def extend(
         attached=frozenset(returned.scores),
         before_extension=own,
     )
-    rollouts.added_mask = rollouts.is_added  # so that the file of every step has the column
+    # Always set the mask, so that every step's rollout file has this column.
+    rollouts.added_mask = rollouts.is_added
     complete_attached(rollouts)
     assert rollouts.serial_numbers is not None, "see check_result"
-    positions = rollouts.serial_numbers % SERIALS_PER_STEP  # in the history
+    # The index of each returned response among all responses that the hook received.
+    positions = rollouts.serial_numbers % SERIALS_PER_STEP
     compared = (positions, rollouts.group_ids, sorted(rollouts.attached))
     require_same_call(f"returns {len(rollouts)} responses from {hook}", compared)
 
@@ -72,7 +78,7 @@ def extend(
 
 @contextmanager
 def seeded_random(seed: int) -> Iterator[None]:
-    """Gives the block the same random numbers on every rank and after a resume."""
+    """Seeds the global generators in a block, equally on every rank and after a resume."""
     with isolate_rng(include_cuda=False):
         random.seed(seed)
         np.random.seed(seed % 2**32)
@@ -81,7 +87,7 @@ def seeded_random(seed: int) -> Iterator[None]:
 
 
 def check_result(returned: object, rollout_step: int, hook: str) -> None:
-    """Raises a UserError if the hook has returned something that cannot train as it is meant."""
+    """Raises a UserError if `extend_rollouts` returned something that cannot be trained on."""
     if not isinstance(returned, Rollouts):
         raise UserError(
             f"{hook} returned a {type(returned).__name__}. Return `rollouts`, or"
@@ -106,7 +112,10 @@ def check_result(returned: object, rollout_step: int, hook: str) -> None:
 
 
 def complete_attached(rollouts: Rollouts) -> None:
-    """Makes each attached value float32, as [N] or N x [L]. Responses without it get 0."""
+    """Converts the scores that `extend_rollouts` attached to float32, as [N] or N x [L].
+
+    Responses that lack a score get 0.
+    """
     for name in sorted(rollouts.attached):
         rollouts.scores[name] = completed_values(name, rollouts.scores[name], rollouts.sizes)
 
@@ -131,12 +140,14 @@ def completed_values(name: str, values: Sequence[Any], sizes: Sequence[int]) -> 
 def score_joined_groups(
     rollouts: Rollouts, positions: Tensor, first_rewards: Tensor, run: Run
 ) -> None:
-    """Lets a reward that compares responses score the groups that have changed. The rewards that
-    the hook has set stay.
+    """Rescores the groups that `extend_rollouts` changed, if the reward compares responses.
+
+    Rewards that the hook assigned itself are kept.
 
     Args:
-        positions: [N] among all responses that the hook has got.
-        first_rewards: [N] before the hook. They reveal writes that bypass torch, as NumPy's do.
+        positions: [N] the index of each response among all responses that the hook received.
+        first_rewards: [N] the rewards before the hook ran. Comparing with them reveals assignments
+            that bypass torch, such as those through NumPy.
     """
     is_assigned = as_markers(rollouts.rewards).cpu() != markers_of(positions)
     rollouts.rewards = as_plain(rollouts.rewards).detach().to("cpu", torch.float32)
@@ -146,7 +157,7 @@ def score_joined_groups(
 
 
 def added_metrics(calls: Sequence[Rollouts]) -> dict[str, float]:
-    """The columns `added/...` and `given/...`, of all responses that the hook has asked for."""
+    """Returns the metrics `added/...` and `given/...` of the responses the hook requested."""
     metrics: dict[str, float] = {}
     for stream, is_given in (("added", False), ("given", True)):
         parts = [part for part in calls if bool(part.is_given.any()) == is_given]

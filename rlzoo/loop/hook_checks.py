@@ -40,8 +40,11 @@ LOGGING_VALIDATION_HOOKS = (
 
 
 def call_if_overridden(instance: object, hook: str, *args: Any) -> None:
-    """Calls rlzoo's version of a hook that a subclass overrides. Lightning's own version is empty,
-    so its users do not call `super()`. The hook must be safe to call twice."""
+    """Calls rlzoo's implementation of a hook if a subclass overrides that hook.
+
+    In Lightning the hook is empty, so users are not used to calling `super()`. The override may
+    still have called it, so the hook must be safe to call twice.
+    """
     if overrides(instance, hook):
         default_hook(instance, hook)(instance, *args)
 
@@ -57,7 +60,7 @@ def refuse_missing_super(instance: object, hook: str) -> None:
 
 
 def check_hooks(trainer: Trainer, algo: LightningModule, data: object) -> None:
-    """Checks the classes of the algorithm and of the data module."""
+    """Raises a UserError for unsupported overrides in the algorithm or the data module."""
     if not algo.automatic_optimization:
         refuse(
             "automatic_optimization=False",
@@ -71,31 +74,35 @@ def check_hooks(trainer: Trainer, algo: LightningModule, data: object) -> None:
 
 
 def explain_several_optimizers(error: BaseException) -> None:
-    """Adds the cure to Lightning's own refusal, which comes before any hook sees the optimizers and
-    suggests manual optimization."""
+    """Adds advice to the error that Lightning raises for several optimizers.
+
+    Lightning raises it before any hook of rlzoo sees the optimizers, and suggests manual
+    optimization, which rlzoo does not support.
+    """
     if isinstance(error, RuntimeError) and "with multiple optimizers" in str(error):
         error.add_note(f"rlzoo does not support manual optimization. {ONE_OPTIMIZER}")
 
 
 def check_no_validation_batches(trainer: Trainer, algo: LightningModule) -> None:
-    """For a loop that validates between its steps, and so has no validation batch."""
+    """Refuses hooks for validation batches, which a loop that validates itself never calls."""
     advice = "Use `on_validation_epoch_start` and `on_validation_epoch_end`."
     where = " in a run that validates between its steps"
     refuse_overrides(algo, dict.fromkeys(VALIDATION_BATCH_HOOKS, advice), where)
-    for callback in get_callbacks(trainer):  # a library's callback may be useful without them
+    # Callbacks only get a warning, since one from a library may be useful without these hooks.
+    for callback in get_callbacks(trainer):
         for hook in VALIDATION_BATCH_HOOKS:
             if overrides(callback, hook):
                 log.warning(f"{type(callback).__name__}.{hook} is never called{where}. {advice}")
 
 
 def has_validation_hooks(trainer: Trainer) -> bool:
-    """Whether the algorithm or a callback of the user's can log metrics in a validation."""
+    """Returns whether the algorithm or a callback overrides a validation hook that can log."""
     owners = [trainer.lightning_module, *get_callbacks(trainer)]
     return any(overrides(owner, hook) for owner in owners for hook in LOGGING_VALIDATION_HOOKS)
 
 
 def check_data_is_set_up(data: LightningDataModule) -> None:
-    """Checks that a subclass's `setup` and `state_dict` have called those of the data module."""
+    """Checks that a data module's overrides of `setup` and `state_dict` called `super()`."""
     if overrides(data, "setup") and not getattr(data, "is_set_up", True):
         refuse_missing_super(data, "setup")
     if overrides(data, "state_dict") and "rollout_step" not in data.state_dict():

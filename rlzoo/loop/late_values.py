@@ -1,4 +1,4 @@
-"""Completes the row of a rollout step with the values of hooks that Lightning calls after it."""
+"""Adds values to a step's metrics row from hooks that run after the row was logged."""
 
 from collections.abc import Mapping
 from typing import Any, cast
@@ -10,22 +10,26 @@ from rlzoo.loop.trainer_state import get_callbacks
 
 
 def keeps_rows(logger: object) -> bool:
-    """Returns whether a logger can add to its last row. The class is asked, since the logger of
-    `fast_dev_run` claims to have every attribute."""
+    """Returns whether a logger can add values to the last row that it logged.
+
+    This inspects the class, since the dummy logger of `fast_dev_run` claims to have every
+    attribute.
+    """
     return hasattr(type(logger), "add_to_row")
 
 
 def has_rows(trainer: Trainer) -> bool:
-    """Returns whether a run or one of its loggers has a row for each rollout step."""
+    """Returns whether the run or one of its loggers writes a metrics row per rollout step."""
     writes = any(isinstance(x, RolloutLog) and x.writes for x in get_callbacks(trainer))
     return writes or any(map(keeps_rows, trainer.loggers))
 
 
 def add_to_row(trainer: Trainer, values: Mapping[str, float], step: int, with_direct: bool) -> None:
-    """Gives the loggers further values of their last row.
+    """Sends the loggers further values that belong to the last logged row.
 
     Args:
-        with_direct: whether what a hook has passed to a logger itself since then joins the row too.
+        with_direct: whether to also add the values that hooks have passed directly to a logger
+            since that row.
     """
     if not trainer.is_global_zero:
         return

@@ -1,7 +1,8 @@
-"""Keeps the layout that `auto` has chosen the same on all machines, and across a Trainer's resume.
+"""Keeps the memory settings that `auto` chose equal on all nodes and across a resume.
 
-A launcher reads the checkpoint before it chooses. A program's Trainer reads it only after the parts
-are built, so they are changed here, before the engine starts.
+These settings, such as the microbatch size and tensor parallelism, are the run's layout. `rlzoo
+run` and `rlzoo.train` read the checkpoint before they choose a layout. A plain Trainer reads it
+only after the components are built, so this module changes them before the engine starts.
 """
 
 from typing import Any
@@ -32,7 +33,7 @@ def describe_layout(inputs: MemoryInputs) -> str:
 
 
 def check_same_layout(forecast: Forecast | None) -> None:
-    """Raises a UserError on all ranks if machines have chosen different layouts; collective."""
+    """Raises a UserError if the nodes chose different layouts. All ranks must call it."""
     if forecast is None:
         return
     setting = forecast.inputs.setting
@@ -47,14 +48,18 @@ def check_same_layout(forecast: Forecast | None) -> None:
 
 
 def keep_layout(guard: MemoryGuard, data: Any, checkpoint: dict[str, Any]) -> None:
-    """Gives a Trainer's run on GPUs the values that `auto` had in a checkpoint; collective."""
+    """Restores the memory settings that `auto` chose when the checkpoint's run started.
+
+    It applies to a plain Trainer on GPUs. All ranks must call it.
+    """
     chosen: Forecast | None = getattr(data, "forecast", None)
     if chosen is None or chosen.inputs.setting.device != "cuda":
         return
     recorded = Record.from_dict(run_state(checkpoint)["record"] or {}).settings
     inputs = chosen.inputs
     if inputs.auto_recompute and guard.algo.policy.supports_gradient_checkpointing:
-        # The forecast decides anew, as it does from a run's settings.
+        # Gradient checkpointing is reset to on, so that the forecast decides again whether to turn
+        # it off, as it does when it starts from a run's settings.
         inputs = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
     if not checkpoint.get("fuses_bfloat16_norms"):
         inputs = with_unfused_norms(inputs)
@@ -71,7 +76,10 @@ def auto_values(forecast: Forecast) -> tuple[object, ...]:
 
 
 def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
-    """Gives the parts and the record of a run the values of another forecast; collective."""
+    """Applies another forecast's settings to the run's components and to its saved record.
+
+    All ranks must call it.
+    """
     algo = guard.algo
     run = guard.run
     inputs = forecast.inputs

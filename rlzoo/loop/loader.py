@@ -1,14 +1,14 @@
-"""The data loader through which Lightning takes the loop's updates."""
+"""The data loader that hands the loop's updates to Lightning, one per batch."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
 
 
 class UpdateLoader:
-    """The data loader that Lightning trains on: the updates of an epoch, made on request.
+    """Lightning's training data loader. It produces the updates of an epoch on demand.
 
-    Lightning prefetches from a loader without a length, which would generate a rollout step before
-    the last one has been trained on.
+    It must have a length. Lightning prefetches from a loader without one, which would generate a
+    rollout step before the previous one has been trained on.
     """
 
     def __init__(self, updates: Callable[[], Iterator[Any]], length: int) -> None:
@@ -22,9 +22,12 @@ class UpdateLoader:
         return self.updates()
 
     def state_dict(self) -> dict[str, Any]:
-        """Nothing: the data module saves the position. Lightning warns of a resume within an epoch
-        unless the loader has these two methods."""
+        """Returns an empty state, since the data module saves the position in the data.
+
+        Lightning warns about a resume within an epoch unless the loader has `state_dict` and
+        `load_state_dict`.
+        """
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Does nothing, see `state_dict`."""
+        """Does nothing, since the data module restores the position in the data."""

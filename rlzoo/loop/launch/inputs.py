@@ -1,4 +1,4 @@
-"""Checks the settings, the model's path and the data of a run before it has a directory."""
+"""Checks the settings, the model's path and the data before the run directory is created."""
 
 import logging
 import re
@@ -22,7 +22,8 @@ from rlzoo.utils.targets import ancestors, build
 
 log = logging.getLogger(__name__)
 
-LOWEST_LR = 1e-9  # those of conf/ are 5e-7 to 2e-3
+# Adam's learning rates outside this range get a warning. The presets in conf/ use 5e-7 to 2e-3.
+LOWEST_LR = 1e-9
 HIGHEST_LR = 1e-2
 EPOCH = ("prompts_per_epoch", "responses_per_prompt", "responses_per_step")
 TOKENIZER_FILE = r"tok|vocab|tekken|\.(model|spm|py)\b|on the hub"
@@ -32,7 +33,8 @@ def check_start(cfg: DictConfig) -> None:
     """Raises a UserError if settings, run directory, model or data cannot be used."""
     check_settings(cfg)
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
-    if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:  # others follow the data
+    # Automatic sizes adapt to the data later, so only sizes that the user set can be checked here.
+    if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:
         check_epoch(*sizes)
     if cfg.get("environment") is not None:
         check_target(cfg.environment)
@@ -48,8 +50,10 @@ def check_start(cfg: DictConfig) -> None:
 
 
 def warn_of_learning_rates(cfg: DictConfig) -> None:
-    """Logs learning rates with which Adam trains nothing. SGD has no such range: the size of its
-    updates depends on the gradient."""
+    """Warns of a learning rate that is far too high or too low for Adam.
+
+    SGD has no such range, since the size of its updates depends on the gradient.
+    """
     is_adam = "Adam" in str(OmegaConf.select(cfg, "algo.optimizer._target_"))
     for key in ("algo.optimizer.lr", "algo.critic_lr") if is_adam else ():
         rate = OmegaConf.select(cfg, key)
@@ -84,6 +88,7 @@ def check_files(cfg: DictConfig, data: DictConfig) -> None:
         source.require(solution=supervised and not cfg.datamodule.get("corpus"))
         for split in ("train", "val"):
             _, reader = source.open_split(split if source.is_separate(split) else "train")
-            # `SFTDataModule` has other rules for rows, and the model decides on further images.
+            # The rows are not loaded yet in two cases: `SFTDataModule` validates them by other
+            # rules, and whether a column of images is used depends on the model.
             if not supervised and not reader.layout.unused_images:
                 source.load(split)

@@ -1,7 +1,7 @@
-"""Compares the checkpoints that the machines of a run find, before Lightning connects them.
+"""Checks that all nodes would resume the same checkpoint, before Lightning connects them.
 
-A machine that cannot read its checkpoint, or whose run has ended, never starts the Trainer. The
-others would wait for it there.
+A node that cannot read its checkpoint, or finds that its run has ended, never starts the Trainer.
+Without this check, the other nodes would wait for it there.
 """
 
 import itertools
@@ -21,11 +21,12 @@ from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.utils.cluster import cluster_plugins, launchers_rank
 from rlzoo.utils.ranks import all_gather, world
 
-_exchanges = itertools.count()  # torchrun's store outlives a run
+# Numbers the exchanges to keep their keys unique, since torchrun's store outlives a run.
+_exchanges = itertools.count()
 
 
 class StoreExchange:
-    """Exchanges texts through the store at the address where the process group will form."""
+    """Exchanges strings through a TCPStore at the address of the future process group."""
 
     def __init__(self, index: int, size: int, seconds: float) -> None:
         self.index = index
@@ -38,7 +39,8 @@ class StoreExchange:
             is_master=index == 0 and not has_agent_store,
             timeout=timedelta(seconds=seconds),
             wait_for_workers=False,
-            multi_tenant=True,  # the process group uses the same port
+            # The process group will open its own store on the same port.
+            multi_tenant=True,
         )
 
     def gather(self, text: str) -> list[str]:
@@ -47,7 +49,7 @@ class StoreExchange:
         keys = [f"{prefix}/{index}" for index in range(self.size)]
         self.store.set(keys[self.index], text)
         texts = [value.decode() for value in self.store.multi_get(keys)]
-        # The store ends with the first machine, which therefore waits until all have read.
+        # The store shuts down when the first node exits, so that node waits until all have read.
         with suppress(dist.DistNetworkError):
             self.store.set(f"{keys[self.index]}/read", "")
             self.store.wait([f"{key}/read" for key in keys])
@@ -67,12 +69,14 @@ def same_checkpoint_on_all_nodes(cfg: DictConfig) -> Iterator[None]:
     seconds = cfg.strategy.get("timeout")
     if not isinstance(seconds, int | float):
         seconds = dist.constants.default_pg_timeout.total_seconds()
-    if world()[1] > 1:  # an earlier run of the program has connected them
+    # An earlier run in this program has already created the process group.
+    if world()[1] > 1:
         require_same_checkpoint(locate, all_gather)
     elif (rank := launchers_rank()) is not None:
         exchange = StoreExchange(int(rank), cfg.trainer.num_nodes * cfg.trainer.devices, seconds)
         require_same_checkpoint(locate, exchange.gather)
-    elif "LOCAL_RANK" not in os.environ:  # Lightning starts the other ranks of this machine later
+    elif "LOCAL_RANK" not in os.environ:
+        # Only one process runs on each node so far. Lightning starts the node's other ranks later.
         exchange = StoreExchange(int(os.environ["NODE_RANK"]), cfg.trainer.num_nodes, seconds)
         require_same_checkpoint(locate, exchange.gather, "node")
     yield

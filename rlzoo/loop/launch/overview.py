@@ -1,4 +1,4 @@
-"""What a run says of itself at its start. `rlzoo.loop.costs` continues the table."""
+"""Builds the overview table printed at the start of a run. `rlzoo.loop.costs` adds rows."""
 
 import logging
 from collections.abc import Mapping
@@ -13,11 +13,12 @@ from rlzoo.memory.forecast import Forecast
 
 log = logging.getLogger(__name__)
 
-TIGHT_SHARE = 0.8  # of a device's memory
+# Memory counts as tight if the peak exceeds this fraction of the device's memory.
+TIGHT_SHARE = 0.8
 
 
 def describe_run(config: Mapping[str, Any], trainer: Trainer) -> str:
-    """The rows that say what trains on what, and where."""
+    """Returns the table rows that name the algorithm, sampler, model, data and device."""
     rows = {"algorithm": describe_algorithm(config)}
     if "responses_per_step" in config["datamodule"]:
         rows["sampler"] = class_name(config["sampler"])
@@ -34,13 +35,13 @@ def describe_algorithm(config: Mapping[str, Any]) -> str:
 
 
 def describe_data(node: Mapping[str, Any]) -> str:
-    """The path of the data, or else the name of its class, such as "Arithmetic"."""
+    """Returns the path of the data, or else the name of its class, such as "Arithmetic"."""
     path = node.get("path")
     return path if isinstance(path, str) else class_name(node).removesuffix("Prompts")
 
 
 def describe_devices(trainer: Trainer) -> str:
-    """Such as "GPU, 16 processes on 2 nodes, precision bf16-mixed"."""
+    """Returns a text such as "GPU, 16 processes on 2 nodes, precision bf16-mixed"."""
     parts = ["GPU" if trainer.strategy.root_device.type == "cuda" else "CPU"]
     if trainer.world_size > 1:
         nodes = f" on {trainer.num_nodes} nodes" if trainer.num_nodes > 1 else ""

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
-    """Logs the settings of the command line or of `rlzoo.train` that no component reads.
+    """Warns of settings from the command line or `rlzoo.train` that no component reads.
 
     Args:
         algorithm_takes_lr: whether the algorithm gets `lr` although no setting refers to it.
@@ -74,7 +74,7 @@ def warn_of_replaced_passes(cfg: DictConfig) -> None:
 
 
 def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:
-    """Logs a user's `default_optimizer` or `default_scheduler` that the settings replace."""
+    """Warns if the settings override a user's `default_optimizer` or `default_scheduler`."""
     has_optimizer = cfg.algo.get("optimizer") is not None
     has_scheduler = cfg.algo.get("scheduler", "auto") != "auto"
     is_replaced = {"optimizer": has_optimizer, "scheduler": has_optimizer or has_scheduler}
@@ -87,14 +87,15 @@ def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:
             )
 
 
-MAX_UPDATES = 20_000  # of a schedule that are checked, in half a second
+# Only this many updates of a learning-rate schedule are checked, which takes half a second.
+MAX_UPDATES = 20_000
 
 
 def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
-    """Builds `algo.optimizer` and `algo.scheduler` for a few numbers, before the model is loaded.
+    """Builds `algo.optimizer` and `algo.scheduler` on dummy parameters, to find errors early.
 
     Returns:
-        The schedule, None if there is none, and a problem by setting.
+        The schedule (None if there is none), and a dict from each faulty setting to its problem.
     """
     shapes = [(1, 1), (1,)] if trains_vectors(cfg) else [(1, 1)]
     parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
@@ -119,13 +120,15 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
 
 
 def trains_vectors(cfg: DictConfig) -> bool:
-    """Whether the optimizer is sure to get more than matrices. Adapters are matrices, and a user's
-    algorithm can choose its parameters."""
+    """Returns whether the optimizer is certain to get 1-D parameters as well as matrices.
+
+    LoRA adapters are all matrices, and a user's algorithm may choose its own parameters.
+    """
     return not cfg.model.get("lora") and has_default_parameters(cfg)
 
 
 def has_default_parameters(cfg: DictConfig) -> bool:
-    """Returns whether the settings tell which parameters the optimizer gets."""
+    """Returns whether the settings alone determine which parameters the optimizer gets."""
     if not is_listed(str(cfg.algo.get("_target_"))):
         return False
     hooks = ("build_models", "parameter_groups", "configure_optimizers")
@@ -138,17 +141,18 @@ def describe_settings(node: DictConfig) -> str:
 
 
 def check_optimizer(cfg: DictConfig) -> Any:
-    """The schedule of `build_trial`; a UserError if it or the optimizer cannot be built."""
+    """Returns a trial schedule. Raises a UserError if optimizer or schedule cannot be built."""
     schedule, problems = build_trial(cfg)
     raise_problems(problems)
     return schedule
 
 
 def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None:
-    """Raises a UserError if the learning-rate schedule ends before the run, by its limits.
+    """Raises a UserError if the learning-rate schedule ends before the run reaches a limit.
 
     Args:
-        updates_per_step: of the algorithm; None reads the settings.
+        updates_per_step: the algorithm's updates per rollout step; None reads them from the
+            settings.
     """
     schedule = check_optimizer(cfg)
     updates = max_updates(cfg, updates_per_step)
@@ -176,7 +180,7 @@ def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None
 
 
 def max_updates(cfg: DictConfig, updates_per_step: int | None) -> int | None:
-    """The number of updates until the first limit; None without one."""
+    """Returns how many updates the run makes until its first limit, or None without a limit."""
     if cfg.replay is None and not is_supervised(cfg):
         costs, length = expected_length(cfg, cfg.datamodule.max_response_tokens, updates_per_step)
         return length and length[0] * costs.updates

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 def check_resume(
     resolved: Resolved, record: Record, checkpoint: Path, state: dict[str, Any]
 ) -> None:
-    """Raises a UserError if a run, which has this record, cannot resume from a checkpoint."""
+    """Raises a UserError if the run that `record` describes cannot resume from a checkpoint."""
     cfg = resolved.with_references
     exact = cfg.resume == "exact"
     saved = training_setup(state)
@@ -49,7 +49,8 @@ def check_resume(
             " data, counts and outputs go on from there, the optimizer starts anew."
         )
     check_model(cfg, checkpoint, saved)
-    options = describe_workload(cfg, Given(resolved.algo)).policy_options  # a subclass may set them
+    # The LoRA options are read from the algorithm object, since a subclass may set them itself.
+    options = describe_workload(cfg, Given(resolved.algo)).policy_options
     check_same_lora(options.get("lora"), checkpoint, state.get("lora"))
     if exact:
         check_strategy(cfg, checkpoint, saved)
@@ -59,7 +60,7 @@ def check_resume(
 
 
 def check_model(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> None:
-    """Raises a UserError if the checkpoint's model has another size than the run's."""
+    """Raises a UserError if the checkpoint's model has a different number of parameters."""
     trust = cfg.model.trust_remote_code
     model = empty_model(load_config(cfg.model.path, trust), trust, cfg.model.get("images"))
     count = sum(parameter.numel() for parameter in model.parameters())
@@ -88,12 +89,15 @@ def check_strategy(cfg: DictConfig, checkpoint: Path, saved: dict[str, Any]) -> 
 
 
 def strategy_kind(cfg: DictConfig) -> str:
-    """What a strategy saves: "deepspeed" or "fsdp" folders, or a "file"."""
+    """Returns the strategy's checkpoint format: a "deepspeed" or "fsdp" folder, or a "file"."""
     return {"ddp": "file", "fsdp": "fsdp"}.get(sharding_of(cfg), "deepspeed")
 
 
 def saved_record(checkpoint: Path, state: dict[str, Any]) -> Record | None:
-    """The record in a checkpoint, or one made from its run's config.yaml; None without either."""
+    """Returns the settings recorded in a checkpoint, or else in its run's config.yaml.
+
+    Returns None if neither exists.
+    """
     if record := run_state(state)["record"]:
         return Record.from_dict(record)
     file = checkpoint.parent.parent / "config.yaml"
@@ -103,16 +107,17 @@ def saved_record(checkpoint: Path, state: dict[str, Any]) -> Record | None:
 
 
 def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path) -> list[str]:
-    """Compares a run with the one in a checkpoint, and returns the warnings.
+    """Compares the run's settings with those in a checkpoint, and returns the warnings.
 
-    A Trainer's checkpoint has a Trainer's rules, since a program may describe the same reward or
-    tools in another way.
+    A checkpoint that a plain Trainer wrote is compared by the rules for a Trainer, since a program
+    may describe the same reward or tools in another way than the command line.
 
     Args:
-        cfg: the settings of the run, with their references.
+        cfg: the settings of the run, with their interpolations unresolved.
 
     Raises:
-        UserError: settings differ that may not change; the message lists them.
+        UserError: a setting differs that must not change in a resume; the message lists all such
+            settings.
     """
     caller = Caller.WEIGHTS
     if cfg.resume == "exact":
@@ -126,7 +131,7 @@ def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path
 
 
 def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:
-    """The limits that a checkpoint's run has reached, each as `key=value`.
+    """Returns the limits that the checkpoint's run has already reached, each as `key=value`.
 
     The result is the same on every rank, since it depends on the checkpoint alone.
     """
@@ -137,7 +142,8 @@ def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:
         name: limit for name, limit in vars(Limits(**cfg.limits)).items() if limit is not None
     }
     ends = [ledger.exceeded(Limits(**{name: limit})) for name, limit in limits.items()]
-    steps_per_epoch = 1  # in supervised training
+    # In supervised training, every step is one epoch.
+    steps_per_epoch = 1
     if "total_budget" in data:
         steps_per_epoch = data["total_budget"] // cfg.datamodule.responses_per_step
     epochs = data["rollout_step"] // steps_per_epoch
@@ -151,7 +157,7 @@ def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:
 
 
 def nothing_left(run_dir: Path, limits: Sequence[str], steps: int) -> str:
-    """The message for a run that has ended."""
+    """Returns the message for an attempt to resume a run that has already reached its limits."""
     keys = [limit.partition("=")[0] for limit in limits]
     fixes = ["give more files to replay=" if "replay" in key else f"raise {key}" for key in keys]
     return (
