@@ -10,6 +10,7 @@ from rlzoo.compatibility import OldNameWarning
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.logs.pace import RunProgress
+from rlzoo.logs.prompt_counts import PromptCounts
 from rlzoo.memory.offload import NoOffload
 from rlzoo.rewards.calling import close
 from rlzoo.rollouts.partial import PartialRollouts
@@ -57,6 +58,7 @@ class Run:
         rollouts: the responses of the current rollout step; None in supervised training.
         partial: the groups of partial rollouts that are still being generated.
         pilots: the pilots that wait to be trained on in a later rollout step.
+        prompt_counts: how often each prompt of the data has trained.
         offload: moves the trainer off its GPU while the engine is awake (`offload_trainer`).
         row: columns for the current step's row of metrics.csv; a callback may add its own. Training
             metrics, such as `reward` and `loss`, are added after `on_boundary`.
@@ -87,6 +89,7 @@ class Run:
         self.rollouts: Rollouts | None = None
         self.partial = PartialRollouts()
         self.pilots = PilotBuffer()
+        self.prompt_counts = PromptCounts()
         self.offload = NoOffload()
         self.row: dict[str, float] = {}
         self.last_row: dict[str, float] = {}
@@ -176,6 +179,7 @@ class Run:
             "queue": [] if self._queue is None else self._queue.state_dict(),
             "partial": self.partial.state_dict(),
             "pilots": self.pilots.state_dict(),
+            "prompt_counts": self.prompt_counts.state_dict(),
             "ledger": self.ledger.state_dict(),
             "record": self.record,
             "drawn_by": self.engine_name,
@@ -197,5 +201,6 @@ class Run:
         self.ledger.load_state_dict(state["ledger"])
         self.partial.load_state_dict(state["partial"])
         self.pilots.load_state_dict(state["pilots"])
+        self.prompt_counts.load_state_dict(state["prompt_counts"])
         if self._generator is not None:
             self._generator.load_state_dict(state)

@@ -118,6 +118,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("record", None)
     run.setdefault("partial", None)
     run.setdefault("pilots", None)
+    run.setdefault("prompt_counts", None)
     run.setdefault("lengths", {})
     run.setdefault("has_verdicts", None)
     run.setdefault("source_verdicts", {})

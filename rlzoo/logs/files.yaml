@@ -24,7 +24,8 @@ Run directory:
     summary.json: >-
       once the run has finished: the total cost, and why it ended. An RL run adds its first, last
       and best validation score, and the shares of tokens that trained, were filtered, or went to
-      pilots and validation (`token_fate`)
+      pilots and validation (`token_fate`), and [how many prompts trained, and how
+      often](output.md#see-which-prompts-trained) (`prompts`)
     status.json: the [progress and state](output.md#follow-a-running-job) of the run
     config.yaml: all settings; `rlzoo run --config` repeats the run from it
     environment.json: >-

@@ -32,6 +32,7 @@ from rlzoo.loop.hook_checks import has_validation_hooks
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.loader import UpdateLoader
 from rlzoo.loop.mistakes.hook_names import warn_of_own_temperature
+from rlzoo.loop.prompt_choice import count_prompts, describe_choice
 from rlzoo.loop.requirement_checks import RequirementChecks
 from rlzoo.loop.step_records import pass_tokens
 from rlzoo.loop.step_start import StepStart
@@ -105,6 +106,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         if earlier and earlier.ledger is self.run.ledger and is_same_data:
             self.run.partial = earlier.partial  # a further `fit` continues the open groups
             self.run.pilots = earlier.pilots
+            self.run.prompt_counts = earlier.prompt_counts
             self.run.queue.resume(earlier.queue.steps)
             if self.step_start is not None and self.step_start.is_restored:  # the step has failed
                 data.load_state_dict(self.step_start.data_state)
@@ -182,14 +184,18 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             return
         self.has_begun = True
         run.generator.reward.run_length = self.expected_run_length(algo.trainer)
+        is_fitting = algo.trainer.state.fn == "fit"
+        choice = describe_choice(data, self.recording.is_given) if is_fitting else None
         if not data.replay_files:
             sizes = (self.step_costs, run.limits, self.validation)
             costs = describe_costs(data, *sizes, algo.extends_rollouts, algo.trainer.max_epochs)
-            run.bars.print_line(costs)
+            run.bars.print_line(f"{costs}{choice}\n" if choice else costs)
+        # A plain Trainer shows no table of costs, but it must say that the data is changed.
+        if choice and not run.bars.enabled:
+            rank_zero_info(choice)
         self.engine_control.start(self.engine_checks)
         # Servers tell their dtype when the engine starts.
         engine_dtype = capabilities(run.engine).dtype
-        is_fitting = algo.trainer.state.fn == "fit"
         if is_fitting and (line := resolve_auto_cap(algo, engine_dtype, data.prefetch)):
             self.engine_checks.log_result(line, summary=None)
             # A plain Trainer shows no lines of rlzoo, but this one is about the loss.
@@ -255,6 +261,9 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         if self.step_start is not None:
             raise_errors_of_others()
             self.step_start = None
+            # The step cannot be undone any more, so every later checkpoint must count it.
+            assert self.run.rollouts is not None
+            count_prompts(self.run.prompt_counts, self.run.rollouts, self.data)
         super().on_train_batch_start(*args)
 
     def abandon_step(self) -> None:

@@ -49,6 +49,9 @@ class Auto(Uniform):
     ) -> None:
         self.pool = pool
         self.power = power
+        # With one candidate, every prompt is chosen. A subclass may still choose in other ways.
+        if pool == 1 and type(self) is Auto:
+            self.chooses_prompts = False
         self.difficulty = Difficulty()
         self.memory = AcceptRateEstimates(discount)
         self.probabilities: dict[str, float] = {}  # of the choice, by prompt id

@@ -5,6 +5,7 @@ from rlzoo.errors import UserError
 from rlzoo.samplers.base import Uniform
 from rlzoo.types import Rollouts
 from rlzoo.utils.introspection import checks_arguments
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast2
 
 
@@ -34,6 +35,8 @@ class PODS(Uniform):
             )
         return least, most
 
+    # Every prompt keeps some responses, so this override does not count as a choice of prompts.
+    @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         subset = torch.zeros(len(rollouts), dtype=torch.bool)
         for group in range(len(rollouts.prompts)):

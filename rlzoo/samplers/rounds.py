@@ -23,6 +23,7 @@ from rlzoo.samplers.base import (
 )
 from rlzoo.types import Rollouts
 from rlzoo.utils.introspection import checks_arguments
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
 COUNT_DECAY = 0.7  # per rollout step, so the share of mixed groups is that of about three steps
@@ -230,6 +231,8 @@ class ReinforceAda(Sampler):
             return correct > 0
         return min(correct, wrong) >= self.group_size // 2
 
+    # Every prompt keeps some responses, so this override does not count as a choice of prompts.
+    @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         return balanced_subset(successes(rollouts), rollouts.group_ids, self.group_size)
 

@@ -16,8 +16,8 @@ _defaults: WeakSet[Any] = WeakSet()
 def default_hooks(definition: Definition) -> Definition:
     """Declares a base class, with whose hooks those of its subclasses are compared.
 
-    On a method, it declares an override that rlzoo may treat like the default. Such a method calls
-    `super()`, and keeps all that `overrides` is asked about this hook for.
+    On a method, it declares an override that rlzoo may treat like the default. Such a method
+    keeps all properties of the default that `overrides` is asked about this hook for.
     """
     _defaults.add(definition)
     return definition

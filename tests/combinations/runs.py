@@ -139,6 +139,7 @@ class Observer(Callback):
             "ranks_agree": len({*all_gather(zlib.crc32(weights.numpy().tobytes()))}) == 1,
             "gradients": self.gradients,
             "counts": dict(algo.ledger.counts),
+            "prompts": algo.loop.run.prompt_counts.figures(),
             "metrics": {name: float(x) for name, x in trainer.callback_metrics.items()},
             "engine_tokens": sum(all_gather(self.engine_tokens)),
         }

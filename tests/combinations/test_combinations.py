@@ -14,6 +14,7 @@ from rlzoo_bench.families._tiny_image_models import noise, save_model
 from tests.combinations.cases import FEATURES, case_id, pairs_in, pairwise_cases, required_pairs
 from tests.combinations.runs import NUM_STEPS, Job, probe_logits
 from tests.helpers.other_model import make_other_tokenizer
+from tests.helpers.trained_prompts import assert_figures_match_files
 
 CASES = pairwise_cases()
 SMALL_MICROBATCHES = 16  # tokens
@@ -94,6 +95,7 @@ def check_counts(run, folder):
     assert lengths.sum() + counts.get("fate/unfinished", 0) == streams["train"]
     num_open = metrics.get("partial/unfinished", 0) + metrics.get("partial/waiting", 0)
     assert len(table) + num_open == counts["responses/train"]
+    assert_figures_match_files(run["prompts"], folder)
 
 
 def check_export(run, job):
@@ -111,6 +113,7 @@ def check_export(run, job):
 
 def check_resume(run, resumed):
     assert torch.equal(resumed["weights"], run["weights"])
+    assert resumed["prompts"] == run["prompts"]
     for name in {*run["counts"], *resumed["counts"]}:
         if not name.endswith("/val"):  # Lightning skips the validation before a checkpoint
             assert resumed["counts"].get(name, 0) == run["counts"].get(name, 0), name

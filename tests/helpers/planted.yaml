@@ -316,6 +316,8 @@
 - [a reference takes no memory, traits.needs_reference_model, "'ref_logprobs' in (*algo.scores, *algo.credit_scores)", "False", tests/memory/test_forecast.py]
 
 # rlzoo/logs
+- [a checkpoint without counts of prompts gives figures, PromptCounts.load_state_dict, "state is not None", "True", tests/samplers/test_prompt_choice.py]
+- [uniform budgets are expected to leave no prompt out of a pass, uniform_histogram, "1 < at_once < num_prompts", "False", tests/samplers/test_prompt_choice.py]
 - [notes of libraries reach the terminal, is_for_terminal, "record.levelno >= logging.WARNING", "True", tests/logs/test_first_screen.py -k notes]
 - ["memory of a sleeping vLLM counts as the trainer's", gpu_peak, torch.cuda.max_memory_allocated() - unmapped, torch.cuda.max_memory_allocated(), tests/logs/test_ledger.py]
 - [what was drawn ahead is paid twice, Ledger.move_responses, "self.counts[f'responses/{stream}'] -= len(lengths)", pass, tests/loop/test_pipeline.py]
@@ -331,6 +333,9 @@
 - [MLflow writes what it does not open, MLflow._local_uri, "folder.exists() or not (find_spec('sqlalchemy') and find_spec('alembic'))", "True or not (find_spec('sqlalchemy') and find_spec('alembic'))", tests/logs/test_trackers.py]
 
 # rlzoo/loop
+- [a group that the sampler drops counts as trained, prompt_choice.count_prompts, "rollouts.group_ids[rollouts.sampler_mask]", "rollouts.group_ids", tests/samplers/test_prompt_choice.py]
+- [a repeat in a mixture counts as another prompt, id_in_data, "prompt_id if is_in_data else original_id", "prompt_id", tests/samplers/test_prompt_choice.py]
+- [a sampler with budgets of 0 does not say that it chooses prompts, prompt_choice.chooses_prompts, "sampler.bounds(num_prompts, num_responses)[0] == 0", "False", tests/samplers/test_prompt_choice.py]
 - [a failed run is removed with the user's files, run_dir.remove_failed_run, "re.fullmatch(EARLY_FILES[folder], path.name)", "True", tests/utils/test_file_record.py]
 - ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
 - [an error in an algorithm's hook reaches no other rank, call_unless_others_failed, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]

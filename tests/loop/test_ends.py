@@ -103,8 +103,10 @@ def test_raised_limit_continues_the_run_and_keeps_other_files(copy, tmp_path):
 def test_an_end_that_was_cut_short_is_completed(copy):
     expected = load_file(copy / "policy" / "model.safetensors")
     shutil.rmtree(copy / "policy")
+    prompts = json.loads((copy / "summary.json").read_text())["prompts"]
     (copy / "summary.json").unlink()
     output = warm.passed(copy, ONE_STEP, "ckpt_path=auto")
+    assert json.loads((copy / "summary.json").read_text())["prompts"] == prompts
     assert "Validation avg@2 went from" in output and "nothing left to do" in output
     found = load_file(copy / "policy" / "model.safetensors")
     assert found.keys() == expected.keys()

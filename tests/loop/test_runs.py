@@ -80,6 +80,7 @@ def test_killed_and_interrupted_run_resumes_equally(reference, tmp_path):
     assert "ckpt_path=last" in output and "Traceback" not in output
     run(run_dir, *again)
     assert_same_run(run_dir, reference)
+    assert summary_of(run_dir)["prompts"] == summary_of(reference)["prompts"]
 
 
 @pytest.mark.slow

@@ -22,6 +22,7 @@ from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm, zoo
 from tests.helpers.parity_runs import PARITY
 from tests.helpers.recorded import judged, recorded_rollouts
+from tests.helpers.trained_prompts import assert_figures_match_files
 
 STEPS = ("limits.max_responses=48", "datamodule.prompts_per_epoch=4")  # three, an epoch each
 RUNS = {  # sampler: an algorithm, and what fits so small a run
@@ -77,7 +78,9 @@ def test_a_sampler_trains_and_every_token_is_counted_once(name, tmp_path, genera
     lengths = [sum(table["length"].to_pylist()) for table in steps]
     assert last["tokens/train"] == sum(lengths)
     assert sum(last.get(f"fate/{fate}", 0) for fate in TOKEN_USES) == sum(lengths)
-    shares = json.loads((tmp_path / "summary.json").read_text())["token_fate"]
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert_figures_match_files(summary["prompts"], tmp_path)
+    shares = summary["token_fate"]
     assert sum(shares.values()) == pytest.approx(1)
     assert shares["credit"] == pytest.approx(last["fate/credit"] / sum(generated))
     budgets = [pq.read_table(path) for path in tmp_path.glob("budgets/plan_*.parquet")]
@@ -158,6 +161,8 @@ def test_a_killed_run_resumes_with_the_same_budgets(name, tmp_path, monkeypatch)
     warm.passed(tmp_path / "killed", *options, "ckpt_path=last", small=False)
     whole, killed = (tmp_path / name for name in ("whole", "killed"))
     assert not equal_but_time(whole / "metrics.csv", killed / "metrics.csv")
+    figures = json.loads((killed / "summary.json").read_text())["prompts"]
+    assert_figures_match_files(figures, killed)
     plans = sorted(path.name for path in whole.glob("budgets/*"))
     assert plans == sorted(path.name for path in killed.glob("budgets/*")) and len(plans) > 1
     for plan in plans:

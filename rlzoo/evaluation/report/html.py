@@ -6,7 +6,7 @@ import gzip
 import json
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from html import escape
 from importlib.resources import files
@@ -36,6 +36,7 @@ from rlzoo.evaluation.report.runs import (
 from rlzoo.evaluation.report.steps import read_groups, read_own
 from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
+from rlzoo.logs.prompt_counts import format_share
 from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import write_text
 
@@ -161,10 +162,38 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
         "seconds": step_seconds(run),
         "ranks": rank_seconds(run.folder),
         "token_use": run.summary.get("token_fate"),
+        "trained_prompts": trained_prompts(run),
         "budgets": budget_data(run, rollouts["prompts"]),
         "objective": objective_data(run),
         "rollouts": rollouts,
     }
+
+
+def trained_prompts(run: Run) -> list[list[str]]:
+    """Returns the rows of the table of trained prompts: for all data, and then for each source.
+
+    There are none if the summary lacks the figures, or if the run has been resumed since.
+    """
+    figures = run.summary.get("prompts")
+    last_step = max(run.values("rollout_step"), default=0)
+    if not figures or run.summary.get("rollout_steps") != last_step:
+        return []
+    parts = [("all", figures), *figures.get("sources", {}).items()]
+    return [[name, f"{x['trained']:,} of {x['total']:,}", *prompt_cells(x)] for name, x in parts]
+
+
+def prompt_cells(figures: dict[str, Any]) -> list[str]:
+    """Formats each figure on trained prompts, with that of uniform budgets if it is known."""
+    styles: dict[str, Callable[[float], str]] = {
+        "trained_share": format_share,
+        "max_times_trained": "{:,}".format,
+        "top_tenth_share": "{:.0%}".format,
+    }
+    uniform = figures["uniform"]
+    return [
+        style(figures[name]) + (f" (uniform: {style(uniform[name])})" if uniform else "")
+        for name, style in styles.items()
+    ]
 
 
 def run_description(runs: Sequence[Run]) -> str:

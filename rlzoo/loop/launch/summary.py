@@ -19,6 +19,7 @@ from rlzoo.logs.early_ends import main_fact
 from rlzoo.logs.ledger import TOKEN_USES
 from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_metrics, validated_ks
 from rlzoo.logs.progress import format_count
+from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.utils.own_files import reserve
@@ -63,6 +64,8 @@ def summarize(
         "exported": exported,
         "ledger": ledger.row(),
     }
+    if prompts := run.prompt_counts.figures():
+        figures["prompts"] = prompts
     metrics = read_metrics(run_dir)
     if first_row := first_comparable_row(metrics):
         figures["val_since"] = int(metrics["rollout_step"][first_row])
@@ -81,7 +84,8 @@ def summarize(
     fact = main_fact(run.rollouts.episodes) if run.rollouts is not None else None
     facts = ["", fact] if fact else []
     if not history:
-        return [*facts, f"Done in {ledger.seconds:.0f} s. Everything is in {run_dir}."]
+        done = f"Done in {ledger.seconds:.0f} s. Everything is in {run_dir}."
+        return [*facts, *describe_prompts(prompts), done]
     current = f"{AVG}{cfg.datamodule.get('val_responses', 0)}"  # a resumed run may have others
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
@@ -196,6 +200,7 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         *reward_line(figures, first, last),
         *([] if figures["updates"] else [why_no_update(figures["token_fate"])]),
         token_usage(figures["token_fate"]),
+        *describe_prompts(figures.get("prompts")),
         f"Everything is in {run_dir}: {page}read the responses in rollouts/"
         + (", and load the policy from policy/." if (run_dir / "policy").is_dir() else "."),
     ]

@@ -228,7 +228,7 @@ function budgets() {
     return cards;
   });
   const texts = [...equal].map(([size, names]) => `${names.length < data.runs.length ? `${names.join(", ")}: each` : "Each"} prompt got ${size} responses.`);
-  return element("div", { class: "grid" }, tokenUses(), cards, texts.length ? card("Equal budgets", texts.map((text) => element("p", {}, text))) : null);
+  return element("div", { class: "grid" }, tokenUses(), trainedPrompts(), cards, texts.length ? card("Equal budgets", texts.map((text) => element("p", {}, text))) : null);
 }
 
 /** A circle for each pair of pass rate and budget, whose area is its number of prompts, and the mean budget. */
@@ -261,6 +261,16 @@ function tokenUses() {
     }),
     x: "%", yaxis: { autorange: "reversed" },
   }), { wide: hasSeveral, note: runs.some((run) => run.token_use.val >= 0.4) ? note : null });
+}
+
+/** Shows how many prompts of each finished run trained, and how often. */
+function trainedPrompts() {
+  const hasSeveral = data.runs.length > 1;
+  const rows = data.runs.flatMap((run) => run.trained_prompts.map((row) => (hasSeveral ? [run.name, ...row] : row)));
+  if (!rows.length) return null;
+  const columns = [...(hasSeveral ? ["run"] : []), "data", "prompts that trained", "their share", "most times that one trained", "share of the training on their most repeated tenth"];
+  const note = "A prompt trains once in each step in which the sampler gives the algorithm a response to it, whatever its advantage is. In brackets is what uniform budgets are expected to give with as many responses.";
+  return card("Prompts that trained", table(columns, rows, { stacked: true }), element("p", { class: "soft" }, note));
 }
 
 function promptWeights(title, { rates, low, high, weights, predicted }) {
@@ -383,8 +393,10 @@ async function start() {
   byId("cost").addEventListener("change", plotAll);
   byId("theme").addEventListener("click", () => setTheme(document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
   const hasRollouts = data.runs.some((run) => run.rollouts.rows.length);
+  const hasBudgets = hasRollouts || data.runs.some((run) => run.trained_prompts.length);
   makeTabs({
-    ...(data.compare ? { Compare: compare } : {}), Overview: overview, ...(hasRollouts ? { Rollouts: rollouts, Budgets: budgets } : {}), Time: time,
+    ...(data.compare ? { Compare: compare } : {}), Overview: overview, ...(hasRollouts ? { Rollouts: rollouts } : {}),
+    ...(hasBudgets ? { Budgets: budgets } : {}), Time: time,
   });
   if (data.watched) setInterval(async () => { if ((await (await fetch("/stamp")).text()) !== data.watched) location.reload(); }, 2000);
 }

@@ -1,0 +1,209 @@
+"""Counts how often each prompt has trained, and compares that with uniform budgets.
+
+A prompt trains once in each rollout step in which the algorithm gets a response to it. The figures
+are computed from a histogram, whose entry k is the number of prompts that trained k times.
+"""
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from rlzoo.types.prompts import text_hash
+
+Histogram = NDArray[np.float64]
+
+NO_SOURCE = ""  # stands for the source in data that has none
+
+
+class DataShape(NamedTuple):
+    """What decides how often uniform budgets would train on each prompt.
+
+    Attributes:
+        sizes: the number of training prompts of each source.
+        shares: the share of each source in the prompts of a run. It is None if a callback, such as
+            a curriculum, restricts the prompts.
+        prompts_per_allocation: the number of prompts that uniform budgets take from a pass at once.
+        responses_per_prompt: the uniform budget.
+    """
+
+    sizes: dict[str, int]
+    shares: dict[str, float] | None
+    prompts_per_allocation: int
+    responses_per_prompt: int
+
+
+class PromptCounts:
+    """The number of times that each prompt has trained. Every rank holds the same counts.
+
+    Attributes:
+        times: the counts by source and hashed prompt id, of the prompts that have trained.
+        num_responses: the responses of the counted steps, whether they trained or not.
+        shape: describes the data; it is None until a step is counted.
+        is_complete: False if the run resumed from a checkpoint without counts.
+    """
+
+    def __init__(self) -> None:
+        self.times: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        self.num_responses = 0
+        self.shape: DataShape | None = None
+        self.is_complete = True
+
+    def add_step(
+        self, trained: Iterable[tuple[str, str]], num_responses: int, shape: DataShape
+    ) -> None:
+        """Counts a rollout step; `trained` has the source and the id of each trained prompt."""
+        for source, prompt_id in trained:
+            # Dropping a bit makes the hash fit into the int64 tensor of a checkpoint.
+            self.times[source][text_hash(prompt_id) >> 1] += 1
+        self.num_responses += num_responses
+        was_restricted = self.shape is not None and self.shape.shares is None
+        self.shape = shape._replace(shares=None) if was_restricted else shape
+
+    def figures(self) -> dict[str, Any] | None:
+        """Returns the entry `prompts` of summary.json, or None if the counts are not known."""
+        if self.shape is None or not self.is_complete:
+            return None
+        sizes = self.shape.sizes
+        counted = {name: count_histogram(self.times[name], size) for name, size in sizes.items()}
+        uniform = uniform_histograms(self.shape, self.num_responses)
+
+        def figures_of(names: list[str]) -> dict[str, Any]:
+            histogram = add_histograms(counted[name] for name in names)
+            counts = {"total": int(histogram.sum()), "trained": int(histogram[1:].sum())}
+            expected = None
+            if uniform is not None:
+                expected = histogram_figures(add_histograms(uniform[name] for name in names))
+            return counts | histogram_figures(histogram) | {"uniform": expected}
+
+        figures = figures_of([*sizes])
+        if len(sizes) > 1:
+            figures["sources"] = {name: figures_of([name]) for name in sizes}
+        return figures
+
+    def state_dict(self) -> dict[str, Any] | None:
+        if not self.is_complete:
+            return None
+        # A checkpoint loads a tensor much faster than a dictionary with millions of entries.
+        times = {
+            name: torch.from_numpy(np.array([[*counts], [*counts.values()]], np.int64))  # [2, P]
+            for name, counts in self.times.items()
+            if counts
+        }
+        shape = None if self.shape is None else self.shape._asdict()
+        return {"times": times, "num_responses": self.num_responses, "shape": shape}
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        self.times.clear()
+        self.is_complete = state is not None
+        if state is None:
+            return
+        for name, table in state["times"].items():
+            self.times[name] = Counter(dict(zip(*table.tolist(), strict=True)))
+        self.num_responses = state["num_responses"]
+        self.shape = None if state["shape"] is None else DataShape(**state["shape"])
+
+
+def count_histogram(times: Mapping[int, int], num_prompts: int) -> Histogram:
+    """Returns the histogram of `num_prompts` prompts, of which those in `times` have trained."""
+    histogram = np.bincount(np.fromiter(times.values(), np.int64), minlength=1).astype(np.float64)
+    histogram[0] = num_prompts - len(times)
+    return histogram
+
+
+def add_histograms(histograms: Iterable[Histogram]) -> Histogram:
+    parts = [*histograms]
+    total = np.zeros(max(map(len, parts)))
+    for part in parts:
+        total[: len(part)] += part
+    return total
+
+
+def histogram_figures(histogram: Histogram) -> dict[str, float]:
+    """Returns the share of the prompts that trained, and how concentrated the repeats were.
+
+    `top_tenth_share` is the share of all trained groups that belong to the most repeated tenth of
+    the trained prompts. That tenth may end within a prompt, so equal counts always give 0.1.
+    """
+    times = np.arange(len(histogram) - 1, 0, -1)  # in descending order, without 0
+    num_prompts = histogram[times]
+    at_least = num_prompts.cumsum()
+    num_trained = num_prompts.sum()
+    in_top_tenth = np.clip(num_trained / 10 - (at_least - num_prompts), 0, num_prompts)
+    num_groups = times @ num_prompts
+    return {
+        "trained_share": float(num_trained / histogram.sum()),
+        # An expected histogram has fractions of prompts, which are rounded here.
+        "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
+        "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
+    }
+
+
+def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histogram] | None:
+    """Returns each source's expected histogram if uniform budgets share out these responses."""
+    if shape.shares is None:
+        return None
+    num_groups = num_responses / shape.responses_per_prompt
+    at_once = shape.prompts_per_allocation
+    return {
+        name: uniform_histogram(shape.sizes[name], share * num_groups, share * at_once)
+        for name, share in shape.shares.items()
+    }
+
+
+def uniform_histogram(num_prompts: int, num_groups: float, at_once: float) -> Histogram:
+    """Returns the expected histogram after `num_groups` prompts were taken in shuffled passes.
+
+    A pass leaves out the prompts that do not fill an allocation of `at_once` prompts. So the number
+    of whole passes that include a prompt is binomial, and the unfinished pass may add one.
+    """
+    per_pass: float = num_prompts
+    if 1 < at_once < num_prompts:
+        per_pass = min(num_prompts, math.floor(num_prompts / at_once + 1e-9) * at_once)
+    num_passes, rest = divmod(num_groups, per_pass)
+    whole_passes = binomial_probabilities(int(num_passes), per_pass / num_prompts)
+    unfinished_pass = binomial_probabilities(1, rest / num_prompts)
+    return np.asarray(num_prompts * np.convolve(whole_passes, unfinished_pass), np.float64)
+
+
+def binomial_probabilities(num_trials: int, chance: float) -> Histogram:
+    """Returns the probabilities of 0 to `num_trials` successes."""
+    successes = torch.arange(num_trials + 1, dtype=torch.float64, device="cpu")
+    failures = num_trials - successes
+    log_ways = math.lgamma(num_trials + 1) - (successes + 1).lgamma() - (failures + 1).lgamma()
+    log_chances = torch.xlogy(successes, chance) + torch.xlogy(failures, 1 - chance)
+    return np.asarray((log_ways + log_chances).exp().numpy(), np.float64)
+
+
+def describe_prompts(figures: Mapping[str, Any] | None) -> list[str]:
+    """Returns sentences on the result of `PromptCounts.figures`, for the terminal."""
+    if figures is None:
+        return []
+    counts = f"Of the {figures['total']:,} training prompts, {figures['trained']:,} trained"
+    share = format_share(figures["trained_share"])
+    lines = [f"{counts} ({share}){describe_repeats(figures)}."]
+    if uniform := figures["uniform"]:
+        lines.append(
+            "With as many responses, uniform budgets train on about"
+            f" {format_share(uniform['trained_share'])}{describe_repeats(uniform)}."
+        )
+    return lines
+
+
+def describe_repeats(figures: Mapping[str, Any]) -> str:
+    most = figures["max_times_trained"]
+    if most <= 1:
+        return ", each once" if most else ""
+    return (
+        f", up to {most:,} times each; the most repeated tenth of them makes up"
+        f" {figures['top_tenth_share']:.0%} of the training"
+    )
+
+
+def format_share(share: float) -> str:
+    """Formats a share in percent, with two significant digits however small it is."""
+    return np.format_float_positional(100 * share, 2, fractional=False, trim="-") + "%"

@@ -1,0 +1,99 @@
+"""Tells the user that a sampler chooses prompts, and records which prompts train."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from rlzoo.config.assembly.data_builder import callback_sampler
+from rlzoo.data.lazy import LazyPrompts, hash_id
+from rlzoo.data.mixed_order import MixedOrder
+from rlzoo.logs.prompt_counts import NO_SOURCE, DataShape, PromptCounts
+from rlzoo.samplers.base import Sampler
+from rlzoo.utils.overriding import overrides
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.types import Rollouts
+
+REPEAT_NUMBER = re.compile(r"#\d+$")  # see `rlzoo.data.mixed_order.number_repeats`
+
+
+def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> bool:
+    """Returns whether a sampler may leave prompts out of an allocation of this size.
+
+    Its declaration `Sampler.chooses_prompts` decides, or else the hooks that it overrides.
+    """
+    if sampler.chooses_prompts is not None:
+        return sampler.chooses_prompts
+    if sampler.replaces or sampler.max_oversampling > 1:
+        return True
+    if any(overrides(sampler, hook) for hook in ("choose", "keep", "weigh")):
+        return True
+    if not overrides(sampler, "allocate"):
+        return False
+    return not overrides(sampler, "bounds") or sampler.bounds(num_prompts, num_responses)[0] == 0
+
+
+def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
+    """Returns the line for the start of a run whose sampler chooses prompts, or else None.
+
+    Args:
+        has_settings: True for `rlzoo run` and `rlzoo.train`, False for a plain Trainer.
+    """
+    sizes = data.prompts_per_allocation, data.responses_per_allocation
+    if data.replay_files or not chooses_prompts(data.sampler, *sizes):
+        return None
+    if has_settings:
+        uniform = "sampler=uniform"
+    elif callback_sampler(data.trainer) is not None:
+        uniform = "rlzoo.samplers.Uniform() in its place among the callbacks"
+    else:
+        uniform = 'RolloutDataModule(sampler="uniform")'
+    return f"{type(data.sampler).__name__} does not train on all prompts equally; {uniform} does."
+
+
+def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataModule) -> None:
+    """Counts the prompts of the data to which a step gives the algorithm a response.
+
+    Replayed prompts, and those that `extend_rollouts` derives, are not prompts of the data.
+    """
+    if rollouts.replayed:
+        return
+    assert rollouts.sampler_mask is not None, "set by prepare_updates"
+    own = rollouts.without_added()
+    kept_groups = rollouts.group_ids[rollouts.sampler_mask].unique().tolist()
+    kept_ids = {rollouts.prompts[group].id for group in kept_groups}
+    kept = {prompt.id: prompt for prompt in own.prompts if prompt.id in kept_ids}
+    shape = data_shape(data)
+    if NO_SOURCE in shape.sizes:
+        trained = [(NO_SOURCE, prompt_id) for prompt_id in kept]
+    else:
+        trained = [(str(x.source), id_in_data(x.id, data.train_prompts)) for x in kept.values()]
+    counts.add_step(trained, len(own), shape)
+
+
+def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
+    """Returns an id without the number that data with sources gives a repeat in one allocation."""
+    original_id = REPEAT_NUMBER.sub("", prompt_id)
+    if original_id == prompt_id:
+        return prompt_id
+    # An id of the data may end in such a number too. A mixture hashes ids without their source.
+    hashes = [np.uint64(hash_id(text)) for text in (prompt_id, prompt_id.partition("/")[2])]
+    is_in_data = any(value in train_prompts.hashes.ids for value in hashes)
+    return prompt_id if is_in_data else original_id
+
+
+def data_shape(data: RolloutDataModule) -> DataShape:
+    """Describes the data as `sampler=uniform` would read it."""
+    order = data.order
+    sizes = {NO_SOURCE: len(order.prompts)}
+    shares = {NO_SOURCE: 1.0}
+    if isinstance(order, MixedOrder) and order.orders:
+        sizes = {name: len(source.indices) for name, source in order.orders.items()}
+        shares = order.shares
+    is_restricted = order.select is not np.asarray
+    at_once = data.prompts_per_epoch if data.sampler.per_step else data.prompts_per_allocation
+    return DataShape(sizes, None if is_restricted else shares, at_once, data.responses_per_prompt)
