@@ -28,12 +28,13 @@ DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
 
 class PromptIndex(NamedTuple):
-    """What P prompts are compared by: 32 bytes each."""
+    """What P prompts are compared by: 40 bytes each."""
 
     ids: Array  # [P] uint64 hashes
     questions: Array  # [P] uint64, `Prompt.row_key`
     answers: Array  # [P] uint64 hashes of reference answers
     max_tokens: Array  # [P] int64, an upper bound: bytes of the question until it is tokenized
+    texts: Array  # [P] uint64, `Prompt.text_key`
 
     def at(self, indices: Array | slice) -> "PromptIndex":
         return PromptIndex(*(part[indices] for part in self))
@@ -135,6 +136,7 @@ def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
         np.array([prompt.row_key for prompt in prompts], np.uint64),
         np.array([text_hash(prompt.answer) for prompt in prompts], np.uint64),
         np.array(sizes, np.int64),
+        np.array([prompt.text_key for prompt in prompts], np.uint64),
     )
 
 

@@ -383,7 +383,7 @@ def scan(
         UserError: no row is valid; or one is not, and `on_bad_row` is "error".
     """
     path = table.name
-    key: object = ("rows", table.stamp, len(table), reader)
+    key: object = ("rows", PromptIndex._fields, table.stamp, len(table), reader)
     while True:  # until the images are those that the scan has seen
         arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
         image_paths = arrays.pop("image_paths").tobytes()
@@ -624,7 +624,7 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
         return None
     keys = np.array([*map(row_key, texts)], np.uint64)
     hashes = np.array([answer_hashes[value] for value in answers], np.uint64)
-    return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]))
+    return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]), keys)
 
 
 def may_be_too_long(cells: pyarrow.Array) -> bool:

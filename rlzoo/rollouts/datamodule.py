@@ -40,6 +40,7 @@ from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.mixture import Mixture
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.prompt_log import log_prompts, writes_prompts
+from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.rollout_files import hash_file, read_rollouts, replay_changes, rollout_files
 from rlzoo.data.sizes import Sizes, allocation_steps
@@ -402,6 +403,17 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     def source_weights(self) -> dict[str, float] | None:
         """The weight of each source; None without sources, or if their shares follow the sizes."""
         return getattr(self.source, "source_weights", None)
+
+    def training_keys(self) -> Array:
+        """Returns the keys by which test questions are found in the training data."""
+        if self.replay_files:
+            return keys_of_rollouts(self.replay_files)
+        index = self.train_prompts.hashes
+        if self.on_too_long == "drop":
+            # Prompts that were dropped count too, since a study cannot know them before it trains.
+            index = index_train_split(self.source, self.on_overlap)
+        reads_rows = self.environment is not None and self.environment.target is not None
+        return keys_of_prompts(index, reads_rows)
 
     def test_prompts(self) -> list[Prompt]:
         """The prompts of the test split, with their tokens."""

@@ -1,7 +1,8 @@
-"""A prompt, and the two keys by which prompts are compared.
+"""A prompt, and the keys by which prompts are compared.
 
 Equal `Prompt.input_key`s mean that the model reads the same input, and equal `Prompt.row_key`s that
-two prompts are the same row of the data. Always compare these keys, and not tokens or questions.
+two prompts are the same row of the data. Equal `Prompt.text_key`s mean that they ask the same
+question. Always compare these keys, and not tokens or questions.
 """
 
 from __future__ import annotations
@@ -158,6 +159,19 @@ class Prompt:
         data fingerprint of a resume all use it.
         """
         return row_key(self.question, self.row_hash, self.media_hash)
+
+    @property
+    def text_key(self) -> int:
+        """A 64-bit hash of the question and its images, by which test questions are found in the
+        training data. Unlike `row_key`, it ignores a system prompt, tools and other columns."""
+        question = self.question
+        if self.turns and not self.is_text and self.turns[0].get("role") == "system":
+            # The text of a chat names the role of each message, unless there is only one.
+            system = f"system: {str(self.turns[0].get('content')).strip()}\n\n"
+            question = question.removeprefix(system)
+            if len(self.turns) == 2:
+                question = question.removeprefix("user: ")
+        return row_key(question, media_hash=self.media_hash)
 
     @property
     def full_question(self) -> str:

@@ -1,0 +1,82 @@
+"""The keys by which test questions are found in training data.
+
+A study before it trains, a run with `eval=` and `rlzoo evaluate` all count with these functions.
+The training data is the whole train split, including prompts that the run will not reach or will
+drop as too long, so that the count depends neither on the model nor on the length of the run.
+"""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import pyarrow
+import pyarrow.parquet as pq
+
+from rlzoo.data.lazy import Array, PromptIndex, as_lazy, drop_overlap, index_prompts
+from rlzoo.data.log import without_data_log
+from rlzoo.data.rollout_files import MEDIA
+from rlzoo.data.templates import PromptSource
+from rlzoo.errors import atomic_write
+from rlzoo.types import Prompt
+from rlzoo.types.prompts import row_key
+from rlzoo.utils.own_files import reserve
+
+QUESTION_KEYS = "question_keys.npy"
+
+
+def index_train_split(source: PromptSource, on_overlap: str) -> PromptIndex:
+    """Returns the hashes of the train split, without what `on_overlap=drop` removes from it."""
+    with without_data_log():
+        train = as_lazy(source.load("train"))
+        if on_overlap == "drop":
+            train = drop_overlap(train, as_lazy(source.load("val")), on_overlap)
+    return train.hashes
+
+
+def keys_of_prompts(index: PromptIndex, reads_rows: bool = False) -> Array:
+    """Returns the keys of some training prompts.
+
+    Args:
+        reads_rows: whether an environment reads the other columns. A question that several rows
+            share is then an instruction, such as "Play the game", and only the whole row counts.
+    """
+    texts, counts = np.unique(index.texts, return_counts=True)
+    return np.union1d(texts[counts == 1], index.questions) if reads_rows else texts
+
+
+def keys_of_rollouts(paths: Iterable[Path]) -> Array:
+    """Returns the keys of the questions in those of some rollout files that can be read."""
+    keys = set[int]()
+    for path in paths:
+        with suppress(OSError, ValueError, KeyError, TypeError, pyarrow.ArrowException):
+            keys |= read_row_keys(path)
+    return np.array(sorted(keys), np.uint64)
+
+
+def read_row_keys(path: Path) -> set[int]:
+    with pq.ParquetFile(path) as file:
+        columns = [name for name in ("question", MEDIA) if name in file.schema_arrow.names]
+        rows = file.read(columns).to_pylist()
+    questions = {(row["question"], row.get(MEDIA) or "") for row in rows}
+    return {row_key(question, media_hash=media_hash) for question, media_hash in questions}
+
+
+def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
+    """Returns [Q] bool, whether each of some test questions has the key of a training prompt."""
+    index = index_prompts(questions)
+    return np.asarray(np.isin(index.texts, keys) | np.isin(index.questions, keys))
+
+
+def read_keys(run_dir: Path) -> Array | None:
+    """Returns the keys that a run has stored; None if it has none, or they are damaged."""
+    with suppress(OSError, ValueError, EOFError), (run_dir / QUESTION_KEYS).open("rb") as file:
+        keys = np.load(file, allow_pickle=False)
+        if isinstance(keys, np.ndarray) and keys.dtype == np.uint64:
+            return keys
+    return None
+
+
+def write_keys(run_dir: Path, keys: Array) -> None:
+    with atomic_write(reserve(run_dir, QUESTION_KEYS)) as path, path.open("wb") as file:
+        np.save(file, keys)
