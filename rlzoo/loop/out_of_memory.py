@@ -1,7 +1,9 @@
-"""Goes on with less memory when a pass of the trainer runs out of it.
+"""Recovers from running out of GPU memory by switching to settings that need less.
 
-On a single device, the pass is dropped and repeated. Under a distributed strategy it cannot be,
-since the other ranks wait in its collectives: the run ends, and its next start has the reductions.
+These changes of settings, such as smaller microbatches, are called reductions. On a single device,
+the failed work is discarded and retried with them. Under a distributed strategy that is impossible,
+since the other ranks wait in a collective call. The run then ends, and applies the reductions at
+its next start.
 """
 
 from __future__ import annotations
@@ -50,32 +52,34 @@ SMALLER_RUN = (
 
 
 class Failure(NamedTuple):
-    """Work that ran out of memory and could not be repeated."""
+    """Describes work that ran out of memory and could not be retried."""
 
     name: str
-    reductions: Reductions | None  # with which it may fit; None if there are none left
+    # The settings with which the work may fit; None if nothing is left to reduce.
+    reductions: Reductions | None
 
 
 class Repeat(Protocol):
-    """`MemoryGuard.repeat`."""
+    """The signature of `MemoryGuard.repeat`, which retries work that runs out of memory."""
 
     def __call__(self, name: str, work: Callable[[], T]) -> T: ...
 
 
 def run_once(name: str, work: Callable[[], T]) -> T:
-    """In place of `MemoryGuard.repeat`, outside of a run."""
+    """Runs `work` without retries. It replaces `MemoryGuard.repeat` outside of a run."""
     return work()
 
 
 class MemoryGuard:
-    """Holds the reductions of a run, applies them, and repeats work that did not fit.
+    """Retries work that runs out of GPU memory, with settings that need less memory.
 
     Args:
-        forecast: of the run; None if a program has built all its parts.
+        forecast: the run's memory estimate; None if a program has constructed all components
+            itself.
 
     Attributes:
-        leeway: what may be reduced.
-        reductions: what is.
+        leeway: which settings are `auto` and so may be changed, and the range of microbatch sizes.
+        reductions: the settings that have been changed so far.
     """
 
     def __init__(
@@ -98,8 +102,11 @@ class MemoryGuard:
     # --- reductions -------------------------------------------------------------------------
 
     def resume(self) -> None:
-        """Applies the reductions of the checkpoint, and of a start that ran out of memory after it;
-        collective."""
+        """Applies the memory savings that this run needed before it was resumed.
+
+        They come from the checkpoint, and from any later attempt that ran out of memory. All ranks
+        must call it.
+        """
         left = Reductions() if self.run_dir is None else read_reductions(self.run_dir)
         reductions = self.leeway.allowed(combine(all_gather(combine([self.reductions, left]))))
         self.reductions = Reductions()
@@ -107,7 +114,7 @@ class MemoryGuard:
             self.reduce(reductions, "This run has run out of GPU memory before")
 
     def reduce(self, reductions: Reductions, reason: str) -> None:
-        """Changes the settings, and says so."""
+        """Applies memory savings to the run, and logs a warning that gives the `reason`."""
         algo = self.algo
         if tokens := reductions.tokens_per_microbatch:
             algo.tokens_per_microbatch = min(tokens, algo.tokens_per_microbatch)
@@ -126,10 +133,14 @@ class MemoryGuard:
             set_checkpointing(model, True, "The policy")
 
     def next_reduction(self, failed_tokens: float = math.inf) -> Reductions | None:
-        """The next one for the trainer's passes; None if there is none left.
+        """Returns the next memory saving for the trainer's passes, or None if none is left.
+
+        That is smaller microbatches, then gradient checkpointing. `Leeway.checkpoints_first`
+        reverses this order.
 
         Args:
-            failed_tokens: of the microbatch that did not fit; larger sizes would not split it.
+            failed_tokens: the size of the microbatch that did not fit. Only a smaller limit would
+                split it.
         """
         _, *smaller = self.leeway.microbatch_sizes(self.algo.tokens_per_microbatch)
         if smaller and self.shrinks_microbatches:
@@ -140,7 +151,7 @@ class MemoryGuard:
         return None
 
     def offloading(self) -> Reductions | None:
-        """The reduction for a weight sync; None if there is none left."""
+        """Returns the memory saving for a weight sync: offloading the trainer, if possible."""
         return Reductions(offload_trainer=True) if self.can_offload else None
 
     @property
@@ -154,7 +165,7 @@ class MemoryGuard:
 
     @property
     def shrinks_microbatches(self) -> bool:
-        """Whether smaller microbatches are the next reduction, if there are any."""
+        """Whether the next memory saving is smaller microbatches, provided they can shrink."""
         checkpoints_first = self.leeway.checkpoints_first and self.can_checkpoint
         return self.leeway.auto_tokens and not checkpoints_first
 
@@ -171,7 +182,10 @@ class MemoryGuard:
 
     @property
     def engine_rows(self) -> int | None:
-        """`max_rows` of engine=transformers, which lowers it by itself; None for other engines."""
+        """The `max_rows` of engine=transformers, or None for other engines.
+
+        That engine lowers the value itself when it runs out of memory.
+        """
         return capabilities(self.run.engine).max_rows if self.run.engine_name else None
 
     # --- work that runs out of memory -------------------------------------------------------
@@ -182,12 +196,12 @@ class MemoryGuard:
         work: Callable[[], T],
         reduction: Callable[[], Reductions | None] | None = None,
     ) -> T:
-        """Does some work; again and with less memory, each time that it runs out of it.
+        """Runs `work`, and retries it with a further memory saving whenever memory runs out.
 
         Args:
-            name: of the work, for messages: "an update".
-            work: reads `algo.tokens_per_microbatch` when it is called.
-            reduction: finds the next one; None is `next_reduction`.
+            name: describes the work in messages, such as "an update".
+            work: must read `algo.tokens_per_microbatch` at each call, since a retry may lower it.
+            reduction: returns the next memory saving; None uses `next_reduction`.
         """
         while True:
             drop_partial_work = self.mark_progress()
@@ -201,15 +215,18 @@ class MemoryGuard:
                 if reductions is None or not is_alone:
                     self.failure = Failure(name, reductions)
                     raise
-            # Only here are the tensors of the work free, since the traceback refers to them.
+            # The cleanup is outside the `except` block, where the traceback still keeps the failed
+            # attempt's tensors alive.
             drop_partial_work()
             free_cached_memory()
             self.run.ledger.counts["out_of_memory"] += 1
             self.reduce(reductions, f"The run is out of GPU memory in {name}")
 
     def mark_progress(self) -> Callable[[], None]:
-        """A function that removes the gradients and metrics that passes add from now on. Their
-        tokens and seconds stay counted."""
+        """Returns a function that discards the gradients, and the metrics added from now on.
+
+        The tokens and seconds of the discarded passes stay counted as costs.
+        """
         algo = self.algo
         means = algo.means.copy()
         num_compared = len(algo.mismatch.logprobs)
@@ -224,11 +241,14 @@ class MemoryGuard:
         return drop
 
     def give_up(self, error: BaseException, is_in_update: bool) -> str:
-        """Leaves the next reduction for the next start, and returns the message to end with.
+        """Returns the message with which a run ends after running out of memory.
+
+        If a further memory saving is possible, it is written to the run directory for the next
+        start.
 
         Args:
-            is_in_update: whether the error is from the passes of an update, also if `repeat` has
-                not seen it.
+            is_in_update: whether the error came from the passes of an update, even if `repeat` did
+                not catch it.
         """
         failure = self.failure
         if failure is None and is_in_update:
@@ -250,10 +270,10 @@ class MemoryGuard:
         )
 
     def advice(self, tokens: int | None = None) -> str:
-        """What the user can change when the run itself can reduce nothing.
+        """Tells the user what to change when the run cannot save more memory by itself.
 
         Args:
-            tokens: of the largest microbatch that fits, if that is measured.
+            tokens: the size of the largest microbatch that fits, if that was measured.
         """
         if oversized := self.algo.logprob_passes.oversized:
             return oversized
@@ -270,7 +290,7 @@ class MemoryGuard:
         return self.smaller_run()
 
     def smaller_run(self) -> str:
-        """The advice if no setting of the passes helps."""
+        """Returns the advice for when neither microbatches nor gradient checkpointing help."""
         has_images = self.algo.policy_source.reads_images
         return f"{SMALLER_IMAGES} {SMALLER_RUN}" if has_images else SMALLER_RUN
 
@@ -282,12 +302,12 @@ class MemoryGuard:
         return asdict(self.reductions)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """`resume` applies it."""
+        """Loads the memory savings of a checkpoint. They take effect in `resume`."""
         self.reductions = Reductions(**state)
 
 
 def trained_models(module: nn.Module) -> Iterator[PreTrainedModel]:
-    """The outermost transformers models in a module, such as policy and critic."""
+    """Yields the outermost transformers models in a module, such as policy and critic."""
     for child in module.children():
         if isinstance(child, PreTrainedModel):
             yield child
@@ -296,8 +316,10 @@ def trained_models(module: nn.Module) -> Iterator[PreTrainedModel]:
 
 
 def free_cached_memory() -> None:
-    """Returns to the device what dropped work has left in cycles and caches."""
-    with torch.enable_grad():  # ends the queued steps of a backward pass that has failed
+    """Frees the GPU memory that failed work has left in reference cycles and caches."""
+    # A trivial backward pass makes autograd finish the tasks that a failed backward pass has left
+    # in its queue.
+    with torch.enable_grad():
         torch.zeros((), requires_grad=True).backward()
     gc.collect()
     torch.clear_autocast_cache()

@@ -1,4 +1,7 @@
-"""Pilots and gradient norms, which some samplers set budgets with."""
+"""Generates pilot responses and computes gradient norms, for samplers such as GVM.
+
+A pilot is a response that a sampler uses to estimate how many responses its prompt should get.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +39,10 @@ def generate_pilots(
     algo: PolicyAlgorithm,
     repeat: Repeat = run_once,
 ) -> Rollouts:
-    """Generates pilots for every prompt of the next allocation and passes them to the sampler.
+    """Generates pilot responses to the upcoming prompts, and passes them to the sampler.
 
-    Pilots count as costs. The engine sleeps afterwards, also while gradient norms are computed.
+    Pilots count towards the run's costs. The engine is put to sleep afterwards, before any gradient
+    norms are computed.
     """
     prompts = data.allocation_prompts()
     budgets = [sampler.pilots] * len(prompts)
@@ -56,7 +60,10 @@ def generate_pilots(
 def response_norms(
     run: Run, sampler: Sampler, algo: PolicyAlgorithm, rollouts: Rollouts
 ) -> list[float]:
-    """[P] mean gradient norm of each prompt's correct responses; needs as much memory as logits."""
+    """Returns the mean gradient norm of each prompt's correct responses, [P].
+
+    This needs as much memory as computing their logits.
+    """
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
     tokens = sum(rollouts.num_tokens(i) for i in indices.tolist())
     run.ledger.record_passes("planning", tokens, backward=sampler.norm_of != "head")
@@ -76,8 +83,10 @@ def response_norms(
 
 
 def average_norms(norms: Tensor, group_ids: Tensor, num_prompts: int, average: str) -> Tensor:
-    """[num_prompts] mean or root mean square of each prompt's norms [n], whose prompts are
-    `group_ids` [n]; 0 without any."""
+    """Returns the mean or root mean square of each prompt's norms, [num_prompts].
+
+    `group_ids`, [n], gives the prompt of each of the `norms`, [n]. A prompt without norms gets 0.
+    """
     power = 2.0 if average == "rms" else 1.0
     sums = torch.zeros(num_prompts).index_add(0, group_ids, norms**power)
     return (sums / group_ids.bincount(minlength=num_prompts).clamp(min=1)) ** (1 / power)
@@ -93,10 +102,11 @@ def gradient_norms(
     max_tokens: int,
     norm_of: NormOf = "head",
 ) -> Tensor:
-    """[len(indices)] gradient norm of each response's summed log-prob (docs/formulas.md 9.2).
+    """Returns the gradient norm of each response's summed log-prob, [len(indices)].
 
-    At the output head it takes forward passes only; for other parameters a backward pass of each
-    response. Collective: every rank computes a part, and returns the norms of all.
+    See docs/formulas.md 9.2. The norm at the output head needs only forward passes. For other
+    parameters, each response needs a backward pass. All ranks must call this: each computes a part,
+    and returns all norms.
     """
     if norm_of != "head":
         return backward_norms(policy, rollouts, indices, norm_of, temperature)
@@ -107,7 +117,10 @@ def gradient_norms(
     tokens = [rollouts.num_tokens(i) for i in range(len(rollouts))]
 
     def passes_of(group: list[Entry]) -> list[list[Entry]]:
-        """A norm needs all pieces of its episode, so they are made on one rank."""
+        """Splits a group of entries into forward passes that all run on one rank.
+
+        An episode's norm needs all of its sequences, so they cannot be spread over ranks.
+        """
         if cuts.pieces.keys().isdisjoint(group):
             return [group]
         units = [[rollout_of(entry)] for entry in group]
@@ -116,7 +129,9 @@ def gradient_norms(
     by_rank = scoring_batches(rollouts, indices, max_tokens, padded, may_split=False)
     for groups in zip(*by_rank, strict=True):
         passes = [passes_of(group) for group in groups]
-        missing = max(map(len, passes)) - len(passes[rank])  # sharded weights need equal numbers
+        # With sharded weights all ranks must run the same number of passes, so empty ones are
+        # added.
+        missing = max(map(len, passes)) - len(passes[rank])
         rank_norms |= head_norms(policy, rollouts, passes[rank] + [[]] * missing, temperature)
     all_norms = {i: norm for part in all_gather(rank_norms) for i, norm in part.items()}
     return torch.tensor([all_norms[i] for i in indices], dtype=torch.float32)
@@ -125,9 +140,10 @@ def gradient_norms(
 def head_norms(
     policy: PreTrainedModel, rollouts: Rollouts, passes: list[list[Entry]], temperature: float
 ) -> dict[int, float]:
-    """The gradient norm at the output head of each rollout in some forward passes."""
+    """Runs forward passes, and returns each rollout's gradient norm at the output head."""
     head = policy.get_output_embeddings()
-    hidden: dict[int, list[Tensor]] = {}  # of each piece of a rollout
+    # Maps a rollout's index to the hidden states of each of its sequences.
+    hidden: dict[int, list[Tensor]] = {}
     tokens: dict[int, list[Tensor]] = {}
 
     def read(entries: list[Entry]) -> None:

@@ -1,7 +1,8 @@
-"""Measures how far a rollout step moves the policy, and steers `lr="auto"` by it.
+"""Measures how far a rollout step moves the policy, and adjusts `lr="auto"` accordingly.
 
-A few responses of the step pass through the policy before and after its updates. At some of their
-tokens the whole distributions are compared, which is far less noisy than the sampled tokens alone.
+A few responses of the step go through the policy before and after its updates. At some of their
+positions, the full next-token distributions are compared. That is far less noisy than comparing
+only the sampled tokens.
 """
 
 import logging
@@ -34,27 +35,37 @@ from rlzoo.utils.ranks import all_gather, world
 log = logging.getLogger(__name__)
 
 MAX_RESPONSES = 16
-MAX_POSITIONS = 512  # of all of them: 0.3 GB with 152,000 tokens in the vocabulary
-TOKENS_PER_MEASURED = 32  # that a run reads or generates for each one that it measures at
-MAX_INTERVAL = 16  # rollout steps between two measurements
-MEASUREMENTS_PER_DOUBLING = 4  # of the steps so far, at least, with an automatic rate
-HEAD_ROWS = 8192  # that are converted to float32 at once
-WARNING_STEPS = 4  # of a nearly deterministic policy, at which the search reports that it waits
+# The number of token positions compared, over all measured responses. Their distributions take 0.3
+# GB with a vocabulary of 152,000.
+MAX_POSITIONS = 512
+# The measurement processes about one token for every this many that the run reads or generates.
+TOKENS_PER_MEASURED = 32
+# Two measurements are at most this many rollout steps apart.
+MAX_INTERVAL = 16
+# With `lr="auto"`, at least this many measurements are made while the step count doubles.
+MEASUREMENTS_PER_DOUBLING = 4
+# The output head's weight is converted to float32 in chunks of this many rows.
+HEAD_ROWS = 8192
+# After this many steps with a nearly deterministic policy, `lr="auto"` warns that it is not raising
+# the rate.
+WARNING_STEPS = 4
 MEASURING = "the measurement of step_kl"
 
 
 def measured_indices(rollouts: Rollouts) -> list[int]:
-    """At most a quarter of the responses, evenly spread over the prompts."""
+    """Chooses at most a quarter of the responses to measure, spread evenly over the prompts."""
     candidates = rollouts.lengths.nonzero()[:, 0].tolist()
     count = min(MAX_RESPONSES, math.ceil(len(candidates) / 4))
     return [candidates[i * len(candidates) // count] for i in range(count)]
 
 
 def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
-    """Whether the change of a rollout step is measured: so seldom that it costs little, except
-    early in a run with `lr="auto"`.
+    """Returns whether to measure how much this rollout step changes the policy.
 
-    Intervals are powers of two, so that steps of different sizes agree on which are measured.
+    Measurements are rare enough to cost little, except early in a run with `lr="auto"`.
+
+    The interval is rounded to a power of two, so that steps of different sizes still agree on which
+    steps are measured.
     """
     if not rollouts.lengths.any():
         return False
@@ -71,7 +82,7 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
 
 
 def trained_entropy(rollouts: Rollouts) -> float:
-    """The entropy of a whole response, estimated from the log-probs of the responses that train."""
+    """Estimates the entropy of a whole response from the log-probs of the trained responses."""
     trained = rollouts if rollouts.with_stored is None else rollouts.with_stored
     logprobs = trained.engine_logprobs
     if trained.has_unknown_logprobs:
@@ -83,31 +94,36 @@ def trained_entropy(rollouts: Rollouts) -> float:
 
 
 def teacher_kl(algo: PolicyAlgorithm, rollouts: Rollouts) -> float:
-    """The divergence per token from a teacher that alone trains the policy, in a rollout step whose
-    updates are made; infinite for other algorithms. Collective."""
+    """Returns the per-token divergence from the teacher, if only a teacher trains the policy.
+
+    Returns infinity for other algorithms. All ranks must call it, after the step's updates.
+    """
     if algo.teachers is None or algo.traits.uses_rewards:
         return math.inf
-    if not algo.uses_advantages:  # the divergence is the loss
+    # Without advantages, the divergence is the loss itself, and the updates have logged it.
+    if not algo.uses_advantages:
         return algo.means.compute().get("divergence", math.inf)
     logprobs = rollouts.engine_logprobs
     if not algo.logprob_passes.uses_engine_logprobs:
         logprobs = rollouts.scores["old_logprobs"]
     responses = zip(rollouts.scores["teacher_logprobs"], logprobs, rollouts.masks, strict=True)
     log_ratios = torch.cat([(teacher - policy)[mask] for teacher, policy, mask in responses])
-    return float((log_ratios.double().expm1() - log_ratios).mean())  # k3, which is never negative
+    # This is the k3 estimator of the KL, which is never negative.
+    return float((log_ratios.double().expm1() - log_ratios).mean())
 
 
 def apply_auto_lr(algo: PolicyAlgorithm) -> None:
-    """Gives the optimizer the automatic rate, if there is one, before a rollout step."""
+    """Sets the optimizer's learning rate before a rollout step, if the run has `lr="auto"`."""
     if algo.auto_lr is not None:
         schedules = [config.scheduler for config in algo.trainer.lr_scheduler_configs]
         set_peak_lr(algo.trainer.optimizers[0], schedules, algo.auto_lr.lr)
 
 
 class ChangeMeter:
-    """The measurement of one rollout step, constructed before its updates; collective.
+    """Measures the KL between the policy before and after the updates of one rollout step.
 
-    It computes on the policy's device. The first distributions wait in host memory meanwhile.
+    All ranks must construct it before the updates. It computes on the policy's device, and keeps
+    the distributions from before the updates in host memory.
     """
 
     def __init__(
@@ -128,8 +144,11 @@ class ChangeMeter:
         self.num_tokens = sum(map(rollouts.num_tokens, indices))
         if shares_prompts(algo.policy):
             self.num_tokens = count_tokens(rollouts, by_rank)
-        self.schedule = 0.0  # see `lr_correction`; a skipped update has the rate 0
-        self.factor = 0.0  # of the schedule, in the update that began last
+        # The mean learning rate of the step's updates as a fraction of the peak rate, for
+        # `lr_correction`. A skipped update counts as 0.
+        self.schedule = 0.0
+        # The learning rate of the latest update, as a fraction of the peak rate.
+        self.factor = 0.0
         self.before, self.entropy = repeat(MEASURING, self.measure_start)
         self.rounding = repeat(MEASURING, self.measure_rounding)
 
@@ -144,7 +163,10 @@ class ChangeMeter:
             self.schedule += self.factor / updates_per_step(algo)
 
     def finish(self) -> dict[str, float]:
-        """Corrects an automatic rate, and returns the metrics; none if no update was made."""
+        """Measures the KL after the updates, adjusts `lr="auto"`, and returns the metrics.
+
+        There are no metrics if no update was applied.
+        """
         self.count_last_update()
         if self.schedule == 0:
             return {}
@@ -154,8 +176,11 @@ class ChangeMeter:
         return {"step_kl": kl, "step_entropy": self.entropy}
 
     def steer(self, auto_lr: AutoLR, kl: float) -> None:
-        """Corrects the rate. A small KL means a small rate only if the policy is uncertain both of
-        the responses that give the gradient and of those that show the change."""
+        """Adjusts the automatic learning rate to the measured KL.
+
+        A nearly deterministic policy shows a small KL even at a high rate. So the entropy is
+        checked both on the responses that gave the gradient and on those that were measured.
+        """
         entropies = trained_entropy(self.rollouts), self.entropy * self.length
         is_deterministic = any(map(is_nearly_deterministic, entropies))
         distance = teacher_kl(self.algo, self.rollouts)
@@ -171,12 +196,12 @@ class ChangeMeter:
             )
 
     def measure_start(self) -> tuple[Tensor, float]:
-        """The distributions in host memory, and their mean entropy."""
+        """Returns the distributions before the updates, on the CPU, and their mean entropy."""
         logprobs = self.distributions()
         return logprobs.cpu(), mean_over_ranks(torch.special.entr(logprobs.exp()).sum(-1))
 
     def measure_rounding(self) -> float:
-        """The KL between two passes of the unchanged policy that round differently."""
+        """Returns the KL that rounding alone causes between two passes of the same policy."""
         algo = self.algo
         if number_format(algo.policy) == "float32" and "16" not in algo.trainer.precision:
             return 0.0
@@ -184,14 +209,14 @@ class ChangeMeter:
             return self.divergence()
 
     def divergence(self) -> float:
-        """KL(policy at the start || policy now) per token."""
+        """Returns KL(policy before the updates || current policy), per token."""
         now = self.distributions()  # [M, V]
         before = self.before.to(now.device)
         return mean_over_ranks(-now.sub_(before).mul_(before.exp()).sum(-1))
 
     @torch.no_grad()
     def distributions(self) -> Tensor:
-        """[M, V] log-probs of all tokens at the M positions of this rank."""
+        """Returns the log-probs over the vocabulary at this rank's M positions, [M, V]."""
         algo = self.algo
         algo.ledger.record_passes("policy_change", self.num_tokens)
         logprobs = []
@@ -204,15 +229,18 @@ class ChangeMeter:
         return torch.cat(logprobs)
 
     def fitting_microbatches(self) -> list[list[Entry]]:
-        """The responses of each pass, always in the same order: one by one if a single process has
-        lowered the size of microbatches since the first pass."""
+        """Returns the responses of each forward pass, always in the same order.
+
+        If a single-process run has lowered its microbatch size since the first measurement, each
+        response gets a pass of its own.
+        """
         if self.algo.tokens_per_microbatch >= self.packed_tokens or world()[1] > 1:
             return self.microbatches
         return [[i] for indices in self.microbatches for i in indices]
 
 
 def strided_logits(policy: PreTrainedModel, batch: RolloutBatch, stride: int) -> Tensor:
-    """[M, V] float32 logits at every `stride`-th token of each response."""
+    """Returns the float32 logits at every `stride`-th token of each response, [M, V]."""
     offsets = batch.response_mask.cumsum(-1)[batch.response_mask] - 1
     hidden = response_hidden(policy, batch)[offsets % stride == 0].float()
     head = policy.get_output_embeddings()

@@ -1,4 +1,4 @@
-"""Gives checkpoints the record of their run, and compares a resumed run with it."""
+"""Records a run's settings in its checkpoints, and compares a resumed run with them."""
 
 import logging
 from typing import Any, cast
@@ -23,14 +23,15 @@ log = logging.getLogger(__name__)
 
 
 class Recording:
-    """The record of the run in a Trainer.
+    """Holds the `Record` of a run: the settings of its components, and digests of its inputs.
 
     Args:
-        record: the fields of a `Record`, from a launcher that has compared it with the checkpoint
-            before it built anything. None describes the Trainer's objects, and compares here.
+        record: the fields of a `Record`, if `rlzoo run` or `rlzoo.train` has made one and already
+            compared it with the checkpoint. With None, the record is derived from the Trainer's
+            objects, and this class compares it.
 
     Attributes:
-        record: the fields; the same dict throughout.
+        record: the fields of the `Record`. This dict is updated in place and never replaced.
     """
 
     def __init__(self, record: dict[str, Any] | None = None) -> None:
@@ -38,25 +39,26 @@ class Recording:
         self.record = dict(record or {})
 
     def start(self, trainer: Trainer, stage: str) -> None:
-        """Describes the objects before the run can change them, or a user can edit their code."""
+        """Records the Trainer's objects before the run changes them or their code is edited."""
         if not self.is_given and (stage == "fit" or not self.record):
             self.record.update(trainer_record(trainer).to_dict())
 
     def complete(self, algo: Any, data: Any) -> None:
-        """Adds the defaults that the model or a checkpoint has decided since the start."""
+        """Adds the defaults to the record that the model or a checkpoint has set since `start`."""
         if self.is_given:
             return
         settings = self.record["settings"]
         settings["algo"] = Describer().describe("algo", algorithm_node(algo))
-        builder = getattr(data, "builder", None)  # supervised data has none
+        # The supervised data module has no `builder`.
+        builder = getattr(data, "builder", None)
         if builder is not None and builder.released_defaults:
             settings["sampler"] |= builder.released_defaults
 
     def check_resume(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-        """Warns of changes that take effect.
+        """Compares the settings with the checkpoint's, and warns of changes that take effect.
 
         Raises:
-            UserError: the checkpoint would overwrite a changed setting, or contradicts it.
+            UserError: the checkpoint would overwrite a changed setting, or is incompatible with it.
         """
         if self.is_given:
             return
@@ -80,8 +82,11 @@ class Recording:
 
 
 def keep_released_lr(algo: Algorithm, before: Record) -> None:
-    """Lets a run that was started with a released default keep it. The checkpoint's states of
-    optimizer and schedule have the rate too, for strategies that have built them already."""
+    """Keeps the default learning rate of an older rlzoo version in a run that began with it.
+
+    For strategies that have already built the optimizer and the schedule, their states in the
+    checkpoint restore that rate too.
+    """
     recorded = recorded_lr(before.settings) or recorded_lr(before.config or {})
     if algo.lr_choice.is_default and (lr := released_lr(recorded, algo.lr_choice.declared)):
         algo.lr_choice.fix(lr)

@@ -1,5 +1,8 @@
-"""Runs the largest microbatch on the GPU before the first response is generated, and reduces the
-run until it fits. The gradient of these passes is 0, and no optimizer steps."""
+"""Tests on the GPU that the largest update fits, before the first response is generated.
+
+This dry run, the rehearsal, switches to settings that need less memory until the largest microbatch
+fits. Its passes have a gradient of 0, and the optimizer does not step.
+"""
 
 from __future__ import annotations
 
@@ -27,20 +30,25 @@ from rlzoo.utils.ranks import all_gather
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
-MARGIN = 0.02  # of the memory, for the loss and for microbatches of other shapes
-SHORTEST = 2  # tokens of a pass: one of a prompt, and one of a response
-NUM_TOKEN_IDS = 256  # that the sequences are made of; every vocabulary has the first ones
+# This fraction of GPU memory is kept free for the loss and for microbatches of other shapes.
+MARGIN = 0.02
+# The shortest possible pass has two tokens: one of the prompt and one of the response.
+SHORTEST = 2
+# The random test sequences use only the first 256 token ids, which every vocabulary has.
+NUM_TOKEN_IDS = 256
 
 
 def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
-    """Reduces the run until its largest update fits on all ranks, and its engine beside the
-    optimizer's states; collective.
+    """Applies memory savings until the largest update fits on all ranks.
+
+    The engine must also fit next to the optimizer's states. All ranks must call it.
 
     Args:
-        engine_bytes: that the engine takes when it wakes.
+        engine_bytes: the GPU memory that the engine takes when it wakes up.
 
     Raises:
-        UserError: the update or the engine does not fit with what is `auto`.
+        UserError: the update or the engine does not fit, and changing the `auto` settings does not
+            help.
     """
     algo = guard.algo
     if longest := longest_prompt(algo.trainer):
@@ -67,8 +75,11 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
 
 
 def check_engine_fits(guard: MemoryGuard, needed_bytes: int) -> None:
-    """Raises a UserError on all ranks if one certainly lacks the memory: without a margin, and even
-    if all gaps between its tensors could be used. Collective."""
+    """Raises a UserError on all ranks if any rank certainly lacks `needed_bytes`.
+
+    The test is lenient: it has no safety margin, and counts the gaps between tensors as usable. All
+    ranks must call it.
+    """
     gaps = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
     missing_bytes = max(all_gather(needed_bytes - free_bytes() - gaps))
     if missing_bytes > 0:
@@ -76,8 +87,12 @@ def check_engine_fits(guard: MemoryGuard, needed_bytes: int) -> None:
 
 
 def stepped_parameters(algo: PolicyAlgorithm) -> list[Tensor]:
-    """After a backward pass, the parameters for which the optimizer will certainly keep states."""
-    if isinstance(algo.trainer.strategy, DeepSpeedStrategy):  # it steps whole partitions
+    """Returns the parameters for which the optimizer will certainly keep states.
+
+    Call it after a backward pass, since it looks at their gradients.
+    """
+    # DeepSpeed updates whole partitions, including parameters without a gradient.
+    if isinstance(algo.trainer.strategy, DeepSpeedStrategy):
         return list(algo.parameters())
     groups = algo.trainer.optimizers[0].param_groups
     parameters = (parameter for group in groups for parameter in group["params"])
@@ -85,8 +100,10 @@ def stepped_parameters(algo: PolicyAlgorithm) -> list[Tensor]:
 
 
 def longest_prompt(trainer: Trainer) -> int | None:
-    """A bound on the tokens of a training prompt, which may be far below `max_prompt_tokens`; None
-    in supervised training."""
+    """Returns an upper bound on a training prompt's tokens; None in supervised training.
+
+    The bound may be far below `max_prompt_tokens`.
+    """
     prompts = getattr(vars(trainer)["datamodule"], "train_prompts", None)
     return None if prompts is None else int(prompts.hashes.max_tokens.max())
 
@@ -109,33 +126,40 @@ def fit_update(guard: MemoryGuard) -> None:
 
 
 def largest_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
-    """The largest of some descending sizes whose pass fits on all ranks; 0 if none does."""
+    """Returns the largest of the descending `sizes` that fits on all ranks; 0 if none does."""
     if trainer_hardware(guard.algo.trainer).sharding != "ddp":
         return grow_while_fitting(guard, sizes[::-1])
-    fits(guard, SHORTEST)  # allocates the gradients, as an update's first microbatch does
+    # A tiny pass allocates the gradients, as the first microbatch of an update does.
+    fits(guard, SHORTEST)
     return next((tokens for tokens in sizes if all(all_gather(fits(guard, tokens)))), 0)
 
 
 def fits(guard: MemoryGuard, tokens: int) -> bool:
-    """Whether a pass of so many tokens fits on this rank, whose model is not sharded."""
+    """Returns whether a pass of `tokens` tokens fits on this rank; only for unsharded models."""
     try:
         measure_peak(guard, tokens)
         return True
     except RuntimeError as error:
         if not is_out_of_memory(error):
             raise
-    free_cached_memory()  # only here, since the traceback refers to the tensors of the pass
+    # Memory is freed outside the `except` block, where the traceback still keeps the pass's tensors
+    # alive.
+    free_cached_memory()
     return False
 
 
 def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
-    """`largest_fitting` for ascending sizes and sharded ranks, which cannot go on after an error
-    within a pass. They try a size only if the peaks of smaller ones, extrapolated, leave room."""
+    """Returns the largest of the ascending `sizes` that fits when the model is sharded.
+
+    Sharded ranks cannot recover from running out of memory within a pass. So they try a size only
+    if its peak memory, extrapolated from the smaller sizes, fits.
+    """
     small = max(SHORTEST, sizes[0] // 2)
     tokens = small
     fitting = 0
     try:
-        measure_peak(guard, SHORTEST)  # allocates the gradients
+        # A tiny pass allocates the gradients first.
+        measure_peak(guard, SHORTEST)
         peaks = {small: measure_peak(guard, small)}
         for tokens in sizes:
             expected = extrapolate_peak(peaks, tokens)
@@ -151,15 +175,18 @@ def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
 
 
 def extrapolate_peak(peaks: dict[int, int], tokens: int) -> float:
-    """Continues the steepest line from a smaller size to the largest that was measured. Gradients
-    set the peak of the smallest sizes, so a line from those alone would be too flat."""
+    """Extrapolates the peak memory of a pass of `tokens` tokens from the measured `peaks`.
+
+    It uses the steepest slope from any smaller size to the largest measured one. Gradients dominate
+    the peak of the smallest sizes, so a line through those alone would be too flat.
+    """
     largest = max(peaks)
     slopes = [(peaks[largest] - peaks[size]) / (largest - size) for size in peaks if size < largest]
     return peaks[largest] + max(slopes, default=0.0) * (tokens - largest)
 
 
 def measure_peak(guard: MemoryGuard, tokens: int) -> int:
-    """Peak bytes of a pass of so many tokens."""
+    """Runs a pass of `tokens` random tokens, and returns its peak memory in bytes."""
     assert guard.leeway.longest is not None, "only runs with a forecast are rehearsed"
     batch = random_microbatch(guard.algo, tokens, guard.leeway.longest)
     torch.cuda.reset_peak_memory_stats()
@@ -168,7 +195,10 @@ def measure_peak(guard: MemoryGuard, tokens: int) -> int:
 
 
 def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> RolloutBatch:
-    """About so many tokens, in the fewest sequences of equal length. All its scores are 0."""
+    """Builds a microbatch of about `tokens` random tokens, whose scores are all 0.
+
+    It has as few sequences as possible, all of equal length.
+    """
     config = algo.policy.config
     longest = int(min(longest, longest_sequence(config) or math.inf))
     num_rows = math.ceil(tokens / longest)
@@ -181,9 +211,9 @@ def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> Rollo
 
 
 def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
-    """A forward and a backward pass, as for a microbatch that is not the last of its update.
+    """Runs a forward and a backward pass, as for any microbatch but an update's last.
 
-    It calls no loss of the algorithm, which might keep statistics of what it has seen.
+    The algorithm's loss is not called, since it might keep statistics of the batches it sees.
     """
 
     def zero_loss() -> Tensor:
@@ -191,7 +221,9 @@ def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
         return 0.0 * torch.stack([score.float().sum() for score in scores.values()]).sum()
 
     strategy = algo.trainer.strategy
-    if isinstance(strategy, DeepSpeedStrategy):  # it adds the zeros to the first update's gradient
+    # DeepSpeed accumulates this pass's zero gradient into the first real update, which does no
+    # harm.
+    if isinstance(strategy, DeepSpeedStrategy):
         engine = strategy.deepspeed_engine
         engine.set_gradient_accumulation_boundary(False)
         with replaced_forward(algo, zero_loss):
@@ -204,8 +236,11 @@ def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
 
 
 def reserve_states(algo: PolicyAlgorithm) -> list[Tensor]:
-    """Memory in place of the states that the optimizer allocates in its first step, and a margin;
-    collective. A UserError if it does not fit."""
+    """Allocates placeholders for the optimizer's future states and for a safety margin.
+
+    The optimizer allocates its states only in its first step. Raises a UserError if they do not
+    fit. All ranks must call it.
+    """
     margin = int(MARGIN * (torch.cuda.memory_reserved() + free_bytes()))
     states = pending_state_bytes(algo, algo.parameters())
     try:
@@ -225,15 +260,20 @@ def reserve_states(algo: PolicyAlgorithm) -> list[Tensor]:
 
 
 def pending_state_bytes(algo: PolicyAlgorithm, parameters: Iterable[Tensor]) -> list[int]:
-    """Bytes of this rank's optimizer state for each parameter; none if the states exist, if they
-    are in host memory, or if the optimizer is unknown."""
+    """Returns the bytes of optimizer state that each parameter will need on this rank.
+
+    Nothing is counted if the states already exist, if they are in host memory, or if the
+    optimizer's class is unknown.
+    """
     hardware = trainer_hardware(algo.trainer)
     optimizer = algo.trainer.optimizers[0]
     if any(optimizer.state.values()) or hardware.offload:
         return []
-    name = type(getattr(optimizer, "optimizer", optimizer)).__name__  # DeepSpeed wraps it
+    # DeepSpeed wraps the torch optimizer in its own.
+    name = type(getattr(optimizer, "optimizer", optimizer)).__name__
     ranks = 1 if hardware.sharding == "ddp" else algo.trainer.world_size
-    is_float32 = hardware.sharding.startswith("zero")  # whatever the weights are
+    # ZeRO keeps the optimizer's states in float32, whatever the dtype of the weights.
+    is_float32 = hardware.sharding.startswith("zero")
     sizes = []
     for parameter in parameters:
         if parameter.requires_grad:
@@ -244,5 +284,5 @@ def pending_state_bytes(algo: PolicyAlgorithm, parameters: Iterable[Tensor]) -> 
 
 
 def free_bytes() -> int:
-    """Of this rank's GPU, besides PyTorch's cache."""
+    """Returns the free bytes on this rank's GPU, not counting PyTorch's cache as free."""
     return torch.cuda.mem_get_info()[0]

@@ -1,7 +1,7 @@
-"""What a loss reads besides the responses, so that `replay=` repeats the updates of a run.
+"""Saves and restores what a loss needs besides responses, so `replay=` repeats a run's updates.
 
-A rollout file keeps this record as JSON. It applies only to the class of algorithm that wrote it,
-since a sampler's weights depend on which responses an algorithm selects.
+A rollout file stores this training record as JSON. It is used only by the algorithm class that
+wrote it, since a sampler's weights depend on which responses the algorithm selects.
 """
 
 from collections.abc import Iterable
@@ -14,19 +14,22 @@ from torch import Tensor
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Episode, Rollouts
 
-# An algorithm needs these to write a prompt again, as OPSD does with a hint.
+# An algorithm needs these fields to render a prompt again, as OPSD does when it adds a hint.
 PROMPT_FIELDS = ("id", "question", "observation", "solution", "turns", "template_arguments")
 
 
 def training_record(
     rollouts: Rollouts, batch: Rollouts, algo: object, sampler: Sampler
 ) -> dict[str, Any]:
-    """The record of a step; `batch` has the responses that its advantages are computed from."""
+    """Returns the training record of a rollout step, for its rollout file.
+
+    `batch` holds the responses that the advantages are computed from.
+    """
     return {
         "algorithm": type(algo).__name__,
         "sizes": list(rollouts.sizes),
         "prompts": [{name: getattr(x, name) for name in PROMPT_FIELDS} for x in rollouts.prompts],
-        # Seconds would make the files of equal runs differ.
+        # Durations are set to 0, so that identical runs write identical files.
         "episodes": [x and x._replace(seconds=0.0)._asdict() for x in rollouts.episodes],
         "drop_truncated": bool(rollouts.drop_truncated),
         "baseline": sampler.baseline,
@@ -41,11 +44,11 @@ def as_list(values: Tensor | None) -> list[Any] | None:
 
 
 def restore_step(rollouts: Rollouts, algo: object) -> Sampler | None:
-    """Completes replayed rollouts from their record, in place.
+    """Restores the prompts and episodes of replayed rollouts from their record, in place.
 
     Returns:
-        A sampler that decides as the recorded one did. None if there is no record, if another
-        algorithm wrote it, or if rows of the file were removed or reordered.
+        A sampler that repeats the recorded sampler's decisions. None if there is no record, if
+        another algorithm wrote it, or if rows of the file were removed or reordered.
     """
     record = rollouts.training_record
     if not rollouts.replayed or record is None:
@@ -59,14 +62,20 @@ def restore_step(rollouts: Rollouts, algo: object) -> Sampler | None:
 
 
 def detach_scores(rollouts: Rollouts, names: Iterable[str]) -> None:
-    """Removes values of another algorithm's `extend_rollouts` that this one computes itself."""
+    """Removes replayed scores that this algorithm computes itself.
+
+    Another algorithm's `extend_rollouts` has attached them to the recorded rollouts.
+    """
     for name in rollouts.attached.intersection(names):
         del rollouts.scores[name]
         rollouts.attached -= {name}
 
 
 def restore_prompts(rollouts: Rollouts, recorded: list[dict[str, Any]]) -> None:
-    """Gives the prompts their recorded fields, and their order, by which groups join updates."""
+    """Restores the recorded fields and order of the prompts.
+
+    The order decides which groups go into which update.
+    """
     by_id = {prompt.id: prompt for prompt in rollouts.prompts}
     rollouts.prompts = [
         replace(by_id[fields["id"]], **{name: fields[name] for name in PROMPT_FIELDS})
@@ -79,7 +88,7 @@ def restore_prompts(rollouts: Rollouts, recorded: list[dict[str, Any]]) -> None:
 
 
 class RecordedSampler(Sampler):
-    """Keeps and weighs the responses of one step as its record says."""
+    """A sampler that keeps and weights the responses of one step as in the recorded run."""
 
     def __init__(self, step: Rollouts, record: dict[str, Any]) -> None:
         self.step = step
@@ -91,7 +100,7 @@ class RecordedSampler(Sampler):
         return None if kept.all() else kept
 
     def weigh(self, rollouts: Rollouts) -> Tensor | None:
-        """The recorded weights, unless other settings have changed which responses train."""
+        """Returns the recorded weights, or None if this run selects other responses."""
         weights = self.record["weights"]
         if weights is None or as_list(rollouts.selected) != self.record["selected"]:
             return None

@@ -1,7 +1,7 @@
-"""Warns if a run lacks what its algorithm or its sampler learns from.
+"""Warns if a run lacks something that its algorithm or sampler needs, such as verdicts.
 
-Hooks declare that with `rlzoo.learning.requirements.learns_from`. No check depends on how well the
-policy answers, so a hard rollout step causes no warning.
+Hooks declare these needs with `rlzoo.learning.requirements.learns_from`. No check depends on how
+well the policy answers, so a step with hard prompts causes no warning.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MAX_COLUMNS = 12  # A warning lists at most this many columns of the data.
 
 
 class RequirementChecks:
-    """Compares requirements with the rollout steps of a run.
+    """Checks that the rollout steps provide what the algorithm and the sampler require.
 
     Each `describe_missing_` method returns the end of a sentence that begins with "NAME needs",
     followed by the fix. It returns None if the run has what is needed.
@@ -35,7 +35,7 @@ class RequirementChecks:
         self.data = data
 
     def warn_of_missing(self, requirements: Iterable[Requirement], rollouts: Rollouts) -> None:
-        """Logs a warning for each requirement that the run lacks, unless it has logged one."""
+        """Warns of each requirement that the run does not meet, once per requirement."""
         if not len(rollouts):
             return
         checks: dict[RequirementName, Callable[[Rollouts, object], str | None]] = {
@@ -64,7 +64,8 @@ class RequirementChecks:
         setting = "reward.correct_above"
         if unjudged and has_other_sources:
             if isinstance(owner, Sampler):
-                # `successes` stands in for the verdicts that only some sources lack.
+                # If only some sources lack verdicts, samplers use `successes`, which counts their
+                # above-average rewards as correct.
                 return None
             reward = f"the reward of {', '.join(unjudged)}"
             if isinstance(self.data.reward, RewardBySource):
@@ -84,7 +85,7 @@ class RequirementChecks:
 
     @cached_property
     def data_has_solutions(self) -> bool:
-        """Whether a training prompt has a solution. Of large data, it reads a random sample."""
+        """Whether any training prompt has a solution. For large data, a sample is checked."""
         prompts = self.data.answers_to_check()
         num_train = len(prompts) - len(self.data.val_prompts)
         return any(prompt.solution for prompt in prompts[:num_train])
@@ -118,13 +119,13 @@ class RequirementChecks:
 
 
 def list_columns(prompt: Prompt) -> str:
-    """Returns a sentence that names the columns of a prompt's row; nothing if it has none."""
+    """Returns a sentence that names the columns of a prompt's row, or "" if it has none."""
     columns = [*prompt.row][:MAX_COLUMNS]
     return f" Columns: {', '.join(columns)}." if columns else ""
 
 
 def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
-    """Returns the sentences that follow the fix: for a replay, and on dropping the requirement."""
+    """Returns further advice: on replays, and on settings that turn the requirement off."""
     sentences = []
     if is_replayed:
         sentences.append("With replay=, do so in the run that records the rollouts.")

@@ -1,4 +1,4 @@
-"""Lets the loss that `training_step` returns stand for all microbatches of an update."""
+"""Applies an overridden `training_step`'s change of the loss to all microbatches of an update."""
 
 from collections.abc import Iterable
 
@@ -9,14 +9,15 @@ from torch import Tensor
 def follow_returned_loss(
     returned: Tensor | None, loss: Tensor, parameters: Iterable[Tensor]
 ) -> None:
-    """Applies a subclass's change of the loss to the microbatches that had their backward pass.
+    """Rescales the gradients of the microbatches whose backward pass has already run.
 
-    Lightning's backward pass only reaches the last microbatch. By the chain rule, the gradients of
-    the others are multiplied by the derivative of the returned loss by the update's loss.
+    A subclass may change the loss that `super().training_step` returns, but Lightning's backward
+    pass reaches only the last microbatch. By the chain rule, the gradients of the earlier ones are
+    multiplied by d(returned) / d(loss).
 
     Args:
         returned: [] what the subclass's `training_step` returned; None skips the update.
-        loss: [] what the algorithm's own `training_step` returned to the subclass.
+        loss: [] what rlzoo's `training_step` returned to the subclass.
     """
     derivative = None
     if returned is not None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Loop(Protocol):
-    """What these checks use of `rlzoo.loop.rollout.RolloutLoop`."""
+    """The members of `rlzoo.loop.rollout.RolloutLoop` that these checks use."""
 
     run: Run
     data: RolloutDataModule
@@ -35,14 +35,20 @@ def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
 
 
 def killing_signal(loop: Loop) -> str | None:
-    """The signal that has also ended child processes of a rank, if one has; collective."""
+    """Returns the name of a signal that has also killed subprocesses of any rank, or None.
+
+    All ranks must call it.
+    """
     has_lost = loop.child_watch is not None and loop.child_watch.has_lost_children()
     signals = all_gather(loop.run.received_signal if has_lost else None)
     return next(filter(None, signals), None)
 
 
 def refuse_spoiled_rewards(loop: Loop) -> None:
-    """Raises on all ranks if a signal may have changed the latest rewards; collective."""
+    """Raises a UserError if a signal killed subprocesses that the latest rewards may need.
+
+    All ranks must call it, and all raise.
+    """
     if signal := killing_signal(loop):
         loop.run.received_signal = signal
         raise UserError(
@@ -52,7 +58,10 @@ def refuse_spoiled_rewards(loop: Loop) -> None:
 
 
 def drop_spoiled_rewards(loop: Loop) -> None:
-    """Drops the groups of queued steps if a signal may have changed their rewards; collective."""
+    """Drops the responses of queued steps if a signal may have corrupted their rewards.
+
+    All ranks must call it.
+    """
     if killing_signal(loop):
         loop.run.queue.close()
         for step in loop.run.queue.steps:

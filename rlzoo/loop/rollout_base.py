@@ -1,4 +1,4 @@
-"""Sets up, restores and closes the parts that the steps of `rlzoo.loop.rollout` work with."""
+"""Sets up, restores and closes the components that `rlzoo.loop.rollout` uses in each step."""
 
 from __future__ import annotations
 
@@ -59,17 +59,22 @@ log = logging.getLogger(__name__)
 
 
 class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
-    """The parts and the state of `RolloutLoop`, which adds the order of a step."""
+    """Holds the components and state of `RolloutLoop`, which adds the order of a step."""
 
     unsupported = (SFTLog,)
     rollout_log: RolloutLog
     validation: Validation | None
     requirement_checks: RequirementChecks
-    step_began = (0.0, 0.0)  # the ledger's seconds and idle seconds at the start of the step
+    # The run's total seconds and idle seconds when the current step began.
+    step_began = (0.0, 0.0)
     test_prompts: Sequence[Prompt] = ()
-    step_start: StepStart | None = None  # from the budgets of a step until its first update
-    response_generator: ResponseGenerator | None = None  # if the algorithm has `extend_rollouts`
-    child_watch: ChildWatch | None = None  # while the run handles signals
+    # A snapshot from which a failed step is undone. It is kept from the start of a step until its
+    # first update.
+    step_start: StepStart | None = None
+    # Generates the responses that the hook `extend_rollouts` asks for; None without that hook.
+    response_generator: ResponseGenerator | None = None
+    # Detects subprocesses that a signal has killed. It exists only while the run handles signals.
+    child_watch: ChildWatch | None = None
     has_begun = False
 
     @cached_property
@@ -85,7 +90,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         return self.data.sampler
 
     def updates(self) -> Iterator[Update]:
-        """What the data loader yields."""
+        """Yields the updates that the data loader hands to Lightning."""
         raise NotImplementedError
 
     # --- before the first rollout step ------------------------------------------------------
@@ -100,15 +105,18 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         is_same_data = getattr(self, "data", None) is vars(trainer)["datamodule"]
         super().setup(trainer, pl_module, stage)
         data = self.data
-        # Parts that were built from settings have a memory forecast, and are already checked.
+        # Components that were built from settings have a memory forecast, and were checked when
+        # they were built.
         if stage == "fit" and data.forecast is None:
             check_parts(self.algo, data, self.limits)
         if earlier and earlier.ledger is self.run.ledger and is_same_data:
-            self.run.partial = earlier.partial  # a further `fit` continues the open groups
+            # A second `fit` continues the first one's unfinished groups, pilots and queued steps.
+            self.run.partial = earlier.partial
             self.run.pilots = earlier.pilots
             self.run.prompt_counts = earlier.prompt_counts
             self.run.queue.resume(earlier.queue.steps)
-            if self.step_start is not None and self.step_start.is_restored:  # the step has failed
+            # The last step of the earlier `fit` failed, so the data module is rewound to repeat it.
+            if self.step_start is not None and self.step_start.is_restored:
                 data.load_state_dict(self.step_start.data_state)
         self.step_start = None
         self.algo.mismatch.is_asynchronous = data.max_staleness > 0
@@ -176,7 +184,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         )
 
     def begin(self) -> None:
-        """Prints the costs of the run and starts the engine, before the first responses."""
+        """Prints the run's expected costs and starts the engine. Only the first call acts."""
         run = self.run
         data = self.data
         algo = self.algo
@@ -194,11 +202,12 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         if choice and not run.bars.enabled:
             rank_zero_info(choice)
         self.engine_control.start(self.engine_checks)
-        # Servers tell their dtype when the engine starts.
+        # The dtype of inference servers is known only after the engine has started.
         engine_dtype = capabilities(run.engine).dtype
         if is_fitting and (line := resolve_auto_cap(algo, engine_dtype, data.prefetch)):
             self.engine_checks.log_result(line, summary=None)
-            # A plain Trainer shows no lines of rlzoo, but this one is about the loss.
+            # A plain Trainer hides rlzoo's progress output, but this line is always shown, since it
+            # affects the loss.
             if not run.bars.enabled:
                 rank_zero_info(line)
 
@@ -207,7 +216,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         super().on_fit_start(trainer, pl_module)
 
     def skip_lost_steps(self) -> None:
-        """Moves past the steps that another run has drawn, and that the queue does not have."""
+        """Skips the steps that an earlier run began ahead of time, if the queue lacks them."""
         while self.data.steps_ahead > len(self.run.queue.steps):
             self.data.step_drawn()
 
@@ -215,7 +224,9 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.start_progress(trainer)
         self.rollout_log.begin(self.run, self.data, trainer)
         publish(trainer, self.run.last_row)
-        if not has_validation_hooks(trainer):  # else they may log what a callback monitors
+        # A validation hook may log the monitored metric later, so its absence would prove nothing
+        # yet.
+        if not has_validation_hooks(trainer):
             check_monitors(trainer)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -230,19 +241,25 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.engine_control.start_early(trainer)
 
     def sync_weights(self) -> None:
-        """Makes the engine ready to generate with the policy's weights; collective."""
+        """Wakes the engine and gives it the policy's current weights. All ranks must call it."""
         self.engine_control.sync_weights()
 
     def clear_gpu(self) -> int:
-        self.begin()  # a sleeping engine keeps some memory too
+        # Start the engine before putting it to sleep, since even a sleeping engine keeps some GPU
+        # memory.
+        self.begin()
         return self.engine_control.clear_gpu()
 
     def bring_trainer_back(self) -> None:
         if self.response_generator is not None and self.response_generator.history:
-            self.run.sleep_engine()  # the hook's next call wakes it
+            # The engine wakes up again when `extend_rollouts` next asks for responses.
+            self.run.sleep_engine()
 
     def repack_update(self, is_repeated: bool) -> None:
-        """Also counts the new microbatches, in place of former ones that were not begun."""
+        """Splits the update again, and corrects the count of tokens in training passes.
+
+        The new microbatches are counted. The old ones stay counted only if their passes had begun.
+        """
         update = self.training_phase.update
         replaced = 0 if is_repeated else pass_tokens(self.algo, update.microbatches)
         super().repack_update(is_repeated)
@@ -252,7 +269,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
     # --- errors and checkpoints -------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Keeps the state that `abandon_step` restores, unless the step has begun already."""
+        """Takes the snapshot that `abandon_step` restores, unless this step already has one."""
         if self.step_start is None:
             self.step_start = StepStart(self.run, self.data)
             self.algo.rollout_step = self.data.rollout_step
@@ -307,8 +324,11 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             self.algo.warn_once.silence(state.get("warnings", []))
 
     def still_due(self, updates: list[Update]) -> list[Update]:
-        """All updates of a rollout step, or fewer after a resume from within a step, so that later
-        steps end where Lightning validates and saves."""
+        """Returns the updates of a rollout step that are still to be made.
+
+        That is all of them, except after a resume from the middle of a step. Then the first ones
+        are skipped, so that later steps end where Lightning validates and saves.
+        """
         done = updates_done(self.algo.trainer) % len(updates)
         return updates[done:]
 
@@ -335,7 +355,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         return min((end for end in ends if end), default=None)
 
     def expected_run_length(self, trainer: Trainer) -> RunLength:
-        """The optimizer steps of the run, as far as its limits tell them."""
+        """Returns the number of updates per step, per epoch and, if limited, in the run."""
         updates = self.updates_per_step
         totals = [trainer.max_steps] if trainer.max_steps > 0 else []
         if length := run_length(self.run.limits, self.step_costs, trainer.max_epochs):
@@ -346,7 +366,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.step_began = (self.run.ledger.seconds, self.run.ledger.idle_seconds)
 
     def idle_share(self) -> float:
-        """The share of the rollout step so far in which neither engine nor trainer has worked."""
+        """Returns the share of this step's time in which neither engine nor trainer worked."""
         ledger = self.run.ledger
         seconds, idle_seconds = self.step_began
         return (ledger.idle_seconds - idle_seconds) / (ledger.seconds - seconds)

@@ -1,4 +1,7 @@
-"""Where the responses of a rollout step come from. Each source returns them scored; collective."""
+"""The three sources of a rollout step's responses: the queue, partial rollouts, and files.
+
+Each source returns scored responses, and all ranks must call it.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Loop(Protocol):
-    """What the sources use of `rlzoo.loop.rollout.RolloutLoop`."""
+    """The members of `rlzoo.loop.rollout.RolloutLoop` that the sources use."""
 
     run: Run
     data: RolloutDataModule
@@ -34,7 +37,10 @@ class Loop(Protocol):
 
 
 def source_of(run: Run, data: RolloutDataModule) -> Callable[[Loop], Rollouts]:
-    """The source of the next step. What a checkpoint holds of another source trains first."""
+    """Returns the function that provides the responses of the next rollout step.
+
+    If a checkpoint holds unfinished work of another source, that work is trained on first.
+    """
     if data.replay_files:
         return from_files
     if not run.queue.steps and (data.partial_rollout_tokens or run.partial.has_groups):
@@ -43,7 +49,11 @@ def source_of(run: Run, data: RolloutDataModule) -> Callable[[Loop], Rollouts]:
 
 
 def from_queue(loop: Loop) -> Rollouts:
-    """The groups of the step's own prompts, with their pilots and the sampler's further rounds."""
+    """Returns the responses of the oldest queued step, and waits for them if necessary.
+
+    They include the pilots that are reused for training, and any further generation rounds that the
+    sampler asks for.
+    """
     run = loop.run
     data = loop.data
     fill_queue(loop, size=1 + data.max_staleness, is_first_due=True)
@@ -62,24 +72,27 @@ def from_queue(loop: Loop) -> Rollouts:
     rollouts = run.pilots.add_to(rollouts, prompts, data, run.generator)
     if data.max_staleness:
         run.row |= age_columns(rollouts, "staleness")
-    if run.prefetches:  # the engine is free for the next step
+    # The engine is free now, so it starts on the next step while this one trains.
+    if run.prefetches:
         fill_queue(loop, size=1)
     return rollouts
 
 
 def from_partial_rollouts(loop: Loop) -> Rollouts:
-    """The groups that end in this step."""
+    """Continues the partial rollouts, and returns the groups that finish in this step."""
     run = loop.run
     data = loop.data
     loop.sync_weights()
-    run.pilots.clear()  # of a run that is resumed with partial rollouts
+    # A checkpoint may hold pilots if its run is resumed with partial rollouts, which do not reuse
+    # them.
+    run.pilots.clear()
     rollouts = run.partial.generate(run.generator, data, loop.observe)
     run.row |= run.partial.metrics(rollouts, data.params)
     return rollouts
 
 
 def from_files(loop: Loop) -> Rollouts:
-    """The responses that another run has recorded for this step."""
+    """Returns the responses that another run recorded for this step (`replay=`)."""
     loop.data.next_prompts()
     rollouts = loop.data.replayed()
     loop.run.ledger.record_responses("replay", rollouts.lengths.tolist())
@@ -87,11 +100,13 @@ def from_files(loop: Loop) -> Rollouts:
 
 
 def fill_queue(loop: Loop, size: int, is_first_due: bool = False) -> None:
-    """Sees to it that so many steps are under way, with the policy's present weights; fewer if the
-    run will not train on them, or their budgets cannot be set yet. Collective.
+    """Starts rollout steps with the policy's current weights, until `size` are in the queue.
+
+    It starts fewer if the run will end before training on them, or if their budgets cannot be set
+    yet. All ranks must call it.
 
     Args:
-        is_first_due: whether the first of them trains next.
+        is_first_due: whether the first step in the queue is the one to train on right now.
     """
     run = loop.run
     data = loop.data
@@ -110,7 +125,10 @@ def fill_queue(loop: Loop, size: int, is_first_due: bool = False) -> None:
 
 
 def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
-    """The prompts of the upcoming step, with their budgets less the pilots that train."""
+    """Takes the prompts of the upcoming step from the data, and returns a step for the queue.
+
+    Pilots that will be reused for training are subtracted from each prompt's budget.
+    """
     rollout_step = data.upcoming_step
     prompts, budgets = data.next_prompts()
     spares = data.spare_prompts(prompts)
@@ -123,8 +141,11 @@ def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
 
 
 def may_draw_ahead(loop: Loop) -> bool:
-    """Whether the upcoming step may start before the earlier ones have trained. New budgets wait
-    for them if they need pilots, and with `pipeline=one_step`, whose samplers see every result."""
+    """Returns whether the upcoming step may start before the earlier ones have trained.
+
+    If it needs new budgets, it must wait in two cases: the sampler generates pilots, or the run has
+    `pipeline=one_step`, where the sampler sees all earlier results before it sets budgets.
+    """
     data = loop.data
     can_allocate = data.max_staleness > 0 and not data.sampler.pilots
     if data.replay_files or not (data.has_budgets or can_allocate):
@@ -134,8 +155,11 @@ def may_draw_ahead(loop: Loop) -> bool:
 
 
 def is_within_limits(loop: Loop) -> bool:
-    """Whether the steps that are drawn will leave the run below its limits, even if all their
-    responses are as long as they can be. Time limits and signals are not predictable."""
+    """Returns whether the run will still be below its limits after all queued steps.
+
+    It assumes that every response has the maximum length. Time limits and signals cannot be
+    predicted, and are ignored.
+    """
     run = loop.run
     ledger = run.ledger
     responses = sum(sum(step.budgets) for step in run.queue.steps)

@@ -1,4 +1,4 @@
-"""Ends a run that waits for a number of updates, but makes none."""
+"""Ends a run whose only limit is a number of updates, if all its updates are skipped."""
 
 from lightning import Trainer
 from lightning.pytorch.callbacks import Timer
@@ -11,7 +11,7 @@ MAX_STALLED_STEPS = 100
 
 
 def only_limit(limits: Limits, trainer: Trainer) -> str | None:
-    """Returns the limit of updates as `key=value`, if no limit of another kind ends the run."""
+    """Returns the limit on updates as `key=value` if it is the run's only limit, else None."""
     timers = [x for x in get_callbacks(trainer) if isinstance(x, Timer)]
     has_duration = any(timer.time_remaining() is not None for timer in timers)
     has_others = limits != Limits(max_updates=limits.max_updates)
@@ -23,12 +23,12 @@ def only_limit(limits: Limits, trainer: Trainer) -> str | None:
 
 
 class StallGuard:
-    """Counts the rollout steps in a row whose updates were all skipped.
+    """Counts consecutive rollout steps whose updates were all skipped.
 
     Args:
         limit: the result of `only_limit`. With None, the guard counts nothing.
-        updates: those that the run has made so far.
-        num_steps: those that a resumed run has counted.
+        updates: the number of updates that the run has made so far.
+        num_steps: the number of stalled steps that were counted before a resume.
     """
 
     def __init__(self, limit: str | None = None, updates: int = 0, num_steps: int = 0) -> None:
@@ -37,7 +37,7 @@ class StallGuard:
         self.num_steps = num_steps
 
     def count_step(self, updates: int) -> None:
-        """Takes the number of updates that the run has made, after a rollout step."""
+        """Counts a finished rollout step, given the run's total number of updates so far."""
         is_stalled = self.limit is not None and updates == self.updates
         self.num_steps = self.num_steps + 1 if is_stalled else 0
         self.updates = updates

@@ -1,4 +1,4 @@
-"""Records for logs and ledger which responses of a rollout step train, and what that costs."""
+"""Records which responses of a rollout step are trained on, and at what cost, for the logs."""
 
 from __future__ import annotations
 
@@ -20,8 +20,11 @@ if TYPE_CHECKING:
 def restore_rewards(
     rollouts: Rollouts, batch: Rollouts, indices: list[int], rewards: Tensor
 ) -> None:
-    """Gives the logs the [N] `rewards` from before the hooks. If a hook has changed those of
-    `batch` in place, they count as shaped rewards; see `record_results`."""
+    """Resets `rollouts.rewards` to the [N] `rewards` from before the hooks, for the logs.
+
+    If a hook has changed the rewards of `batch` in place, those are logged as shaped rewards. See
+    `record_results` for `batch` and `indices`.
+    """
     is_changed = not torch.equal(batch.rewards[: len(indices)], rewards[indices])
     if is_changed and batch.shaped_rewards is None:
         batch.shaped_rewards = batch.rewards
@@ -31,12 +34,16 @@ def restore_rewards(
 def record_results(
     rollouts: Rollouts, batch: Rollouts, indices: list[int], advantages: Tensor
 ) -> None:
-    """Stores what was computed of the rollouts at `indices`, with their advantages [len(batch)],
-    with all rollouts, for the logs. `batch` has them first, and then any stored responses."""
+    """Copies the scores, selection and advantages of `batch` to `rollouts`, for the logs.
+
+    `batch` holds the rollouts at `indices`, followed by any stored responses from earlier steps.
+    `advantages` is [len(batch)].
+    """
     assert batch.selected is not None, "set by training_groups"
     if batch is not rollouts:
         for name, scores in batch.scores.items():
-            if name in rollouts.attached:  # all rollouts have it
+            # A score that `extend_rollouts` attached is already present for all rollouts.
+            if name in rollouts.attached:
                 continue
             by_index = dict(zip(indices, scores[: len(indices)], strict=True))
             rollouts.scores[name] = [by_index.get(i, torch.zeros(0)) for i in range(len(rollouts))]
@@ -51,7 +58,7 @@ def record_results(
 
 
 def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
-    """[size] the first values at their indices, 0 elsewhere."""
+    """Returns a [size] tensor with the first `values` placed at `indices`, and 0 elsewhere."""
     result = values.new_zeros(size)
     result[indices] = values[: len(indices)]
     return result
@@ -65,7 +72,10 @@ def record_costs(
     updates: list[Update],
     algo: PolicyAlgorithm,
 ) -> None:
-    """Counts the tokens that train, with a pass or without; see `record_results`."""
+    """Counts the tokens that are trained on, including those whose pass is skipped.
+
+    See `record_results` for `batch` and `indices`.
+    """
     assert batch.needs_forward is not None, "set by prepare_updates"
     trained = sorted(i for group in groups for i in group)
     skipped = [i for i in trained if not batch.needs_forward[i]]
@@ -93,7 +103,7 @@ def record_token_usage(rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[
 def record_passes(
     rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int], shared_tokens: int
 ) -> None:
-    """Records the tokens of the training passes, and those that need no pass."""
+    """Records the tokens of the training passes, and the tokens saved by skipping or sharing."""
     assert rollouts.needs_forward is not None, "set by prepare_updates"
     tokens = algo.passes * sum(rollouts.num_tokens(i) for i in trained if rollouts.needs_forward[i])
     tokens -= shared_tokens
@@ -103,7 +113,7 @@ def record_passes(
 
 
 def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> int:
-    """Tokens of the passes over some microbatches of this rank, with a shared prompt once."""
+    """Counts the tokens that passes over these microbatches compute; a shared prompt once."""
     tokens = 0
     for batch in microbatches:
         _, lengths, prompt_lengths, _ = batch.read_sequences()
@@ -117,8 +127,11 @@ def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> 
 def record_means(
     rollouts: Rollouts, algo: PolicyAlgorithm, skipped: list[int], on_policy: bool
 ) -> None:
-    """Adds responses without a pass to the means of the step, on one rank. Their loss is 0, and the
-    mean of -log p over the tokens that a policy generates is its entropy."""
+    """Adds the responses whose pass is skipped to the step's mean loss and entropy.
+
+    Only rank 0 adds them. Their loss is 0. Their entropy is estimated as the mean of -log p over
+    the sampled tokens, which is valid only on-policy.
+    """
     if not skipped or algo.trainer.global_rank > 0:
         return
     lengths = rollouts.lengths[skipped]

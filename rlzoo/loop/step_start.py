@@ -1,4 +1,4 @@
-"""The state of a run before a rollout step, from which it repeats the step after an error."""
+"""A snapshot of a run before a rollout step, so that the step can be repeated after an error."""
 
 from collections import Counter
 from collections.abc import Collection
@@ -14,12 +14,15 @@ from rlzoo.rollouts.queue import AHEAD
 
 
 class StepStart:
-    """A copy of all that budgets, pilots and generation change before a step's first update.
+    """A copy of all state that a step changes before its first update.
+
+    That covers setting budgets, generating pilots, and generating the step's responses.
 
     Attributes:
-        data_state: position and sampler. A checkpoint gets it in place of the data module's state,
-            since loading it builds prompts, which may need the environment that has just failed.
-        is_restored: whether the step has failed, and the run has this state again.
+        data_state: the data module's state, with its position and sampler. After an error it is
+            written to the checkpoint without being loaded back, since loading builds prompts, which
+            may need the environment that has just failed.
+        is_restored: whether the step has failed and the run has been reset to this snapshot.
     """
 
     def __init__(self, run: Run, data: RolloutDataModule) -> None:
@@ -28,11 +31,13 @@ class StepStart:
         self.counts = run.ledger.counts.copy()
         self.steps = [step.copy() for step in run.queue.steps]
         self.pilots = run.pilots.copy()
-        self.partial = copy(run.partial)  # a step replaces its lists, and changes none
+        # A shallow copy is enough, since a step replaces these lists and never changes them in
+        # place.
+        self.partial = copy(run.partial)
         self.is_restored = False
 
     def restore(self, run: Run) -> None:
-        """Undoes the step. Its tokens count as discarded, and thus not towards the limits."""
+        """Undoes the step. Its tokens are counted as discarded, and not towards the limits."""
         if self.is_restored:
             return
         self.is_restored = True
@@ -46,10 +51,12 @@ class StepStart:
 
 
 def copy_state(state: dict[str, Any]) -> dict[str, Any]:
-    """`deepcopy` that is quick for a sampler's tables, which have an entry for every prompt."""
-    copies: dict[int, Any] = {}  # by the id of the original, as `deepcopy` looks them up
+    """Deep-copies a state, with a fast path for a sampler's large per-prompt tables."""
+    # The `memo` for `deepcopy`: maps the id of an original to its copy.
+    copies: dict[int, Any] = {}
     visited = set()
-    pending: list[Any] = [state]  # dicts and lists
+    # The dicts and lists that are still to be visited.
+    pending: list[Any] = [state]
     while pending:
         table = pending.pop()
         if id(table) in visited:
@@ -64,7 +71,7 @@ def copy_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def are_immutable(values: Collection[Any]) -> bool:
-    """Whether all are numbers, texts or None, or all are tuples of such values."""
+    """Returns whether all values are numbers, strings or None, or all are tuples of these."""
     types = set(map(type, values))
     if types == {tuple}:
         types = set(map(type, chain.from_iterable(values)))
@@ -72,5 +79,5 @@ def are_immutable(values: Collection[Any]) -> bool:
 
 
 def generated_tokens(counts: Counter[str]) -> int:
-    """All tokens in a ledger's counts, except those of validations."""
+    """Returns the number of generated tokens in a ledger's counts, excluding validation."""
     return sum(counts[f"tokens/{stream}"] for stream in (*PAID, AHEAD, "discarded"))

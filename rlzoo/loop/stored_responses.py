@@ -1,7 +1,7 @@
 """Experience replay: adds an algorithm's stored responses to the groups of a rollout step.
 
-Their tokens are marked as those of older weights, as in partial rollouts. So they get importance
-weights from their own log-probs, and stay out of the comparison of trainer and engine.
+Their tokens are marked as sampled by older weights, as in partial rollouts. So they get importance
+weights from their stored log-probs, and are left out when trainer and engine are compared.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -16,7 +16,10 @@ from rlzoo.utils.ranks import all_gather
 
 
 def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts | None:
-    """The responses of `algo.stored_responses`, or None if it has none; collective."""
+    """Calls the hook `stored_responses`, and returns its responses, or None without any.
+
+    All ranks must call it.
+    """
     if not len(rollouts):
         return None
     responses = algo.stored_responses(rollouts)
@@ -29,7 +32,7 @@ def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts 
 def add_stored_responses(
     algo: PolicyAlgorithm, rollouts: Rollouts, stored: Rollouts | None
 ) -> Rollouts:
-    """The rollouts, followed by the stored responses whose reward counts."""
+    """Returns the rollouts, followed by the stored responses that are not excluded."""
     stored = stored and stored.included().without_totals()
     if not stored:
         return rollouts
@@ -41,7 +44,7 @@ def add_stored_responses(
 
 
 def find_problem(responses: object, prompt_ids: Collection[str]) -> str | None:
-    """What is wrong with the result of the hook, and the fix; None if nothing is."""
+    """Returns what is wrong with the result of `stored_responses` and how to fix it, or None."""
     expected = "Return a list of what `rollouts.store(i)` gives, or []."
     if not isinstance(responses, Sequence):
         return f"a {type(responses).__name__}. {expected}"
@@ -64,7 +67,10 @@ def find_problem(responses: object, prompt_ids: Collection[str]) -> str | None:
 
 
 def rank_difference(responses: Sequence[StoredResponse]) -> str | None:
-    """As `find_problem`, if ranks have other responses, and so would make other updates."""
+    """Returns an error text if the ranks have different stored responses, or else None.
+
+    The ranks would otherwise train on different updates.
+    """
     own = [(x["prompt_id"], hash(tuple(x["token_ids"].tolist()))) for x in responses]
     if all(other == own for other in all_gather(own)):
         return None
@@ -75,10 +81,11 @@ def rank_difference(responses: Sequence[StoredResponse]) -> str | None:
 
 
 def as_rollouts(responses: Sequence[StoredResponse], step: Rollouts) -> Rollouts:
-    """Stored responses with the prompts of a rollout step."""
+    """Converts stored responses to `Rollouts` that refer to the prompts of a rollout step."""
     stored = step.from_stored(responses)
     stored.parts = {name: values for name, values in stored.parts.items() if name in step.parts}
-    # At least 1, since the version of another run's weights says nothing about these.
+    # The age is at least 1, since a response may come from another run, whose version numbers
+    # cannot be compared with this run's.
     ages = [max(1, step.policy_version - response["policy_version"]) for response in responses]
     pairs = zip(stored.sizes, ages, strict=True)
     stored.token_ages = [torch.full((size,), age, dtype=torch.int32) for size, age in pairs]

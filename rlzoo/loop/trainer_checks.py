@@ -1,8 +1,8 @@
 """Refuses the settings, strategies and callbacks of a Trainer that the loop cannot honor.
 
-Whatever Lightning offers either does what Lightning documents, or raises a UserError before the
-first response. `rlzoo.loop.hook_checks` does the same for overridden hooks. docs/python.md lists
-the common refusals.
+Every option of Lightning either works as Lightning documents it, or raises a UserError before the
+first response is generated. `rlzoo.loop.hook_checks` does the same for overridden hooks.
+docs/python.md lists the common refusals.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from rlzoo.utils.values import described
 
 log = logging.getLogger(__name__)
 
-NEVER = 10**9  # epochs between two validations of Lightning's, if the loop validates itself
+# Setting `check_val_every_n_epoch` to this turns off Lightning's validation, for a loop that
+# validates itself.
+NEVER = 10**9
 PRECISIONS = ("32-true", "bf16-mixed", "bf16-true", "64-true")
 FREEZING = (
     "It changes the optimizer's parameter groups during the run. Use `lora=`, or freeze parameters"
@@ -73,7 +75,8 @@ def check_trainer(trainer: Trainer) -> None:
 
 
 def check_arguments(trainer: Trainer) -> None:
-    settings = vars(trainer)  # Lightning declares only some of them
+    # Lightning sets some of these attributes without declaring them on the Trainer.
+    settings = vars(trainer)
     for name, fixed in FIXED.items():
         value = settings.get(name, settings.get(f"_{name}"))
         if fixed.in_programs and value not in fixed.values:
@@ -88,11 +91,13 @@ def check_arguments(trainer: Trainer) -> None:
 
 
 def check_train_limit(trainer: Trainer, length: int, updates: int) -> None:
-    """Refuses a `limit_train_batches` that would leave generated responses untrained in each epoch.
+    """Refuses a `limit_train_batches` that ends each epoch in the middle of a rollout step.
+
+    Some generated responses would then never be trained on.
 
     Args:
-        length: updates of an epoch.
-        updates: updates of a rollout step.
+        length: the number of updates in an epoch.
+        updates: the number of updates in a rollout step.
     """
     limit = vars(trainer)["limit_train_batches"]
     count = min(limit, length) if isinstance(limit, int) else int(limit * length)
@@ -105,7 +110,7 @@ def check_train_limit(trainer: Trainer, length: int, updates: int) -> None:
 
 
 def check_no_validation_schedule(trainer: Trainer) -> None:
-    """Refuses Lightning's schedule of validations, for a loop that has its own."""
+    """Refuses the Trainer's validation schedule, since the loop schedules validations itself."""
     settings = vars(trainer)
     interval = settings.get("val_check_interval", 1.0)
     is_default = isinstance(interval, float) and interval == 1.0
@@ -135,12 +140,18 @@ def check_accelerator(trainer: Trainer) -> None:
 
 
 def zero_stage(strategy: strategies.Strategy) -> int | None:
-    """The stage of `rlzoo.DeepSpeed`; None for any other strategy, also for Lightning's own."""
+    """Returns the ZeRO stage of `rlzoo.DeepSpeed`, or None for any other strategy.
+
+    Lightning's `DeepSpeedStrategy` also gives None.
+    """
     return getattr(strategy, "stage", None)
 
 
 def check_strategy(strategy: strategies.Strategy) -> None:
-    """Accepts one device, DDP, and rlzoo's strategies, whose shards the weight sync can gather."""
+    """Refuses all strategies but a single device, DDP, and rlzoo's FSDP and DeepSpeed.
+
+    The weight sync can gather shards only from rlzoo's strategies.
+    """
     if isinstance(strategy, FSDP) or zero_stage(strategy):
         return
     name = type(strategy).__name__
@@ -173,7 +184,7 @@ def check_lora_stage(stage: int | None, lora: dict[str, Any] | None) -> None:
 
 
 def deepspeed_equivalent(strategy: strategies.DeepSpeedStrategy) -> str:
-    """The call of rlzoo's class with the stage and the offloading of Lightning's."""
+    """Returns the code for a `rlzoo.DeepSpeed` with this strategy's stage and offloading."""
     config: dict[str, Any] = strategy.config or {}
     zero = config.get("zero_optimization", {})
     offload = ", offload=True" if "offload_optimizer" in zero else ""
@@ -199,7 +210,7 @@ def check_precision(plugin: plugins.Precision) -> None:
 
 
 def warn_of_float32(trainer: Trainer, policy: torch.nn.Module) -> None:
-    """Warns if a GPU that has bfloat16 computes in float32, which is Lightning's default."""
+    """Warns if a GPU that supports bfloat16 trains in float32, which is Lightning's default."""
     if trainer.strategy.root_device.type != "cuda" or trainer.precision != "32-true":
         return
     is_float32 = all(weight.dtype == torch.float32 for weight in policy.parameters())
@@ -230,8 +241,10 @@ def check_callbacks(trainer: Trainer) -> None:
 
 
 def check_monitors(trainer: Trainer) -> None:
-    """Raises a UserError if a callback monitors a metric that the first validation lacks: Lightning
-    would notice it after an epoch."""
+    """Raises a UserError if a callback monitors a metric that the first validation lacks.
+
+    Lightning would notice that only after an epoch.
+    """
     columns = [name for name in trainer.callback_metrics if name.startswith("val/")]
     stoppers = [x for x in get_callbacks(trainer) if isinstance(x, callbacks.EarlyStopping)]
     monitoring: list[callbacks.EarlyStopping | callbacks.ModelCheckpoint]
@@ -246,8 +259,11 @@ def check_monitors(trainer: Trainer) -> None:
 
 
 def check_saves(callback: Callback, updates: int) -> None:
-    """Raises a UserError if Lightning's ModelCheckpoint would save between the updates of a rollout
-    step: a resume would leave the others out. Warns if only an error would make it do so."""
+    """Raises a UserError if a ModelCheckpoint would save in the middle of a rollout step.
+
+    A resume from that file would skip the step's remaining updates. `save_on_exception`, which does
+    so only after an error, gets a warning instead.
+    """
     if not isinstance(callback, callbacks.ModelCheckpoint):
         return
     if callback.save_on_exception:
@@ -272,7 +288,7 @@ def check_saves(callback: Callback, updates: int) -> None:
 
 
 def warn_of_unfinished_step(trainer: Trainer, updates: int) -> None:
-    """Warns if a run continues from within a rollout step, whose responses no checkpoint has."""
+    """Warns if a run resumes in the middle of a rollout step, whose responses were not saved."""
     done = trainer.global_step % updates
     if done:
         log.warning(

@@ -1,4 +1,4 @@
-"""What the loop reads from Lightning's Trainer and writes to it: callbacks and metrics."""
+"""Reads the callbacks of Lightning's Trainer, and writes metrics to it."""
 
 from collections.abc import Mapping
 
@@ -10,15 +10,19 @@ from rlzoo.utils.ranks import all_gather
 
 
 def get_callbacks(trainer: Trainer) -> list[Callback]:
-    """The Trainer's callbacks; Lightning does not declare the attribute."""
+    """Returns the Trainer's callbacks, an attribute that Lightning does not declare."""
     callbacks: list[Callback] = vars(trainer)["callbacks"]
     return callbacks
 
 
 def publish(trainer: Trainer, row: Mapping[str, float]) -> None:
-    """Makes a row of metrics.csv Lightning's metrics, on every rank; collective."""
+    """Copies a row of metrics.csv to the Trainer's callback and progress bar metrics.
+
+    All ranks must call it, and all get the values.
+    """
     numbers = {name: float(x) for name, x in row.items() if not isinstance(x, str | None)}
-    numbers = all_gather(numbers)[0]  # rank 0 has the row
+    # Only rank 0 has the row, so all ranks take its values.
+    numbers = all_gather(numbers)[0]
     trainer.callback_metrics.update({name: torch.tensor(x) for name, x in numbers.items()})
     shown = (name for name in numbers if name in ("reward", "loss") or name.startswith(AVG))
     trainer.progress_bar_metrics.update({name: numbers[name] for name in shown})

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 
 class TrainingPhase:
-    """Times the updates of a step, shows their progress, and repeats one that does not fit.
+    """Times the updates of a step, shows their progress, and retries them if memory runs out.
 
     Attributes:
-        update: the one in training.
-        num_microbatches: of the rollout step.
-        packed_tokens: the `tokens_per_microbatch` that they were made for.
-        is_in_passes: whether an update has begun, and its optimizer step has not.
+        update: the update that is being trained on.
+        num_microbatches: the number of microbatches in the rollout step, for the progress bar.
+        packed_tokens: the `tokens_per_microbatch` with which the step was split into microbatches.
+        is_in_passes: True from the start of an update until its optimizer step begins.
     """
 
     update: Update
@@ -31,11 +31,12 @@ class TrainingPhase:
         self.num_microbatches = 0
         self.packed_tokens = 0
         self.is_in_passes = False
-        self._contexts: ExitStack | None = None  # the ledger's phase and the progress bar
+        # Holds the timer of the training phase and the progress bar while a step's updates run.
+        self._contexts: ExitStack | None = None
 
     @property
     def is_open(self) -> bool:
-        """Whether a step has begun its updates, and has not ended."""
+        """Whether a rollout step has begun its updates and has not ended yet."""
         return self._contexts is not None
 
     def begin_update(self, update: Update, run: Run) -> None:
@@ -50,11 +51,11 @@ class TrainingPhase:
     def run_passes(
         self, closure: Callable[[], Any], memory: MemoryGuard, repack: Callable[[bool], None]
     ) -> Any:
-        """Makes the passes of the update; again with less memory if they run out of it.
+        """Runs an update's forward and backward passes, and retries them if memory runs out.
 
         Args:
-            closure: Lightning's, which makes them.
-            repack: `LoopCallback.repack_update`.
+            closure: Lightning's closure, which runs the passes.
+            repack: splits the update into microbatches again; see `LoopCallback.repack_update`.
         """
         algo = memory.algo
         is_repeated = False

@@ -1,6 +1,6 @@
-"""Turns the responses of a rollout step into updates: which train, their advantages and scores.
+"""Turns a rollout step's responses into updates: selection, scores, advantages, microbatches.
 
-`prepare_updates` has the order, and the functions after it call the hooks of the algorithm.
+`prepare_updates` shows the order. The functions below it call the algorithm's hooks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from rlzoo.algos.base.protocols import Student
 
 SCORING = "a scoring pass"
-ScoreGroups = Callable[[Sequence[Rollouts]], None]  # as `RolloutGenerator.score_groups`
+# The signature of `RolloutGenerator.score_groups`, which rescores groups whose members changed.
+ScoreGroups = Callable[[Sequence[Rollouts]], None]
 
 
 def ignore_progress(n: int) -> None:
@@ -54,38 +55,44 @@ def prepare_updates(
     repeat: Repeat = run_once,
     score_groups: ScoreGroups | None = None,
 ) -> list[Update]:
-    """This rank's microbatches of each update of a rollout step. The sampler may exclude responses
-    from training and weight the others; `repeat` runs the scoring passes. `score_groups` is given
-    if the reward compares the responses of a group."""
+    """Returns the updates of a rollout step, each with this rank's microbatches.
+
+    The sampler may exclude responses from training and weight the others. `repeat` runs the scoring
+    passes, and may retry them if memory runs out. `score_groups` is given if the reward compares
+    the responses of a group.
+    """
     sampler = restore_step(rollouts, algo) or sampler or Sampler()
     passes = algo.logprob_passes
     if not algo.extends_rollouts:
         detach_scores(rollouts, passes.read_scores)
 
-    # The responses: those whose reward counts, then stored ones.
+    # Collect the new responses that are not excluded, followed by any stored ones from earlier
+    # steps.
     batch, indices, rewards = collect_responses(rollouts, algo, sampler, score_groups)
     begin_step(algo, batch)
 
-    # Those that train, and their weights.
+    # Select the responses to train on, and apply the sampler's weights.
     groups = training_groups(algo, batch)
     apply_sampler_weights(batch, sampler)
     rollouts.training_record = training_record(rollouts, batch, algo, sampler)
 
-    # Scores, such as old log-probs, and advantages.
+    # Compute the advantages, and per-token scores such as old log-probs.
     credit = scores_and_advantages(algo, batch, groups, on_progress, repeat)
 
-    # Microbatches of the responses that have a gradient.
+    # Split the responses into microbatches, leaving out those whose loss has no gradient.
     batch.needs_forward = torch.zeros(len(batch), dtype=torch.bool)
     batch.needs_forward[sorted(passes.with_gradient(groups, credit))] = True
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    trained = dataclasses.replace(batch)  # keeps the rewards that a hook has changed in place
+    # `make` may be called again later, so it gets a shallow copy that keeps the rewards as a hook
+    # changed them in place. `restore_rewards` resets the original for the logs.
+    trained = dataclasses.replace(batch)
     make = partial(make_updates, algo, trained, groups, credit, rank=rank, world_size=world_size)
     updates = make()
     for update in updates:
         update.repack = partial(microbatches_of, make, update.index)
 
-    # For logs and ledger.
+    # Record the results and the costs for the logs.
     advantages = response_advantages(batch, credit if algo.uses_advantages else None)
     restore_rewards(rollouts, batch, indices, rewards)
     record_results(rollouts, batch, indices, advantages)
@@ -96,12 +103,17 @@ def prepare_updates(
 def collect_responses(
     rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler, score_groups: ScoreGroups | None
 ) -> tuple[Rollouts, list[int], Tensor]:
-    """The result of `filter_rollouts`, with the algorithm's stored responses after the new ones;
-    and a copy of `rollouts.rewards`, which the hooks may change."""
+    """Returns the responses to compute advantages from, their indices, and the raw rewards.
+
+    Responses and indices are those of `filter_rollouts`, with the algorithm's stored responses
+    appended. The rewards are a copy of `rollouts.rewards`, since hooks may change those in place.
+    """
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     rewards = rollouts.rewards.clone()
     stored = get_stored_responses(algo, batch)
-    if stored and score_groups:  # they change the rewards of the groups that they join
+    # With a reward that compares responses, stored responses change the rewards of the groups that
+    # they join.
+    if stored and score_groups:
         score_groups([rollouts, stored])
         batch, indices = filter_rollouts(rollouts, algo, sampler)
         rewards = rollouts.rewards.clone()
@@ -111,10 +123,11 @@ def collect_responses(
 def filter_rollouts(
     rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler
 ) -> tuple[Rollouts, list[int]]:
-    """The responses that advantages are computed from, and their indices.
+    """Returns the responses that advantages are computed from, and their indices.
 
-    Responses whose reward does not count are left out. So are those that the sampler excludes from
-    training, unless advantages compare with them too (`Sampler.baseline`).
+    Responses whose reward must be ignored (`Rollouts.excluded`) are left out. So are those that the
+    sampler excludes from training, unless they still count in their group's baseline
+    (`Sampler.baseline`).
     """
     rollouts.drop_truncated |= algo.overlong_filter
     indices = (~rollouts.excluded).nonzero()[:, 0].tolist()
@@ -130,8 +143,11 @@ def filter_rollouts(
 
 
 def kept_by_sampler(batch: Rollouts, own: Rollouts | None, sampler: Sampler) -> Tensor | None:
-    """[N] bool, or None for all. After `extend_rollouts`, the sampler chooses among the step's
-    `own` responses, and all added ones stay."""
+    """Returns the mask of responses that the sampler keeps, [N] bool, or None for all.
+
+    `own` holds the step's responses from before `extend_rollouts`. If it is given, the sampler
+    chooses only among those, and all added responses are kept.
+    """
     if own is None:
         return sampler.keep(batch) if len(batch) else None
     own = dataclasses.replace(own, drop_truncated=batch.drop_truncated).included()
@@ -144,20 +160,22 @@ def kept_by_sampler(batch: Rollouts, own: Rollouts | None, sampler: Sampler) -> 
 
 @honors_override("begin_step")
 def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
-    """Starts a rollout step, before anything is computed from its responses."""
+    """Prepares the algorithm for a rollout step, before anything is computed from responses."""
     algo.logprob_passes.begin_step(rollouts)
     if (rate := algo.traits.average_rate) is not None:
-        has_begun = AVERAGE in algo.frozen.averages  # else it copies the weights, however loaded
+        # The first call uses a rate of 1, so the moving average starts as a copy of the policy,
+        # however its weights were loaded.
+        has_begun = AVERAGE in algo.frozen.averages
         with algo.ledger.phase("teacher"):
             algo.reset_reference(rate if has_begun else 1.0, AVERAGE)
 
 
 @honors_override("training_groups")
 def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]]:
-    """Indices of the responses to train on, in lists that must stay in one update.
+    """Returns the indices of the responses to train on, in lists that must share an update.
 
-    Sets `rollouts.selected`. With `rejected=zero`, responses that are not selected stay, with
-    advantage 0.
+    Sets `rollouts.selected`. With `rejected=zero`, responses that are not selected stay in the
+    result, and later get an advantage of 0.
     """
     if algo.smallest_group > 1 and (warning := single_warning(rollouts, type(algo).__name__)):
         algo.warn_once(warning, kind="single responses")
@@ -185,8 +203,11 @@ def scores_and_advantages(
     on_progress: Callable[[int], None] = ignore_progress,
     repeat: Repeat = run_once,
 ) -> Credit:
-    """Computes both. Advantages come first if they can, since responses without one may then need
-    no score."""
+    """Computes the per-token scores, such as old log-probs, and returns the advantages.
+
+    If the advantages do not depend on scores, they are computed first. Responses with an advantage
+    of 0 may then skip the scoring pass.
+    """
     passes = algo.logprob_passes
     if passes.advantages_need_scores:
         repeat(SCORING, partial(compute_scores, algo, rollouts, groups, on_progress))
@@ -199,7 +220,10 @@ def scores_and_advantages(
 
 @honors_override("credit")
 def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
-    """The advantages, which are 0 for responses that stay without being selected."""
+    """Calls the hooks `shape_rewards` and `compute_advantages`, and returns the advantages.
+
+    With `rejected=zero`, responses that were not selected get an advantage of 0.
+    """
     if not len(rollouts):
         return Credit(torch.zeros(0))
     scores = DeclaredScores(rollouts.scores)
@@ -233,7 +257,7 @@ def compute_scores(
     groups: Sequence[Sequence[int]],
     on_progress: Callable[[int], None] = ignore_progress,
 ) -> None:
-    """Computes `rollouts.scores` that the training of these groups needs."""
+    """Fills `rollouts.scores` with the per-token scores that the loss needs for these groups."""
     adds_scores = overrides(algo, "add_scores")
     algo.logprob_passes.score(rollouts, groups, on_progress, may_lack=adds_scores)
     if algo.teachers is not None:
@@ -258,7 +282,7 @@ def make_updates(
     rank: int = 0,
     world_size: int = 1,
 ) -> list[Update]:
-    """This rank's microbatches of each optimizer step of a rollout step."""
+    """Splits a rollout step into updates, and builds this rank's microbatches for each."""
     hook_results.check_token_values(algo, rollouts, credit)
     steps = microbatching.assign_microbatches(
         groups,
@@ -295,7 +319,10 @@ def microbatches_of(make: Callable[[], list[Update]], index: int) -> list[Rollou
 
 
 def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
-    """Why no response of a rollout step has a gradient; None if one has, or if there is none."""
+    """Explains why no response of a rollout step has a gradient.
+
+    Returns None if some response has one, or if the step has no responses.
+    """
     rollouts = rollouts.with_stored or rollouts
     assert rollouts.needs_forward is not None, "set by prepare_updates"
     if not len(rollouts) or rollouts.needs_forward.any():
@@ -309,6 +336,7 @@ def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
     if any(map(len, teacher)) and all(map(torch.equal, policy, teacher)):
         return "the teacher's log-probs are those of the policy"
     is_degenerate = group_stats(rollouts.rewards, rollouts.group_ids).degenerate.all()
-    if is_degenerate and not algo.credit_scores:  # else advantages depend on more than rewards
+    # If advantages also depend on per-token scores, equal rewards do not explain why they are 0.
+    if is_degenerate and not algo.credit_scores:
         return "all responses of each prompt have the same reward"
     return "no response has an advantage"

@@ -1,6 +1,7 @@
-"""Validates the policy: between two steps, or when Lightning asks for it; collective.
+"""Validates the policy, between two rollout steps or when Lightning asks for it.
 
-`rlzoo.callbacks.validation` has the schedule, the responses and the metrics.
+All ranks must call these functions together. `rlzoo.callbacks.validation` decides when a validation
+is due, generates its responses and computes its metrics.
 """
 
 from __future__ import annotations
@@ -24,24 +25,29 @@ if TYPE_CHECKING:
 
 
 class RolloutBoundary(Boundary):
-    """The end of a rollout step, with the loop's own validation.
+    """Runs the hooks at the end of a rollout step, and the validations that are due.
 
     Attributes:
-        validated: the suites whose scores the row has.
+        validated: the names of the validation suites whose scores are already in the step's metrics
+            row.
     """
 
     loop: RolloutLoopBase
     validated: Collection[str] = ()
 
     def validate_if_due(self) -> None:
-        """Collects the queued steps, and adds the scores of the suites that are due to the row."""
+        """Collects finished background generation, then runs the validations that are due.
+
+        Their scores are added to the step's metrics row.
+        """
         with self.errors.catch():
             self._collect_queue()
             self._validate_due_suites()
-        self.loop.run.offload.bring_back()  # after a validation that has failed
+        # A failed validation may have left the trainer offloaded, so move it back to the GPU.
+        self.loop.run.offload.bring_back()
 
     def validate_if_ended(self) -> None:
-        """Adds the scores of the other suites, if a callback has ended the run meanwhile."""
+        """Validates on the remaining suites if a callback has just ended the run."""
         if self.loop.run.ended_by is None or self.errors.first is not None:
             return
         with self.errors.catch():
@@ -75,8 +81,11 @@ def validate_at_start(loop: RolloutLoopBase, trainer: Trainer) -> None:
 
 
 def validate_policy(loop: RolloutLoopBase, suites: Collection[str] = ()) -> dict[str, float]:
-    """Validates on some suites, or on all. Lightning's WeightAveraging and other callbacks may
-    change the weights for a validation, so the engine gets them before and after it."""
+    """Validates on the given suites, or on all if none are given, and returns the metrics.
+
+    Callbacks such as Lightning's WeightAveraging may swap the weights for a validation. So the
+    engine's weights are marked as stale both before and after it.
+    """
     loop.engine_control.forget_sync()
     loop.sync_weights()
     began = loop.run.ledger.seconds
@@ -89,14 +98,19 @@ def validate_policy(loop: RolloutLoopBase, suites: Collection[str] = ()) -> dict
 
 
 def validate_for_lightning(loop: RolloutLoopBase, trainer: Trainer) -> dict[str, float]:
-    """The metrics of a validation that Lightning runs. Its check before the training is the
-    validation of the untrained policy, which is logged; a resumed run needs none."""
+    """Returns the metrics of a validation that Lightning has started.
+
+    Lightning's sanity check serves as the validation of the untrained policy, and is logged. A
+    resumed run skips it.
+    """
     if trainer.sanity_checking and loop.data.rollout_step:
         return {}
     with outside_of_step(loop.algo.device):
         loop.begin()
         metrics = validate_policy(loop)
-        if loop.training_phase.is_open:  # val_check_interval may be a part of a rollout step
+        # With a small `val_check_interval`, the validation is in the middle of a step, whose
+        # remaining updates need the GPU.
+        if loop.training_phase.is_open:
             loop.run.sleep_engine()
     if trainer.sanity_checking:
         loop.run.row |= metrics
@@ -105,8 +119,10 @@ def validate_for_lightning(loop: RolloutLoopBase, trainer: Trainer) -> dict[str,
 
 
 def evaluate_test_split(loop: RolloutLoopBase) -> dict[str, float]:
-    """The metrics of the test split, for `trainer.test`. The ledger counts its responses with
-    those of validations."""
+    """Returns the metrics of the test split, for `trainer.test`.
+
+    Its responses are counted as validation responses in the run's costs.
+    """
     prompts = loop.test_prompts
     k = loop.data.val_responses
     with outside_of_step(loop.algo.device):
@@ -119,8 +135,11 @@ def evaluate_test_split(loop: RolloutLoopBase) -> dict[str, float]:
 
 
 def end_queued_episodes(loop: RolloutLoopBase) -> None:
-    """Lets the episodes of later steps end before a validation; collective. While they waited
-    for the engine, they might hold sandboxes or locks that its episodes need."""
+    """Lets the running episodes of queued steps finish before a validation.
+
+    If they were paused, they might hold sandboxes or locks that the validation's episodes need. All
+    ranks must call it.
+    """
     run = loop.run
     if loop.data.environment is None or not run.queue.workers:
         return
@@ -131,22 +150,23 @@ def end_queued_episodes(loop: RolloutLoopBase) -> None:
 
 
 def stop_queue_if_ending(run: Run) -> None:
-    """Gives up the later steps on all ranks if one knows that the run ends."""
+    """Stops generating queued steps on all ranks if any rank knows that the run is ending."""
     if any(all_gather(is_ending(run))):
         run.queue.stop()
 
 
 def is_ending(run: Run) -> bool:
-    """Whether this rank knows that no further rollout step trains."""
+    """Returns whether this rank knows that no further rollout step will be trained on."""
     return run.ended_by is not None or run.received_signal is not None
 
 
 @contextmanager
 def outside_of_step(device: torch.device) -> Iterator[None]:
-    """Undoes the modes in which Lightning runs `validation_step` and `test_step`.
+    """Turns off the autocast, default dtype and inference mode that Lightning validates in.
 
-    An engine keeps what it computes at its start: under autocast, vLLM's rotary table would be
-    rounded to bfloat16. It also keeps the weights that it gets, which inference mode would lock.
+    An engine keeps the tensors that it computes at its start: under autocast, vLLM's rotary table
+    would be rounded to bfloat16. It also keeps the weights that it receives, and inference mode
+    would make them read-only.
     """
     dtype = torch.get_default_dtype()
     torch.set_default_dtype(torch.float32)

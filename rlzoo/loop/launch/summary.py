@@ -32,15 +32,17 @@ VAL_LOSS = "val/loss"
 def summarize(
     run_dir: Path, cfg: DictConfig, run: Run, rollout_steps: int, exported: bool = True
 ) -> list[str]:
-    """Writes `summary.json` and, with `report=true`, pictures.
+    """Writes `summary.json` and, with `report=true`, the plots.
 
     Shares are fractions of 1. `responses` and `tokens` include filtered responses and pilots, but
-    no validation; `pilot_share` is the share of these responses that are pilots and did not train.
-    `planning_share` (gradient norms and budgets) and `pilot_seconds_share` (generating and
-    verifying pilots) are shares of all seconds.
-    `val_avg_at_K` and `val_reward` have the first, last and best of `ScoreHistory`; if a resume has
-    changed what the score means, only from rollout step `val_since` on. `token_fate` divides all
-    generated tokens, see `rlzoo.logs.ledger.Ledger.token_usage`.
+    not validation. `pilot_share` is the share of these responses that are pilots and were not
+    trained on. `planning_share` (gradient norms and budgets) and `pilot_seconds_share` (generating
+    and verifying pilots) are shares of the run's time.
+
+    `val_avg_at_K` and `val_reward` each have a first, last and best value (see `ScoreHistory`). If
+    a resume has changed what the score means, these cover only the rollout steps from `val_since`
+    on. `token_fate` divides all generated tokens by their use; see
+    `rlzoo.logs.ledger.Ledger.token_usage`.
 
     Args:
         exported: False if the policy could not be written.
@@ -86,11 +88,13 @@ def summarize(
     if not history:
         done = f"Done in {ledger.seconds:.0f} s. Everything is in {run_dir}."
         return [*facts, *describe_prompts(prompts), done]
-    current = f"{AVG}{cfg.datamodule.get('val_responses', 0)}"  # a resumed run may have others
+    # A resumed run may also have avg@k columns for other values of k. The current k is preferred.
+    current = f"{AVG}{cfg.datamodule.get('val_responses', 0)}"
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
-    if facts:  # advice would distract from it
+    # Most episodes ended without a result. Further advice would distract from that problem.
+    if facts:
         return [*facts, *lines]
     advice = None
     if cfg.report and has_not_risen(history[column].scores):
@@ -106,7 +110,7 @@ def write_report_page(run_dir: Path, cfg: DictConfig) -> None:
 
 @contextmanager
 def report_may_fail(part: str) -> Iterator[None]:
-    """Logs an error with its traceback: a report that fails does not fail the run."""
+    """Logs an error of the block as a warning, so that a failed report does not fail the run."""
     try:
         yield
     except Exception as error:
@@ -115,7 +119,7 @@ def report_may_fail(part: str) -> Iterator[None]:
 
 
 def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
-    """Says so if another score than the printed one chooses `best.ckpt`."""
+    """Returns a note if `best.ckpt` is chosen by another score than the printed one."""
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor") or column
     is_printed = monitor in (column, "auto") or (column == VAL_REWARD and monitor.startswith(AVG))
     if is_printed or not (run_dir / "checkpoints" / "best.ckpt").exists():
@@ -128,15 +132,17 @@ def has_not_risen(scores: list[float]) -> bool:
 
 
 def suggest_comparison(cfg: DictConfig, column: str) -> str:
-    """Suggests another sampler and another algorithm than the run's.
+    """Suggests another sampler and another algorithm to compare this run with.
 
     Args:
-        column: of the validation score.
+        column: the column of metrics.csv that holds the validation score.
     """
     algo_class = str(OmegaConf.select(cfg, "algo._target_"))
     sampler_class = str(OmegaConf.select(cfg, "sampler._target_"))
     sampler = "auto" if sampler_class.endswith(".Uniform") else "uniform"
-    if column == VAL_REWARD:  # RAFT++ needs correct responses
+    # The run has only rewards and no accuracy, so RAFT++, which trains on correct responses, is not
+    # suggested.
+    if column == VAL_REWARD:
         algo = "grpo" if algo_class.endswith(".RLOO") else "rloo"
     else:
         algo = "grpo" if algo_class.endswith(".RAFTPlusPlus") else "raft_pp"
@@ -162,17 +168,18 @@ def why_no_update(token_shares: dict[str, float]) -> str:
 
 
 def has_ended(run_dir: Path, rollout_steps: int) -> bool:
-    """Whether the summary and the policy of a run with this many steps have been written."""
+    """Returns whether summary and policy were already written after this many rollout steps."""
     try:
         figures = json.loads((run_dir / "summary.json").read_text(encoding="utf-8"))
-        steps = figures.get("rollout_steps", rollout_steps)  # older summaries do not say
+        # Summaries of older versions have no `rollout_steps`, and are assumed to match.
+        steps = figures.get("rollout_steps", rollout_steps)
         return bool(steps == rollout_steps and figures.get("exported", True))
     except (OSError, ValueError, AttributeError):
         return False
 
 
 def sampler_time(figures: dict[str, Any]) -> str:
-    """A clause on the time for pilots and budgets, if they took any."""
+    """Returns a clause about the time spent on pilots and budgets, or "" if it is negligible."""
     pilots = figures["pilot_seconds_share"]
     planning = figures["planning_share"]
     if pilots:
@@ -181,7 +188,7 @@ def sampler_time(figures: dict[str, Any]) -> str:
 
 
 def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: bool) -> list[str]:
-    """The results of a run."""
+    """Returns the lines that report a run's results on the terminal."""
     key = column.replace("/", "_")
     first, last, best = (figures[f"{key}_{which}"] for which in ("first", "last", "best"))
     name = column.removeprefix("val/").replace("_at_", "@")
@@ -216,9 +223,10 @@ def restart_line(figures: dict[str, Any]) -> list[str]:
 
 
 def reward_line(figures: dict[str, Any], *accuracies: float) -> list[str]:
-    """The mean validation reward before and after training, if it is not the accuracy."""
+    """Returns a line with the first and last validation reward, unless they are the accuracy."""
     if "val_reward_last" not in figures:
-        return []  # of a run by an older version
+        # A run of an older version has not logged the validation reward.
+        return []
     first = figures["val_reward_first"]
     last = figures["val_reward_last"]
     if np.allclose((first, last), accuracies):
@@ -227,7 +235,7 @@ def reward_line(figures: dict[str, Any], *accuracies: float) -> list[str]:
 
 
 def token_usage(shares: dict[str, float]) -> str:
-    """What the tokens were used for, in a sentence, without shares below half a percent."""
+    """Returns a sentence on how the generated tokens were used. Shares below 0.5% are omitted."""
     names = {
         "credit": "had an advantage",
         "no_credit": "had an advantage of 0",
@@ -244,8 +252,10 @@ def token_usage(shares: dict[str, float]) -> str:
 
 
 def validation_scores(run_dir: Path) -> dict[str, ScoreHistory]:
-    """The finite values of `val/reward` and of each avg@k column of metrics.csv, in order, as far
-    as they can be compared with the last ones."""
+    """Reads the history of `val/reward` and of each avg@k column from metrics.csv.
+
+    It has only finite values, and none from before a resume that changed what the score means.
+    """
     metrics = read_metrics(run_dir)
     names = [VAL_REWARD, *(f"{AVG}{k}" for k in validated_ks(metrics))]
     first_rows = {name: first_comparable_row(metrics, name) for name in names if name in metrics}
@@ -257,10 +267,10 @@ def validation_scores(run_dir: Path) -> dict[str, ScoreHistory]:
 
 
 def best_score(cfg: DictConfig) -> float | None:
-    """The highest score of a run after training began; None if it has none.
+    """Returns the run's highest validation score after training began, or None without any.
 
-    The score is the first that the run has of: the column that chooses `best.ckpt`, avg@k, the
-    mean reward, and the negative loss of supervised training.
+    The score is the first of these that the run has logged: the column that chooses `best.ckpt`,
+    avg@k, the mean reward, and the negative loss of supervised training.
     """
     metrics = read_metrics(Path(cfg.run_dir))
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor")
@@ -275,11 +285,12 @@ def best_score(cfg: DictConfig) -> float | None:
 
 
 def choices(cfg: DictConfig) -> dict[str, Any]:
-    """The main config groups and the seed, which label a run."""
+    """Returns the labels of a run: its choices in the main config groups, and its seed."""
     groups = HydraConfig.get().runtime.choices if HydraConfig.initialized() else {}
     labels = {name: groups[name] for name in ("algo", "sampler", "model", "data") if name in groups}
     for group in ("algo", "sampler"):
         target = str((cfg.get(group) or {}).get("_target_", "rlzoo."))
-        if not target.startswith("rlzoo.") or ".local." in target:  # a custom class
+        # A custom class is labelled with its class name.
+        if not target.startswith("rlzoo.") or ".local." in target:
             labels[group] = target.rpartition(".")[2]
     return labels | {"seed": cfg.seed}

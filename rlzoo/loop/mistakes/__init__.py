@@ -1,4 +1,4 @@
-"""The mistakes in a subclass of an algorithm that a run can see without calling a hook again.
+"""Warns of mistakes in an algorithm's subclass that show without extra calls of its hooks.
 
 `rlzoo.testing.check_algorithm` fails on these warnings, and finds further mistakes.
 """
@@ -9,10 +9,12 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 class Mistake(NamedTuple):
-    """The kind of such a warning in the algorithm's `warn_once`."""
+    """Identifies a warning about a mistake, as its `kind` in the algorithm's `warn_once`."""
 
-    law: str  # of `check_algorithm`
-    subject: str  # a hook or an attribute
+    # The name of the rule of `check_algorithm` that the mistake breaks, such as "hooks".
+    law: str
+    # The name of the hook or attribute that has the mistake.
+    subject: str
 
 
 def warn_of_mistake(algo: PolicyAlgorithm, mistake: Mistake, message: str) -> None:

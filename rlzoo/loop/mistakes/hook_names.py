@@ -1,4 +1,4 @@
-"""Finds wrong names: methods that were meant as hooks, and an attribute that is rlzoo's."""
+"""Finds misnamed hooks in a subclass, and attributes whose name rlzoo already uses."""
 
 import dis
 import inspect
@@ -23,7 +23,7 @@ HOOKS = (
     *(name for name in dir(LightningModule) if name.startswith(("on_", "configure_"))),
 )
 OTHER_NAMES = {
-    # of TRL's GRPOTrainer
+    # These are methods of TRL's GRPOTrainer, each with the matching hook of rlzoo.
     "compute_loss": "policy_loss",
     "_generate_and_score_completions": "extend_rollouts",
     "_get_per_token_logps": "policy_scores",
@@ -31,7 +31,7 @@ OTHER_NAMES = {
     "_calculate_rewards": "shape_rewards",
     "create_optimizer": "default_optimizer",
     "create_scheduler": "default_scheduler",
-    # shorter and longer forms
+    # These are shorter or longer spellings of rlzoo's hooks.
     "aux_loss": "auxiliary_loss",
     "param_groups": "parameter_groups",
     "select_responses": "select",
@@ -42,13 +42,18 @@ CALLBACK_HOOKS = {
     *(name for name in dir(Callback) if name.startswith("on_") and name not in HOOKS),
 }
 SAMPLER_HOOKS = ("choose", "allocate", "observe", "keep", "weigh")
-MIN_SIMILARITY = 0.87  # of difflib: one wrong letter in eight
+# A name counts as a misspelt hook from this difflib ratio on: about one wrong letter in eight.
+MIN_SIMILARITY = 0.87
 
 
 def warn_of_own_temperature(algo: PolicyAlgorithm, temperature: float) -> None:
-    """Called before an algorithm gets the data module's temperature in place of 1."""
+    """Warns if a subclass sets `self.temperature`, which rlzoo is about to overwrite.
+
+    It is called before the data module's sampling temperature replaces the default of 1.
+    """
     is_replaced = "temperature" in algo.from_data and algo.temperature not in (1.0, temperature)
-    if is_replaced and not algo.is_built:  # else it has that of an earlier fit
+    # An algorithm that is already built holds the sampling temperature of an earlier fit.
+    if is_replaced and not algo.is_built:
         warn_of_mistake(
             algo,
             Mistake("hooks", "temperature"),
@@ -78,8 +83,11 @@ def describe_misnamed(hook: str) -> str:
 
 
 def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
-    """Returns the likely hook for each method with a similar name, or with that of a hook of other
-    objects. Possible helpers are left out: the classes use them, or also define that hook."""
+    """Maps each method that looks like a misnamed hook to the hook that was probably meant.
+
+    Such a method has a name similar to a hook's, or the name of a callback's or sampler's hook. It
+    counts as a helper, and is left out, if the classes call it or also define the real hook.
+    """
     classes = added_classes(algo)
     misnamed = {}
     for cls in classes:
@@ -97,8 +105,11 @@ def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
 
 
 def is_used(name: str, owner: type, classes: list[type]) -> bool:
-    """Returns whether one of the classes may call a method of `owner`. Its parents can do so only
-    through `self`, so their `batch.advantages` is no use of a method `advantages`."""
+    """Returns whether any of the classes may call the method `name` of `owner`.
+
+    A parent class of `owner` can call it only through `self`. So `batch.advantages` in a parent
+    does not count as a use of a method `advantages`.
+    """
     return any(name in names_used_by(cls, on_self=cls in owner.__mro__[1:]) for cls in classes)
 
 
@@ -110,13 +121,14 @@ def similar_hook(name: str) -> str | None:
 
 
 def stem(name: str) -> str:
-    """A name without its underscores, a verb such as `compute`, and the plural's s."""
+    """Strips underscores, a leading verb such as `compute`, and a plural s from a name."""
     return re.sub(r"^(compute|calculate|get)|s$", "", name.lower().replace("_", ""))
 
 
 def names_used_by(cls: type, on_self: bool = False) -> Iterator[str]:
-    """The attributes and strings in the methods of a class. A method's own name does not count,
-    since it may call `super()`.
+    """Yields the attribute names and string constants that the methods of a class use.
+
+    A method's use of its own name does not count, since that may be a call of `super()`.
 
     Args:
         on_self: whether only the attributes of `self` count.

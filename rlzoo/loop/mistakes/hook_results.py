@@ -1,6 +1,7 @@
-"""Checks what the hooks of a rollout step return: its shape, and that all ranks have the same.
+"""Checks that the results of an algorithm's hooks have the right shape and match across ranks.
 
-A result that cannot train is an error. One that trains, but hardly as it is meant, is a warning.
+A result that cannot be trained on raises an error. A result that can be, but is probably not what
+was intended, logs a warning.
 """
 
 from collections.abc import Sequence
@@ -18,11 +19,13 @@ from rlzoo.types import Credit, Rollouts
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import all_gather, world
 
-RANK_TOLERANCE = 0.01  # of the largest value; GPUs may round the same computation differently
+# Advantages may differ between ranks by this fraction of the largest one, since GPUs may round the
+# same computation differently.
+RANK_TOLERANCE = 0.01
 
 
 def checked_selection(algo: PolicyAlgorithm, result: Any, count: int) -> Selection:
-    """The result of `select` for so many responses."""
+    """Checks what the hook `select` returned for `count` responses, and returns it."""
     message = (
         f"{type(algo).__name__}.select returned {describe_result(result)} for {count} responses."
         " Return a tensor with one bool for each response, or lists of indices."
@@ -52,7 +55,7 @@ def check_shaped_rewards(algo: PolicyAlgorithm, result: object, count: int) -> N
 
 
 def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit) -> None:
-    """Raises a UserError unless the values for the loss fit the responses that train."""
+    """Raises a UserError unless advantages, targets and scores match the responses' lengths."""
     name = type(algo).__name__
     sources: dict[str, Tensor | Sequence[Tensor]] = {}
     sources[f"{name}.compute_advantages returned advantages"] = credit.advantages
@@ -75,7 +78,7 @@ def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit
 
 
 def compare_selections(algo: PolicyAlgorithm, groups: Sequence[Sequence[int]]) -> None:
-    """Warns if the ranks train on different responses; collective."""
+    """Warns if `select` chose different responses on different ranks. All ranks must call it."""
     if world()[1] == 1 or not overrides(algo, "select"):
         return
     first, *others = all_gather([[int(i) for i in group] for group in groups])
@@ -84,7 +87,7 @@ def compare_selections(algo: PolicyAlgorithm, groups: Sequence[Sequence[int]]) -
 
 
 def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
-    """Warns if the ranks have different advantages; collective."""
+    """Warns if the ranks have computed different advantages. All ranks must call it."""
     if world()[1] == 1:
         return
     advantages = credit.advantages
@@ -97,7 +100,7 @@ def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
 
 
 def weighted_sum(values: Tensor) -> float:
-    """Stands for the [] or [L] values of a response. It also changes with their order."""
+    """Returns a checksum of a response's values, [] or [L], that depends on their order."""
     flat = torch.as_tensor(values).detach().to("cpu", torch.float32).flatten()
     return float((flat * torch.arange(len(flat)).cos()).sum())
 

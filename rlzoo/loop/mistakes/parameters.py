@@ -1,4 +1,4 @@
-"""Finds the parameters of a subclass that get a gradient, but that no optimizer has."""
+"""Finds parameters of a subclass that receive gradients but are in no optimizer."""
 
 from collections.abc import Iterator
 from itertools import chain
@@ -12,8 +12,11 @@ from rlzoo.models.gather import local_shard
 
 
 class UnoptimizedParameters:
-    """Watches the parameters outside of the policy and of the optimizer. They are sound if the
-    loss gives them no gradient, as in a moving average, or if the algorithm changes them itself."""
+    """Watches the trainable parameters that are neither in the policy nor in the optimizer.
+
+    Such a parameter is fine if it gets no gradient, as in a moving average, or if the algorithm
+    updates it itself.
+    """
 
     def __init__(self, algo: PolicyAlgorithm) -> None:
         self.algo = algo
@@ -26,7 +29,7 @@ class UnoptimizedParameters:
         self.checksums = {name: checksum(x) for name, x in self.parameters.items()}
 
     def check(self) -> None:
-        """Called after the updates of a rollout step."""
+        """Warns of parameters that have a gradient but are unchanged after a rollout step."""
         for name, parameter in list(self.parameters.items()):
             if parameter.grad is None or not local_shard(parameter.grad).any():
                 continue
@@ -42,7 +45,7 @@ class UnoptimizedParameters:
 
 
 def own_parameters(algo: PolicyAlgorithm) -> dict[str, nn.Parameter]:
-    """The trainable parameters that an algorithm has beside those of its policy."""
+    """Returns the algorithm's trainable parameters that are not part of its policy."""
     of_policy = {*map(id, algo.policy.parameters())}
     return {
         name: parameter
@@ -52,7 +55,10 @@ def own_parameters(algo: PolicyAlgorithm) -> dict[str, nn.Parameter]:
 
 
 def optimized_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
-    """ZeRO puts flat copies into `param_groups`, and has its own lists of the parameters."""
+    """Yields the model parameters that an optimizer updates.
+
+    ZeRO puts flattened copies into `param_groups`, and keeps the real parameters in separate lists.
+    """
     of_zero = getattr(optimizer, "bit16_groups", None) or getattr(optimizer, "fp16_groups", None)
     return chain(*(of_zero or [group["params"] for group in optimizer.param_groups]))
 

@@ -1,4 +1,4 @@
-"""Notices that a hook has edited weights which ZeRO overwrites from its float32 copy."""
+"""Warns if a hook edits weights, since ZeRO overwrites such edits from its float32 copy."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -11,19 +11,22 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.ranks import all_gather
 
-SAMPLE_SIZE = 2**19  # evenly spaced weights of each partition, about
-MIN_STRIDE = 31  # It keeps the sample of a small model cheap, and still meets every vector.
+# About this many evenly spaced weights of each ZeRO partition are compared.
+SAMPLE_SIZE = 2**19
+# At most every 31st weight is compared. That is cheap for a small model, and still hits every
+# weight vector.
+MIN_STRIDE = 31
 
 
 def watch_weight_edits(algo: PolicyAlgorithm) -> None:
-    """Starts an `EditWatch` under ZeRO."""
+    """Starts an `EditWatch` if the run uses ZeRO."""
     updates = getattr(algo.trainer.optimizers[0], "group_updates", None)
     if updates is not None:
         updates.around_step = EditWatch(algo, updates).around_step
 
 
 class EditWatch:
-    """Compares a sample of the weights before each optimizer step with that after the last one.
+    """Detects edits between two optimizer steps by comparing a sample of the weights.
 
     Args:
         updates: the `GroupUpdates` of the ZeRO optimizer.
@@ -55,6 +58,9 @@ class EditWatch:
 
 
 def sample(partitions: Iterable[Tensor]) -> Tensor:
-    """On the CPU, and without NaN, which the padding of a partition may hold."""
+    """Returns evenly spaced weights of the partitions, on the CPU.
+
+    NaN is replaced by 0, since the padding of a partition may contain it.
+    """
     parts = [x.detach()[:: max(MIN_STRIDE, len(x) // SAMPLE_SIZE | 1)].cpu() for x in partitions]
     return torch.cat(parts or [torch.zeros(0)]).nan_to_num()

@@ -47,20 +47,24 @@ from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, derive_seed, shuffled
 from rlzoo.utils.values import AtLeast1, PathText, Seed
 
-Chat = tuple[dict[str, Any], ...]  # messages with role and content
-# (question or chat, solution as text or as messages), or token ids of both
+# A chat is a tuple of messages, each with a role and a content.
+Chat = tuple[dict[str, Any], ...]
+# An example is (question, solution), each as text or as messages, or both as token ids.
 Pair = tuple[str | Chat, str | Chat] | tuple[Sequence[int], Sequence[int]]
 
 log = logging.getLogger(__name__)
 
-NUM_SAMPLED = 1024  # examples that are checked and hashed of a corpus that is no list
-DIGESTS = {  # what the keys of a fingerprint stand for
+# If a corpus is lazy (not a list), only about this many of its examples are checked and hashed.
+NUM_SAMPLED = 1024
+# Describes each key of the data's fingerprint, for the error when a resume finds changed data.
+DIGESTS = {
     "corpus": "examples",
     "messages": "thoughts, calls or template arguments of the examples",
     "rendered": "tokens of the examples",
     "targets": "tokens of the solutions",
 }
-POOL = 16  # updates whose examples are sorted by length together, to save padding
+# The examples of this many updates form a pool that is sorted by length, to save padding.
+POOL = 16
 
 
 @checked
@@ -69,36 +73,45 @@ class SFTDataModule(lightning.LightningDataModule):
     """Batches of (question, solution) pairs for `algo=sft`.
 
     Args:
-        source: gives the template, the validation prompts and, without `corpus` and `rollouts`, the
-            examples: the worked solutions of its train split.
-        corpus: (question, solution) pairs by index, instead of the train split. All examples of a
-            list are checked at the start, others when they are used.
-        rollouts: a run's rollouts/, or a file in it: trains on its correct responses instead.
-        assistant_turns: "last" trains on the solution, "all" also on the assistant's turns in a
-            question that is a chat.
-        end_of_turn: whether a solution ends with the token of the chat "template", or with the
-            tokenizer's "eos_token".
-        loss_keys: the keys of a message whose value 0 or false keeps it out of training.
+        source: provides the template and the validation prompts. Without `corpus` and `rollouts`,
+            the worked solutions of its train split are the training examples.
+        corpus: a sequence of (question, solution) pairs to train on instead of the train split. A
+            list is checked completely at the start; the examples of other sequences are checked
+            when they are used.
+        rollouts: a run's rollouts/ folder, or a file in it. Its correct responses are trained on
+            instead of the train split.
+        assistant_turns: "last" trains only on the solution. "all" also trains on the assistant's
+            earlier turns, if the question is a chat.
+        end_of_turn: the token that ends a solution: "template" is the chat template's end-of-turn
+            token, and "eos_token" is the tokenizer's.
+        loss_keys: a message is not trained on if one of these keys has the value 0 or false in it.
         batch_size: examples per update, over all ranks.
-        updates_per_step: updates between two boundaries (log, checkpoint).
+        updates_per_step: the number of updates after which the run logs, validates and may save a
+            checkpoint.
         group_by_length: whether the examples of an update have similar lengths, which saves
             padding; else they are a random sample.
-        max_response_tokens: limit of solutions, from the first trained token to the end token.
-        on_too_long: "error" or "drop" for longer examples.
-        on_overlap: "warn", "drop" or "error" for prompts of the train split that are in validation.
-        seed: of the order of the examples. None is `seed_everything`'s seed on rank 0, or 0; in a
-            resumed run, the seed that it began with.
+        max_response_tokens: the most tokens of a solution, counted from the first trained token to
+            the end token.
+        on_too_long: what to do with an example that exceeds a length limit: "error" or "drop".
+        on_overlap: what to do with training prompts that are also in the validation split: "warn",
+            "drop" or "error".
+        seed: seeds the order of the examples. None uses `seed_everything`'s seed on rank 0, or else
+            0; a resumed run keeps the seed that it began with.
 
     Attributes:
-        rollout_step: blocks of `updates_per_step` updates begun in the run.
-        end_token_ids: the tokens that end the solutions, after `setup`; a saved policy stops there.
+        rollout_step: the number of blocks of `updates_per_step` updates that the run has begun.
+        end_token_ids: the tokens that end the solutions, known after `setup`. The saved policy
+            stops generating at these tokens.
 
     Raises:
-        UserError: two corpora, prompts without solutions, examples over the limits.
+        UserError: both `corpus` and `rollouts` are set, a prompt has no solution, or an example
+            exceeds the length limits.
     """
 
-    loop_class = "rlzoo.loop.supervised.SupervisedLoop"  # in place of `rlzoo.loop.RolloutLoop`
-    has_images = False  # whether an example or a validation prompt has any; set by `setup`
+    # The algorithm adds this loop to the Trainer, instead of `rlzoo.loop.RolloutLoop`.
+    loop_class = "rlzoo.loop.supervised.SupervisedLoop"
+    # Whether any example or validation prompt has images. It is set by `setup`.
+    has_images = False
     is_set_up = False
 
     def __init__(
@@ -137,13 +150,15 @@ class SFTDataModule(lightning.LightningDataModule):
         if rollouts is not None:
             self.corpus = correct_responses(rollouts, "datamodule.rollouts", tokenizer)
         self.uses_train_split = corpus is None and rollouts is None
-        if hasattr(source, "require"):  # `FilePrompts`
+        # Only some sources, such as `FilePrompts`, have this method.
+        if hasattr(source, "require"):
             source.require(solution=self.uses_train_split)
         self.assistant_turns = assistant_turns
         self.end_of_turn = end_of_turn
         self.loss_keys = tuple(loss_keys)
         self.end_token_ids = set[int]()
-        self._encoders: dict[str | None, TargetEncoder] = {}  # by source
+        # Each data source has its own encoder, since it may have its own template.
+        self._encoders: dict[str | None, TargetEncoder] = {}
         self.batch_size = batch_size
         self.updates_per_step = updates_per_step
         self.group_by_length = group_by_length
@@ -153,9 +168,12 @@ class SFTDataModule(lightning.LightningDataModule):
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
         self._is_seed_given = seed is not None
-        self._pool: tuple[int, list[Pair]] = (-1, [])  # its number, and its examples
-        self._orders: dict[int, Array] = {}  # of the corpus, by pass over it
-        self._mixed_order: MixedCorpusOrder | None = None  # in their place, if sources have weights
+        # Caches the current pool of examples (see `POOL`) as (index of the pool, examples).
+        self._pool: tuple[int, list[Pair]] = (-1, [])
+        # Maps the number of a pass over the corpus to its shuffled order of examples.
+        self._orders: dict[int, Array] = {}
+        # Replaces `_orders` if the data mixes several sources with weights.
+        self._mixed_order: MixedCorpusOrder | None = None
         self.val_pairs: Sequence[Pair] = ()
         self._validation: list[RolloutBatch] = []
         self._validation_budget = 0
@@ -177,15 +195,19 @@ class SFTDataModule(lightning.LightningDataModule):
                 f" the run makes {-(-limit // step) * step} updates."
             )
 
-    # Examples
+    # --- examples ---------------------------------------------------------------------------
 
     def setup(self, stage: str) -> None:
         self.is_set_up = True
-        share_seed(self)  # ranks share the examples of each update
+        # All ranks need the same seed, since they split the same examples of each update among
+        # themselves.
+        share_seed(self)
         self._set_seed(self.seed)
         apply_on_too_long(self.source, self.on_too_long)
         train = self.source.load("train") if self.uses_train_split else None
-        val = self.source.load("val")  # later: the first file has the columns of the settings
+        # The validation split is loaded second, since the column settings apply to the first file
+        # that is opened.
+        val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
             pairs = WorkedSolutions(drop_overlap(as_lazy(train), as_lazy(val), self.on_overlap))
@@ -214,7 +236,7 @@ class SFTDataModule(lightning.LightningDataModule):
             )
 
     def mix_sources(self, val: Sequence[Prompt]) -> None:
-        """Gives the sources of the corpus their shares, if it has several."""
+        """Sets up weighted sampling if the corpus has several sources, and logs their shares."""
         if isinstance(self.corpus, WorkedSolutions):
             sources = self.corpus.prompts.sources
         elif self.uses_train_split:
@@ -228,9 +250,10 @@ class SFTDataModule(lightning.LightningDataModule):
             log.info(describe_sources(sources, source_shares(sources, weights), val))
 
     def check_lengths(self, corpus: Sequence[Pair], name: str) -> tuple[Sequence[Pair], set[int]]:
-        """The examples within the limits of length, and hashes of their prompts' token ids.
+        """Returns the examples within the length limits, and hashes of their prompts' tokens.
 
-        Of a corpus that is no list, only a sample is checked; too long examples are dropped later.
+        If the corpus is not a list, only a sample is checked, and examples that are too long are
+        dropped later.
 
         Raises:
             UserError: a solution is empty, an example is too long, or none is left.
@@ -273,7 +296,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return row_prefix(self.source, pair.prompt if isinstance(pair, Example) else None)
 
     def length_problem(self, rows: Sequence[BatchRow]) -> str | None:
-        """Which limit one of some sequences exceeds."""
+        """Describes the length limit that any of these sequences exceeds, or returns None."""
         prompt_tokens = max(len(row.prompt_ids) for row in rows)
         response_tokens = max(len(row.response_ids) for row in rows)
         bound = max(at_least(row.prompt_ids) for row in rows)
@@ -286,13 +309,16 @@ class SFTDataModule(lightning.LightningDataModule):
         return None
 
     def encode(self, pair: Pair, name: str = "of the corpus") -> list[BatchRow]:
-        """The sequences of an example; `name` stands for one without an id in messages."""
+        """Tokenizes an example into its training sequences.
+
+        Error messages use `name` for an example that has no id.
+        """
         prompt = to_prompt(pair, name)
         if has_token_ids(pair):
             return [BatchRow(prompt.token_ids, torch.tensor(pair[1]))]
         if prompt.source not in self._encoders:
             template = self.source.template.of_source(prompt.source)
-            # This checks the chat template.
+            # The result is unused: encoding one prompt checks the chat template.
             template.encode([prompt], self.tokenizer, self.max_prompt_tokens, "keep")
             self._encoders[prompt.source] = TargetEncoder(
                 template,
@@ -308,7 +334,7 @@ class SFTDataModule(lightning.LightningDataModule):
         media = {"media_hash": prompt.media_hash, "images": image_prompt and image_prompt.images}
         return [row._replace(**media) for row in encoder.encode(prompt)]
 
-    # Updates
+    # --- updates ----------------------------------------------------------------------------
 
     def update(
         self,
@@ -318,15 +344,18 @@ class SFTDataModule(lightning.LightningDataModule):
         rank: int = 0,
         world_size: int = 1,
     ) -> Update:
-        """A rank's microbatches of an optimizer step on some examples.
+        """Builds one rank's microbatches for an optimizer step on these examples.
 
-        The divisor counts the tokens of all ranks, so that the gradient is one mean over them.
+        The loss is divided by the number of target tokens on all ranks, so that the gradient is a
+        single mean over them.
 
         Args:
-            budget, padded: see `rlzoo.learning.microbatching.pack`.
+            budget, padded: the tokens per microbatch, and whether rows are padded; see
+                `rlzoo.learning.microbatching.pack`.
         """
         rows = [row for pair in pairs for row in self.encode(pair)]
-        if problem := self.length_problem(rows):  # `setup` may have checked only a sample
+        # Lengths are checked again, since `setup` may have checked only a sample of the corpus.
+        if problem := self.length_problem(rows):
             raise UserError(f"An example of the corpus has {problem}. Raise the limit.")
         divisor = float(sum(map(count_targets, rows)))
         sizes = [group_size([len(row.prompt_ids) + len(row.response_ids)]) for row in rows]
@@ -335,7 +364,10 @@ class SFTDataModule(lightning.LightningDataModule):
         return Update([collate([rows[i] for i in part], pad, divisor) for part in microbatches])
 
     def updates(self, budget: int, padded: bool) -> Iterator[Update]:
-        """This rank's part of each update of the next block; the corpus wraps."""
+        """Yields this rank's part of each of the next `updates_per_step` updates.
+
+        The corpus repeats when it is used up.
+        """
         first = self.rollout_step * self.updates_per_step
         self.rollout_step += 1
         for i in range(self.updates_per_step):
@@ -345,7 +377,7 @@ class SFTDataModule(lightning.LightningDataModule):
             yield update
 
     def validation(self, budget: int, padded: bool) -> list[RolloutBatch]:
-        """This rank's microbatches of the validation examples."""
+        """Returns this rank's microbatches of the validation examples, which are cached."""
         if not self._validation or budget != self._validation_budget:
             self._validation = []
             self._validation_budget = budget
@@ -355,7 +387,11 @@ class SFTDataModule(lightning.LightningDataModule):
         return self._validation
 
     def examples(self, index: int) -> list[Pair]:
-        """The examples of a run's update: a part of their pool, in a seeded order of the parts."""
+        """Returns the examples of the run's update number `index`.
+
+        The examples of `POOL` updates are loaded together and cut into batches, which are used in a
+        seeded random order.
+        """
         pool, position = divmod(index, POOL)
         if self._pool[0] != pool:
             size = self.batch_size * POOL
@@ -371,12 +407,12 @@ class SFTDataModule(lightning.LightningDataModule):
         return self._pool[1][start : start + self.batch_size]
 
     def replace_too_long(self, pairs: list[Pair]) -> list[Pair]:
-        """As many examples, with others repeated in place of those that are too long."""
+        """Drops the examples that are too long, and repeats others to keep the same number."""
         valid = [pair for pair in pairs if self.length_problem(self.encode(pair)) is None]
         return (valid * len(pairs))[: len(pairs)] or pairs
 
     def corpus_indices(self, start: int, stop: int) -> list[int]:
-        """The corpus indices of a run's examples from `start` to `stop`.
+        """Returns the corpus indices of the examples at positions `start` to `stop` of a run.
 
         Each pass over the corpus has its own order.
         """
@@ -390,7 +426,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return [int(self._orders[i // size][i % size]) for i in range(start, stop)]
 
     def _set_seed(self, seed: int) -> None:
-        """Replaces the seed, and the orders that follow from it."""
+        """Sets the seed, and clears the cached orders of examples that depend on it."""
         self.seed = seed
         self._pool = (-1, [])
         self._orders = {}
@@ -398,7 +434,8 @@ class SFTDataModule(lightning.LightningDataModule):
             self._mixed_order.set_seed(seed)
 
     def exhausted(self) -> str | None:
-        return None  # the corpus wraps
+        # The corpus repeats, so the data never runs out.
+        return None
 
     def train_dataloader(self) -> Iterable[Update]:
         return self.trainer.lightning_module.loop.loader  # type: ignore
@@ -406,7 +443,7 @@ class SFTDataModule(lightning.LightningDataModule):
     def val_dataloader(self) -> Iterable[str]:
         return self.trainer.lightning_module.loop.val_loader  # type: ignore
 
-    # Resume
+    # --- resuming ---------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -424,10 +461,12 @@ class SFTDataModule(lightning.LightningDataModule):
         self.rollout_step = state["rollout_step"]
 
     def _restore_seed(self, saved: int | None) -> None:
-        """Keeps the order of a resumed run. Released versions saved no seed: their default was 0.
+        """Restores the seed of a resumed run, so that the order of examples stays the same.
+
+        Older versions saved no seed; their default was 0.
 
         Raises:
-            UserError: another seed is given.
+            UserError: the user has given a seed that differs from the saved one.
         """
         if not self._is_seed_given:
             self._set_seed(saved or 0)
@@ -438,7 +477,7 @@ class SFTDataModule(lightning.LightningDataModule):
             )
 
     def fingerprint(self) -> dict[str, Any]:
-        """Digests of the data, by which a resumed run recognizes them."""
+        """Returns digests of the data, with which a resumed run detects that it has changed."""
         if not self._fingerprint:
             pairs = [self.corpus[i] for i in range(min(8, len(self.corpus)))]
             prompts = [replace(to_prompt(pair), id=str(i)) for i, pair in enumerate(pairs)]
@@ -458,19 +497,21 @@ class SFTDataModule(lightning.LightningDataModule):
 
 
 class Example(tuple[Any, Any]):
-    """(question or chat, solution) with the prompt that has the rest: messages and source."""
+    """A (question or chat, solution) pair that keeps its `Prompt`, for messages and source."""
 
     prompt: Prompt
 
     @classmethod
     def from_prompt(cls, prompt: Prompt) -> Self:
         example = cls((prompt.turns or prompt.question, prompt.solution))
-        example.prompt = replace(prompt, observation="")  # an example has it in its text
+        # No observation of an environment is appended, since a supervised example already has it in
+        # its text.
+        example.prompt = replace(prompt, observation="")
         return example
 
 
 class WorkedSolutions(Sequence[Pair]):
-    """(question, solution) of prompts, created on access."""
+    """A lazy sequence of the (question, solution) pairs of prompts."""
 
     def __init__(self, prompts: LazyPrompts) -> None:
         self.prompts = prompts
@@ -483,7 +524,7 @@ class WorkedSolutions(Sequence[Pair]):
 
 
 def to_pair(prompt: Prompt) -> Pair:
-    """(question or chat, solution) of a prompt."""
+    """Converts a prompt to a (question or chat, solution) pair."""
     if not (prompt.solution or "").strip():
         raise UserError(
             f"algo=sft needs worked solutions, but prompt {prompt.id} has none. Set"
@@ -493,7 +534,7 @@ def to_pair(prompt: Prompt) -> Pair:
 
 
 def to_prompt(pair: Any, name: str = "") -> Prompt:
-    """The prompt of a `Pair`, with its solution unless that is token ids."""
+    """Converts a `Pair` to a `Prompt`, which has the solution too unless that is token ids."""
     if isinstance(pair, Example):
         return pair.prompt
     question, solution = pair
@@ -519,23 +560,26 @@ def has_token_ids(pair: Pair) -> bool:
 
 
 def flat(part: str | Chat | Sequence[int]) -> str | Sequence[int]:
-    """Half of a pair, a chat as one text."""
+    """Returns a question or solution as it is, or as one JSON string if it is a chat."""
     return json.dumps(part, default=str) if is_chat(part) else part  # type: ignore[return-value]
 
 
 def further_parts(pair: Pair) -> str:
-    """What an example has besides its two halves, as text; empty if nothing."""
+    """Returns an example's content beyond question and solution as text; "" without any.
+
+    That is further messages, further fields of the last message, template arguments and images.
+    """
     if not isinstance(pair, Example):
         return ""
     messages = pair.prompt.completion or ()
-    # The text of the last message is the second half.
+    # The last message's content is left out, since it is the pair's solution.
     last = [x for m in messages[-1:] for key, x in m.items() if key not in ("role", "content")]
     parts = [*messages[:-1], *last, *pair.prompt.template_arguments.items()]
     return "".join(map(str, parts)) + pair.prompt.media_hash
 
 
 def example_size(pair: Pair) -> int:
-    """Characters or tokens, by which examples are sorted."""
+    """Returns an example's length in characters or tokens, which is the key for sorting."""
     return sum(len(flat(part)) for part in pair) + len(further_parts(pair))
 
 
@@ -544,18 +588,24 @@ def count_targets(row: BatchRow) -> int:
 
 
 def end_tokens(row: BatchRow) -> list[int]:
-    """The last token of each target of a sequence."""
+    """Returns the last token of each span of a sequence that is trained on."""
     spans = target_spans(row)
     return [int(row.response_ids[stop - 1]) for _, stop in spans]
 
 
 def sampling_step(corpus: Sequence[Pair]) -> int:
-    """1 for a list; else the step that leaves `NUM_SAMPLED` examples or a few more."""
+    """Returns the stride with which a corpus is sampled for checks and digests.
+
+    It is 1 for a list. For other sequences it selects `NUM_SAMPLED` examples or somewhat more.
+    """
     return 1 if isinstance(corpus, list) else max(1, len(corpus) // NUM_SAMPLED)
 
 
 def hash_corpus(corpus: Sequence[Pair]) -> dict[str, Any]:
-    """Number of examples, and a digest of them in order; of a sample if the corpus is no list."""
+    """Returns the number of examples, and a digest that depends on their content and order.
+
+    If the corpus is not a list, the digest covers only a sample.
+    """
     hasher = hashlib.blake2b(digest_size=16)
     for i in range(0, len(corpus), sampling_step(corpus)):
         for part in (flat(half) for half in corpus[i]):
@@ -579,14 +629,14 @@ def check_example(limits: TokenLimits, name: str, row: BatchRow) -> None:
 
 
 def target_spans(row: BatchRow) -> Sequence[tuple[int, int]]:
-    """Start and stop of each run of tokens in a row's response that trains."""
+    """Returns (start, stop) of each span of a row's response that is trained on."""
     return [(0, len(row.response_ids))] if row.generated is None else answer_spans(row.generated)
 
 
 def correct_responses(
     path: str, key: str, tokenizer: PreTrainedTokenizerBase | None = None
 ) -> list[tuple[Sequence[int], Sequence[int]]]:
-    """(prompt, response) token ids of the correct rollouts in a run's files."""
+    """Returns the (prompt, response) token ids of the correct rollouts in a run's files."""
     pairs: list[tuple[Sequence[int], Sequence[int]]] = []
     for file in rollout_files(path, key):
         rollouts = read_rollouts(file, 0, tokenizer)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
-    """Supervised training: blocks of updates in place of rollout steps."""
+    """The loop of supervised training. A block of updates takes the place of a rollout step."""
 
     data: SFTDataModule
     algo: SFT
@@ -41,23 +41,26 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         self.log = self.find(SFTLog) or SFTLog()
         self.loader = UpdateLoader(self.updates, self.updates_per_step)
         leeway = self.memory.leeway
-        if leeway.longest is not None:  # the forecast does not know the size of an update
+        # The memory forecast does not know how many tokens an update has, so that bound is set
+        # here.
+        if leeway.longest is not None:
             examples = math.ceil(self.data.batch_size / trainer.world_size)
             self.memory.leeway = leeway._replace(update_tokens=examples * leeway.longest)
 
     def updates(self) -> Iterator[Update]:
-        """A block of updates."""
+        """Yields the updates of one block, which is `updates_per_step` optimizer steps."""
         phase = self.training_phase
         phase.packed_tokens = self.algo.tokens_per_microbatch
         first = self.data.rollout_step * self.updates_per_step
         for update in self.data.updates(phase.packed_tokens, self.algo.logprob_passes.pads):
             update.repack = partial(self.microbatches, first + update.index)
-            # All updates have nearly as many microbatches.
+            # This total for the progress bar is an estimate: all updates have about the same number
+            # of microbatches.
             phase.num_microbatches = self.updates_per_step * len(update.microbatches)
             yield update
 
     def microbatches(self, index: int) -> list[RolloutBatch]:
-        """This rank's microbatches of the run's update of this index."""
+        """Builds this rank's microbatches for the run's update number `index`."""
         algo = self.algo
         examples = self.data.examples(index)
         update = self.data.update(
@@ -66,7 +69,7 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         return update.microbatches
 
     def validate(self, trainer: Trainer) -> dict[str, float]:
-        """The validation loss, for `trainer.validate`."""
+        """Returns the validation loss, for `trainer.validate`."""
         validate = partial(self.log.validate, self.run, self.data, self.algo)
         with self.step_metrics.recording(discard=True):
             return self.memory.repeat("a validation", validate)
@@ -76,7 +79,9 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         boundary.start_validation()
         boundary.call_custom_callbacks()
         write = partial(self.log.write, self.run, self.data, self.algo)
-        with self.step_metrics.recording(discard=True):  # it validates, with `policy_scores`
+        # `write` computes the validation loss, which calls the hook `policy_scores`. Metrics that
+        # the hook logs there are discarded.
+        with self.step_metrics.recording(discard=True):
             self.memory.repeat("a validation", write)
         publish(trainer, self.run.last_row)
         boundary.add_hook_values()

@@ -8,31 +8,38 @@ from rlzoo.data.lazy import Array, SourceIndex
 from rlzoo.data.mixed_order import interleave, source_shares
 from rlzoo.utils.rng import shuffled
 
-PERIOD = 10_000  # examples after which the sequence of sources repeats
+# The pattern in which the sources take turns repeats after this many examples.
+PERIOD = 10_000
 
 
 class MixedCorpusOrder:
-    """Takes examples from the sources alternately, by their weights. Each source makes its own
-    passes, and the example at a position depends on that position alone."""
+    """Interleaves the examples of several sources in proportion to their weights.
+
+    Each source is shuffled and repeated on its own. The example at a position is computed from that
+    position alone, without any state.
+    """
 
     def __init__(self, sources: SourceIndex, weights: Mapping[str, float], seed: int) -> None:
         shares = np.array([*source_shares(sources, weights).values()])
         self.members = [*sources.indices().items()]
         self.seed = seed
         self.pattern, _ = interleave(shares, np.zeros(len(shares)), PERIOD)
-        self.counts = [0] * len(shares)  # of each source in a period
-        self.earlier = []  # [PERIOD] examples of the same source before each in its period
+        # The number of examples that each source contributes to one period.
+        self.counts = [0] * len(shares)
+        # [PERIOD] for each position of a period, how many earlier positions have the same source.
+        self.earlier = []
         for source in self.pattern:
             self.earlier.append(self.counts[source])
             self.counts[source] += 1
-        self.orders: dict[int, tuple[int, Array]] = {}  # by source: its last pass, and that order
+        # Caches for each source the number of its latest pass, and the shuffled order of that pass.
+        self.orders: dict[int, tuple[int, Array]] = {}
 
     def set_seed(self, seed: int) -> None:
         self.seed = seed
         self.orders.clear()
 
     def index(self, position: int) -> int:
-        """The corpus index of the example at a position of the run."""
+        """Returns the corpus index of the example at a position of the run."""
         period, offset = divmod(position, PERIOD)
         source = self.pattern[offset]
         name, indices = self.members[source]

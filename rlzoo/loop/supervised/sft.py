@@ -25,23 +25,26 @@ from rlzoo.utils.values import AtLeast1, CountLimit, FixedRate
 class SFT(PolicyAlgorithm):
     """Supervised fine-tuning on written solutions: minimises the mean -log pi per solution token.
 
-    Needs no engine, rewards or rollouts: `SFTDataModule` gives RolloutBatches whose responses are
-    the solutions. The gradient is a mean over all tokens of the optimizer step, independent of the
-    number of microbatches and ranks.
+    It needs no engine, rewards or rollouts: `SFTDataModule` yields RolloutBatches whose responses
+    are the solutions. The gradient is a mean over all tokens of the optimizer step, independent of
+    the number of microbatches and ranks.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate; None is the model's own, else 1e-6, or 1e-5 with LoRA.
+        lr: peak learning rate. None uses the rate that the model declares, or else 1e-6, or 1e-5
+            with LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         optimizer: a class, or a function of the parameter groups. None is AdamW with betas of 0.9
             and 0.95 and a weight decay of 0.05.
         scheduler: builds the learning-rate schedule from the optimizer. With the default optimizer,
             "auto" is a warm-up of 100 updates, then a cosine that reaches 2% of `lr` at the
             Trainer's last step. With another optimizer it is None, a constant rate.
-        max_skipped_updates: consecutive updates with a non-finite gradient that stop the run.
+        max_skipped_updates: the run stops after more than this many consecutive updates with a
+            non-finite gradient.
         tokens_per_microbatch: tokens per forward and backward pass, prompts included.
-        head_dtype: the type in which logits leave the head: "float32", or "model", which rounds
-            them to the half precision of the products. "auto" is "float32" on a GPU.
+        head_dtype: the dtype of the logits that the output head computes: "float32", or "model",
+            which rounds them to the half precision that the model computes in. "auto" is "float32"
+            on a GPU.
     """
 
     scores = ()
@@ -95,19 +98,20 @@ class SFT(PolicyAlgorithm):
         )
 
     def total_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput:
-        """-log pi, summed over the solutions' tokens."""
+        """Returns the negative log-likelihood, summed over the tokens of the solutions."""
         loss_sum = -(batch.weights * scores["logprobs"]).sum()
         return LossOutput(loss_sum, {"loss": loss_sum.detach()})
 
     @torch.no_grad()
     def mean_loss(self, batches: list[RolloutBatch]) -> float:
-        """Mean -log pi per solution token, nats, over the batches of all ranks; NaN without any.
+        """Returns the mean -log pi per solution token over all ranks, in nats; NaN without any.
 
-        Collective: all ranks have the same number of batches.
+        All ranks must call it, with the same number of batches.
         """
         total = weight = 0.0
         training = self.policy.training
-        self.policy.eval()  # no dropout
+        # This turns off dropout.
+        self.policy.eval()
         try:
             for batch in batches:
                 batch = batch.to(self.device)
