@@ -1,6 +1,7 @@
 """Lightning callbacks for the work around a step: weight sync, validation, logs and checkpoints.
 
-Begin with `state.py`, whose `Run` they share. GVM and the other samplers are in `rlzoo.samplers`.
+Begin with `state.py`, whose `Run` holds the state that all callbacks share. GVM and the other
+samplers are in `rlzoo.samplers`.
 """
 
 from typing import TYPE_CHECKING

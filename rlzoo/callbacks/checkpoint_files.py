@@ -19,17 +19,18 @@ from rlzoo.errors import UserError, atomic_write, write_error
 from rlzoo.models.checkpoints import UNFINISHED
 from rlzoo.models.serialization.nested import CONTAINERS, Converter, KeyPath
 
-TORCH_WRITES = re.compile(r"unexpected pos \d+|failed writing|file write failed")  # of torch.save
+# Matches the errors that `torch.save` raises when a write fails.
+TORCH_WRITES = re.compile(r"unexpected pos \d+|failed writing|file write failed")
 RESUME = "Then resume with ckpt_path=auto."
 
 
 class RunCheckpointIO(CheckpointIO):
-    """Writes the unfinished checkpoints of a run, and leaves all else to the Trainer's own plugin.
+    """A checkpoint plugin that writes rlzoo's checkpoints, and delegates all other files.
 
     Args:
-        plugin: what the Trainer uses without rlzoo's `Checkpoint`.
-        folder: of the run's checkpoints.
-        publish: gets the path of a checkpoint that is complete, in the thread that wrote it.
+        plugin: the plugin that the Trainer would use without rlzoo's `Checkpoint`.
+        folder: the folder of the run's checkpoints.
+        publish: called with the path of each fully written checkpoint, in the thread that wrote it.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class RunCheckpointIO(CheckpointIO):
         if Path(path).parent != self.folder or not UNFINISHED.fullmatch(Path(path).name):
             self.plugin.save_checkpoint(checkpoint, path, storage_options=storage_options)
             return
-        if self.asynchronous:  # Lightning copies only tensors, lists and dicts for its thread
+        # Lightning copies only tensors, lists and dicts for its writer thread, so other objects are
+        # copied here.
+        if self.asynchronous:
             checkpoint = Converter(copy_if_object)(checkpoint)
         self.writer.save_checkpoint(checkpoint, path)
 
@@ -71,18 +74,21 @@ class RunCheckpointIO(CheckpointIO):
 def copy_if_object(value: Any, path: KeyPath) -> Any:
     if type(value) in CONTAINERS or isinstance(value, torch.Tensor):
         return value
-    return pickle.loads(pickle.dumps(value))  # `deepcopy` refuses some tensors that can be saved
+    # Pickling is used, since `deepcopy` refuses some tensors that `torch.save` accepts.
+    return pickle.loads(pickle.dumps(value))
 
 
 class PublishingIO(TorchCheckpointIO):
-    """Writes a checkpoint and publishes it.
+    """Writes a checkpoint, then calls `publish` to make it the run's last one.
 
-    A user's plugin writes the file. Lightning's default does not, since it first makes a copy of
-    the whole checkpoint in memory and another one in $TMPDIR.
+    If the user has given a checkpoint plugin, that writes the file. Lightning's default plugin is
+    bypassed, since it first copies the whole checkpoint in memory, and again in $TMPDIR.
     """
 
     def __init__(self, plugin: CheckpointIO, publish: Callable[[Path], None]) -> None:
-        if isinstance(plugin, AsyncCheckpointIO):  # it would return before the file is complete
+        # An asynchronous plugin would return before the file is complete, so the plugin that it
+        # wraps is used.
+        if isinstance(plugin, AsyncCheckpointIO):
             plugin = plugin.checkpoint_io or TorchCheckpointIO()
         self.plugin = plugin
         self.publish = publish
@@ -99,19 +105,22 @@ class PublishingIO(TorchCheckpointIO):
 
 
 def write_state(state: dict[str, Any], path: Path) -> None:
-    """Saves to a file opened by Python, whose errors name the cause, such as a full disk."""
+    """Saves through a Python file object, so that errors name their cause, like a full disk."""
     with path.open("wb") as file:
         torch.save(state, file)
 
 
 @contextmanager
 def removed_on_error(partial: Path) -> Iterator[None]:
-    """Removes an incomplete checkpoint if a save fails, which frees a full disk. The error then
-    names the path and the cause."""
+    """Removes an incomplete checkpoint if its save fails, which frees space on a full disk.
+
+    The error is replaced by one that names the path and the cause.
+    """
     try:
         yield
     except BaseException as error:
-        shutil.rmtree(partial, ignore_errors=True)  # other ranks remove it at the same time
+        # Errors are ignored, since other ranks may be removing the same folder.
+        shutil.rmtree(partial, ignore_errors=True)
         with suppress(OSError):
             partial.unlink()
         explained = save_error(error, partial)
@@ -121,8 +130,9 @@ def removed_on_error(partial: Path) -> Iterator[None]:
 
 
 def save_error(error: BaseException, path: Path) -> BaseException:
-    """The error that names why a checkpoint was not written; `error` if there is no better one."""
-    if isinstance(error, CheckpointException):  # FSDP collects the errors of all ranks
+    """Returns an error that explains why a save failed, or `error` if none is clearer."""
+    # FSDP bundles the errors of all ranks into one exception. The lowest rank's error is used.
+    if isinstance(error, CheckpointException):
         error, _ = error.failures[min(error.failures)]
     if not isinstance(error, OSError | RuntimeError):
         return error
@@ -138,7 +148,10 @@ def save_error(error: BaseException, path: Path) -> BaseException:
 
 
 def folder_problem(folder: Path) -> str | None:
-    """Tries the operations of a save, and returns the one that fails. It leaves no file."""
+    """Tries the file operations that a save needs, and describes the first one that fails.
+
+    Returns None if all succeed. No file is left behind.
+    """
     operation = "create a file"
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -157,12 +170,16 @@ def folder_problem(folder: Path) -> str | None:
 
 
 def space_problem(folder: Path, num_bytes: int) -> str | None:
-    """Says so if a folder has no room for the trained weights, which every checkpoint holds."""
+    """Describes the problem if a folder has no room for the trained weights, or returns None.
+
+    Every checkpoint holds at least these weights.
+    """
     try:
         usage = shutil.disk_usage(existing_folder(folder))
     except OSError:
         return None
-    if usage.total == 0 or usage.free >= num_bytes:  # some network file systems report no sizes
+    # Some network file systems report a total size of 0, so their free space is unknown.
+    if usage.total == 0 or usage.free >= num_bytes:
         return None
     return (
         f"the free space is {usage.free / 1e6:,.1f} MB, and the trained weights alone take"
@@ -171,38 +188,44 @@ def space_problem(folder: Path, num_bytes: int) -> str | None:
 
 
 def existing_folder(folder: Path) -> Path:
-    """The folder of checkpoints, or the run directory before the first save creates it."""
+    """Returns the checkpoint folder, or its parent if no save has created the folder yet."""
     return folder if os.path.lexists(folder) else folder.parent
 
 
 def list_files(folder: Path, pattern: re.Pattern[str]) -> list[Path]:
-    """Files and folders whose full name matches; none if the folder does not exist."""
+    """Lists the entries of a folder whose whole name matches; [] if the folder is missing."""
     return [path for path in folder.glob("*") if pattern.fullmatch(path.name)]
 
 
 def replace_checkpoint(partial: Path, target: Path) -> None:
-    """Renames a file or a folder. If it is missing, the target stays as it is."""
+    """Renames `partial`, a file or folder, to `target`. If it is missing, `target` is kept."""
     try:
         os.replace(partial, target)
     except OSError as error:
         if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.EISDIR, errno.ENOTDIR):
             raise
-        remove(target)  # only a file is replaced atomically
+        # Only a file can be replaced atomically. If either path is a folder, the target is removed
+        # first.
+        remove(target)
         os.replace(partial, target)
 
 
 def replace_link(link: Path, name: str) -> None:
-    """Replaces a link atomically by one to `name` in the same folder."""
+    """Atomically makes `link` a symbolic link to `name` in the same folder."""
     with atomic_write(link) as partial:
         remove(partial)
         partial.symlink_to(name)
-        if link.is_dir() and not link.is_symlink():  # copied without preserving links
+        # The link has become a real folder if the run was copied without preserving symbolic links.
+        if link.is_dir() and not link.is_symlink():
             remove(link)
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Gives a file a second name, or copies it where that is not possible. Checkpoints are replaced
-    and never changed, so both are independent."""
+    """Hard-links a file, or copies it if that is not possible.
+
+    A hard link is as safe as a copy, since checkpoints are only replaced and never changed in
+    place.
+    """
     target.parent.mkdir(parents=True, exist_ok=True)
     if target.exists() and target.samefile(source):
         return
@@ -210,7 +233,8 @@ def link_or_copy(source: Path, target: Path) -> None:
         remove(partial)
         try:
             os.link(source, partial)
-        except OSError:  # another file system, or one without hard links
+        except OSError:
+            # The target is on another file system, or the file system has no hard links.
             shutil.copyfile(source, partial)
 
 

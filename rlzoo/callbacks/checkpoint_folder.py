@@ -1,4 +1,4 @@
-"""Finds out at the start of a run who else uses the folder of its checkpoints."""
+"""Checks at the start of a run for other runs and writers in its checkpoint folder."""
 
 import itertools
 import logging
@@ -20,14 +20,15 @@ log = logging.getLogger(__name__)
 
 
 def is_own_name(name: str) -> bool:
-    """Whether a run replaces or removes a file of this name among its checkpoints."""
+    """Returns whether rlzoo replaces or removes files of this name in its checkpoint folder."""
     return name in ("last.ckpt", "best.ckpt") or any(x.fullmatch(name) for x in (SAVED, BEST))
 
 
 def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
-    """Returns the folder of a checkpoint if it is that of another run than the one in `folder`.
+    """Returns the checkpoint's folder if it belongs to another run than the one in `folder`.
 
-    A lone copy or a file of ModelCheckpoint has no trunk, since it may be of the run in `folder`.
+    That other run is the trunk from which this run branches off. A single copied checkpoint, or a
+    file of ModelCheckpoint, gives None, since it may come from the run in `folder`.
     """
     source = checkpoint.resolve().parent
     if source == folder.resolve() or not list_files(source, SAVED):
@@ -37,7 +38,7 @@ def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
 
 
 def keep_earlier_run(folder: Path) -> None:
-    """Moves the checkpoints of an earlier run to where a new one does not remove them."""
+    """Moves an earlier run's checkpoints to a subfolder, so the new run does not remove them."""
     keep_foreign_checkpoints(folder)
     files = [path for path in folder.glob("*") if is_own_name(path.name)]
     if not any(SAVED.fullmatch(path.name) for path in files):
@@ -50,9 +51,10 @@ def keep_earlier_run(folder: Path) -> None:
 
 
 def keep_foreign_checkpoints(folder: Path) -> None:
-    """Records the folder as rlzoo's, after it has moved other files out of the way of its own.
+    """Moves aside other programs' files that rlzoo would overwrite, and claims the folder.
 
-    The Trainers of released versions kept no record, so the content of each file decides.
+    In older versions of rlzoo, a plain Trainer kept no list of the files it wrote. So each file's
+    content decides whether it is rlzoo's.
     """
     if foreign_files(folder.parent, [folder.name]):
         paths = [path for path in sorted(folder.iterdir()) if is_own_name(path.name)]
@@ -81,7 +83,10 @@ def move_to_earlier(folder: Path, files: list[Path]) -> Path:
 
 
 def find_separate_ranks(folder: Path) -> list[int]:
-    """The ranks that do not see a file which rank 0 writes to the folder; collective."""
+    """Returns the ranks that do not share the checkpoint folder with rank 0.
+
+    Rank 0 writes a marker file, and the others look for it. All ranks must call it.
+    """
     is_first = world()[0] == 0
     name = f".shared-{secrets.token_hex(8)}"
     with sharing_errors():
@@ -94,7 +99,8 @@ def find_separate_ranks(folder: Path) -> list[int]:
     finally:
         if is_first:
             marker.unlink()
-            with suppress(OSError):  # it has checkpoints
+            # `rmdir` fails, as it should, if the folder already holds checkpoints.
+            with suppress(OSError):
                 folder.rmdir()
     return [rank for rank, view in enumerate(views) if view != views[0]]
 
@@ -102,7 +108,8 @@ def find_separate_ranks(folder: Path) -> list[int]:
 def is_visible(file: Path) -> bool:
     for folder in (file.parent.parent, file.parent):
         with suppress(OSError):
-            os.listdir(folder)  # NFS then forgets the names that it has cached as missing
+            # Listing a folder makes NFS drop its cache of names that were missing.
+            os.listdir(folder)
     return file.exists()
 
 
@@ -115,7 +122,7 @@ def warn_of_separate_ranks(run_dir: Path, ranks: list[int]) -> None:
 
 
 def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
-    """Warns of a ModelCheckpoint that writes to the folder under the name of a file of rlzoo."""
+    """Warns if a ModelCheckpoint would write a file with the same path as one of rlzoo's."""
     for callback in lightnings_checkpoints(trainer.checkpoint_callbacks):
         if Path(callback.dirpath or "").resolve() != folder.resolve():
             continue

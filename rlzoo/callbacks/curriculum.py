@@ -20,19 +20,22 @@ from rlzoo.utils.values import ShareAbove0, Text
 
 log = logging.getLogger(__name__)
 
-NUMBER = re.compile(r"((?:^-)?\d+(?:\.\d+)?)")  # in a level; a later hyphen is no sign
+# Matches a number in a level's name. A hyphen counts as a minus sign only at the start of the name.
+NUMBER = re.compile(r"((?:^-)?\d+(?:\.\d+)?)")
 
 
 @checked
 class Curriculum(Callback):
-    """Trains on the prompts of the lowest level, and adds the next level whenever the policy is
-    good enough at the highest one so far.
+    """Trains on the easiest prompts first, and adds harder levels as the policy improves.
+
+    The next level is added whenever the policy is accurate enough at the highest level so far.
 
     Args:
-        threshold: accuracy on the prompts of the highest level, in one rollout step, at which the
-            next level is added.
-        column: of the data, with the level of each prompt.
-        order: the levels from easy to hard; None sorts them, texts by the numbers in them.
+        threshold: the next level is added when one rollout step reaches this accuracy on the
+            prompts of the highest level so far.
+        column: the column of the data that holds each prompt's level.
+        order: the levels from easy to hard. None sorts them; texts are sorted by the numbers in
+            them.
 
     Attributes:
         highest: index of the highest level that is trained on.
@@ -48,8 +51,10 @@ class Curriculum(Callback):
         self.column = column
         self.order = order
         self.highest = 0
-        self.levels: list[Any] = []  # in order
-        self.level_of = np.zeros(0, int)  # [N] index of the level of each training prompt
+        # The distinct levels, from easy to hard.
+        self.levels: list[Any] = []
+        # [N] for each training prompt, the index of its level in `levels`.
+        self.level_of = np.zeros(0, int)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         data: Any = vars(trainer)["datamodule"]
@@ -66,7 +71,7 @@ class Curriculum(Callback):
         data.restrict(self.select)
 
     def sort_levels(self, levels: Sequence[Any]) -> list[Any]:
-        """Distinct levels from easy to hard; warns if the alphabet decides."""
+        """Sorts the levels from easy to hard, and warns if it falls back on alphabetical order."""
         if self.order is not None:
             return sort_by_order(levels, self.order)
         if not any(isinstance(level, str) for level in levels):
@@ -81,11 +86,11 @@ class Curriculum(Callback):
         return ordered
 
     def select(self, indices: Array) -> Array:
-        """Those of some training prompts that are trained on."""
+        """Returns those of the prompt indices whose level has been reached."""
         return indices[self.level_of[indices] <= self.highest]
 
     def on_boundary(self, run: Run, algo: PolicyAlgorithm) -> None:
-        """Adds the next level if the last rollout step allows it; the same on every rank."""
+        """Adds the next level if the last rollout step was accurate enough; all ranks agree."""
         assert run.rollouts is not None
         level = self.levels[self.highest]
         run.row["curriculum/level"] = level if isinstance(level, int | float) else self.highest
@@ -98,8 +103,10 @@ class Curriculum(Callback):
             )
 
     def accuracy(self, rollouts: Rollouts, level: object) -> float:
-        """The mean accuracy of the prompts of a level, however many responses each has; 0 without
-        any."""
+        """Returns the mean accuracy over the prompts of a level, or 0 if there are none.
+
+        Every prompt counts equally, however many responses it has.
+        """
         counts = (rollouts.verdicts != Verdict.UNVERIFIABLE).double()
         size = len(rollouts.prompts)
         total = rollouts.group_ids.bincount(counts, minlength=size)
@@ -119,13 +126,13 @@ class Curriculum(Callback):
 
 
 def natural_key(level: object) -> list[str | float]:
-    """Texts and numbers alternately, so that "level 2" sorts before "level 10"."""
+    """Splits a level into texts and numbers, so that "level 2" sorts before "level 10"."""
     pieces = NUMBER.split(str(level))
     return [float(piece) if i % 2 else piece for i, piece in enumerate(pieces)]
 
 
 def sort_by_order(levels: Sequence[Any], order: Sequence[Any]) -> list[Any]:
-    """Levels as a user has listed them; the text "1" and the number 1 are the same level."""
+    """Sorts levels as the user has listed them. The text "1" and the number 1 are equal."""
     keys = [natural_key(level) for level in order]
     if missing := [level for level in levels if natural_key(level) not in keys]:
         raise UserError(

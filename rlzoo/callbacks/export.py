@@ -23,11 +23,11 @@ class Export(Callback):
     """Writes the final policy, its tokenizer and its template to `policy/`, in Hugging Face format.
 
     LoRA adapters are merged into the weights, and also written to `adapter/` in peft's format.
-    Before the run starts, everything but the weights is written once as a test.
+    Before training starts, a trial export without weights checks that this will work.
 
     Args:
-        run_dir: `policy/` is written there.
-        tokenizer: saved with the weights.
+        run_dir: the directory in which `policy/` is written.
+        tokenizer: the tokenizer to save with the weights.
 
     Attributes:
         fault: the error of a failed export, which is reported after the run has ended.
@@ -45,13 +45,15 @@ class Export(Callback):
             if trainer.is_global_zero:
                 require_own(self.folder.parent, FOLDERS, "run_dir")
                 fault = check_export(pl_module.policy, self.tokenizer, self.folder.parent)
-        fault = all_gather(fault)[0]  # so that every rank ends
+        # Only rank 0 ran the check. Its result is shared so that every rank raises the error.
+        fault = all_gather(fault)[0]
         if fault:
             raise UserError(fault)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert isinstance(pl_module, PolicyAlgorithm)
-        # The error is not raised: checkpoint and summary must still be written.
+        # An error is stored and not raised, since the checkpoint and the summary must still be
+        # written.
         fault = self.reserve_folders(pl_module) if trainer.is_global_zero else None
         self.fault = all_gather(fault)[0]
         if self.fault is not None:
@@ -60,7 +62,10 @@ class Export(Callback):
         self.fault = write_policy(pl_module, self.folder, self.tokenizer, adapter_folder)
 
     def reserve_folders(self, algo: PolicyAlgorithm) -> Exception | None:
-        """Records the folders of the export; returns the error if one has become the user's."""
+        """Marks the export's folders as rlzoo's, and returns the error if that fails.
+
+        It fails, for example, if the user has created such a folder during the run.
+        """
         try:
             require_own(self.folder.parent, FOLDERS)
             record(self.folder.parent, "policy")

@@ -1,4 +1,4 @@
-"""The end of a run by its costs."""
+"""Ends a run at a limit on its responses, tokens, updates or time."""
 
 from lightning import Callback
 
@@ -8,8 +8,8 @@ from rlzoo.logs.limits import Limits
 class StopAtLimits(Callback):
     """Ends the run after the rollout step that reaches a limit, as `limits.*` do for `rlzoo run`.
 
-    Unlike the Trainer's `max_steps`, a limit lets the step finish, and the loop then validates and
-    saves it. Costs count over all resumes.
+    Unlike the Trainer's `max_steps`, a limit lets the rollout step finish, and the loop then
+    validates and saves it. The amounts are counted across all resumes.
     """
 
     def __init__(self, limits: Limits) -> None:

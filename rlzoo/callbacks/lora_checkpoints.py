@@ -14,10 +14,12 @@ log = logging.getLogger(__name__)
 
 
 def choose_frozen_base(algo: PolicyModule, save_frozen_weights: bool | None) -> FrozenBase | None:
-    """The model that checkpoints refer to; None if they are whole, or another rank writes them.
+    """Returns the base model that checkpoints refer to instead of holding its frozen weights.
+
+    Returns None if checkpoints hold all weights, and on ranks that do not write them.
 
     Raises:
-        UserError: `save_frozen_weights` is false, but this run needs whole checkpoints.
+        UserError: `save_frozen_weights` is false, but this run's checkpoints must hold all weights.
     """
     obstacle = why_whole(algo)
     if obstacle and save_frozen_weights is False:
@@ -47,6 +49,8 @@ def why_whole(algo: PolicyModule) -> str | None:
         return "the policy is quantized"
     if not algo.policy_source.loads_by_name:
         return "the policy is given as an object"
-    if has_remote_code(algo.policy):  # reading a checkpoint runs no code
+    # Restoring the base weights would need the model's own code, and reading a checkpoint never
+    # runs code.
+    if has_remote_code(algo.policy):
         return "the model brings its own code"
     return None

@@ -1,4 +1,4 @@
-"""Makes rlzoo's `Checkpoint` a `ModelCheckpoint` for the Trainer, for loggers and for programs.
+"""Makes rlzoo's `Checkpoint` look like a `ModelCheckpoint` to Trainer, loggers and user code.
 
 Lightning looks for `ckpt_path="last"` only in the folders of callbacks of that class, and takes
 `"best"` from their `best_model_path`.
@@ -23,7 +23,7 @@ Arguments = ParamSpec("Arguments")
 ADD_ONE = "Add a ModelCheckpoint for that."
 FIXED_NAMES = f"The files are named step_N.ckpt, weights_N.ckpt and last.ckpt. {ADD_ONE}"
 BY_STEPS = "Set `every`, which counts rollout steps."
-# These are all arguments of ModelCheckpoint but `monitor`, with what to do in their place.
+# For each argument of ModelCheckpoint except `monitor`, this says what to use in rlzoo instead.
 ADVICE = {
     "dirpath": "Pass `run_dir`; the files go to its folder checkpoints/.",
     "filename": FIXED_NAMES,
@@ -44,7 +44,7 @@ NAME_PARTS = {"CHECKPOINT_NAME_LAST": "last", "FILE_EXTENSION": ".ckpt"}
 
 
 def refusing_lightnings_arguments(init: Callable[Arguments, None]) -> Callable[Arguments, None]:
-    """Makes a constructor name the replacement for an argument of ModelCheckpoint."""
+    """Wraps a constructor so that it refuses ModelCheckpoint's arguments, with advice."""
 
     @wraps(init)
     def construct(*args: Arguments.args, **kwargs: Arguments.kwargs) -> None:
@@ -57,13 +57,15 @@ def refusing_lightnings_arguments(init: Callable[Arguments, None]) -> Callable[A
 
 
 class ModelCheckpointInterface(ModelCheckpoint):
-    """Has the attributes of a ModelCheckpoint for a folder of rlzoo, and saves nothing itself."""
+    """Provides the attributes of a ModelCheckpoint for rlzoo's files, but saves nothing."""
 
-    # A program may change these two in ModelCheckpoint, which finds `last.ckpt` by them.
+    # ModelCheckpoint finds `last.ckpt` by these two attributes. They are pinned here, since a
+    # program may change them on the parent class.
     CHECKPOINT_NAME_LAST = NAME_PARTS["CHECKPOINT_NAME_LAST"]
     FILE_EXTENSION = NAME_PARTS["FILE_EXTENSION"]
 
-    # The loop says when to save, since only it knows where a rollout step ends.
+    # ModelCheckpoint's saving hooks are disabled. The loop decides when to save, since only it
+    # knows where a rollout step ends.
     on_train_batch_end = Callback.on_train_batch_end
     on_train_epoch_end = Callback.on_train_epoch_end
     on_validation_end = Callback.on_validation_end
@@ -102,8 +104,11 @@ class ModelCheckpointInterface(ModelCheckpoint):
 
     @property
     def best_model_path(self) -> str:
-        """The file of the best weights, also of an earlier run in the folder; "" if there is none.
-        Without a monitor, the last checkpoint counts as the best."""
+        """The path of the best weights, or "" if there are none.
+
+        They may come from an earlier run in the same folder. Without a monitor, the last checkpoint
+        counts as the best.
+        """
         if self._best_model_path:
             return self._best_model_path
         if self.monitor is None:
@@ -123,7 +128,7 @@ class ModelCheckpointInterface(ModelCheckpoint):
 
     @last_model_path.setter
     def last_model_path(self, path: str) -> None:
-        """Accepts only the empty path, with which ModelCheckpoint's constructor begins."""
+        """Refuses any path but the empty one, which ModelCheckpoint's constructor assigns."""
         if path:
             raise UserError(f"Checkpoint.last_model_path={path!r} is not supported. {FIXED_NAMES}")
 
@@ -141,13 +146,13 @@ class ModelCheckpointInterface(ModelCheckpoint):
                 raise UserError(f"Checkpoint.{name}={value!r} is not supported. {advice}")
 
     def notify_loggers(self, trainer: Trainer) -> None:
-        """Tells the loggers of a save. Some upload the files, such as `WandbLogger(log_model=)`."""
+        """Notifies the loggers of a save. Some upload files, like `WandbLogger(log_model=)`."""
         if trainer.is_global_zero:
             for logger in trainer.loggers:
                 logger.after_save_checkpoint(weakref.proxy(self))
 
 
 def lightnings_checkpoints(callbacks: Iterable[Callback]) -> list[ModelCheckpoint]:
-    """Returns the ModelCheckpoints that save by Lightning's own rules."""
+    """Returns the callbacks that are real ModelCheckpoints, and not rlzoo's `Checkpoint`."""
     candidates = (x for x in callbacks if not isinstance(x, ModelCheckpointInterface))
     return [x for x in candidates if isinstance(x, ModelCheckpoint)]

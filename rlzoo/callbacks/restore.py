@@ -10,14 +10,17 @@ from rlzoo.learning.optimization import advance_schedule
 
 
 class Restore(Callback):
-    """Restores from a checkpoint the position in the data, the counts, the outputs and the frozen
-    models that have moved.
+    """Restores a run from a checkpoint without its optimizer state, for `resume=weights`.
 
-    Strategy and number of ranks may differ from those of the checkpoint. The trained weights are
-    loaded when the models are built, the optimizer starts anew, and its schedule continues.
+    It restores the position in the data, the counters, the logs, and those frozen models that
+    changed during training, such as a moving reference model.
+
+    The strategy and the number of ranks may differ from those of the checkpoint. The trained
+    weights are loaded when the models are built. The optimizer starts anew, but its schedule
+    continues.
 
     Args:
-        state: of the checkpoint, see `rlzoo.models.checkpoints.read_state`.
+        state: the content of the checkpoint; see `rlzoo.models.checkpoints.read_state`.
     """
 
     def __init__(self, state: dict[str, Any]) -> None:
@@ -37,5 +40,6 @@ class Restore(Callback):
                 config.scheduler.advance(pl_module.ledger.updates, self.state.get(FROZEN_UPDATES))
             else:
                 advance_schedule(config.scheduler, pl_module.ledger.updates)
-        # The state is mapped from a file that will be removed.
+        # Release the state, since it is memory-mapped from a checkpoint that a later save will
+        # remove.
         self.state = {}

@@ -1,4 +1,4 @@
-"""Finds what gives validation scores another meaning after a resume."""
+"""Finds the changes in a resume that make validation scores incomparable with earlier ones."""
 
 from typing import Any, NamedTuple
 
@@ -7,26 +7,32 @@ from rlzoo.config.records import Record
 from rlzoo.declarations import Effect
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 
-SUITE_SCHEDULE = (".every", ".k")  # settings of a suite that leave its expected score as it is
+# These settings of a validation suite do not change its expected score.
+SUITE_SCHEDULE = (".every", ".k")
 
 
 class ScoreBasis(NamedTuple):
-    """What a validation score depends on, besides the policy. Old checkpoints lack either part."""
+    """The questions and settings that a validation score depends on, besides the policy.
 
-    questions: dict[str, Any] | None  # see `rlzoo.data.lazy.hash_prompts`
+    Old checkpoints may lack either of them.
+    """
+
+    # Digests of the validation questions; see `rlzoo.data.lazy.hash_prompts`.
+    questions: dict[str, Any] | None
     record: Record
 
     @classmethod
     def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> "ScoreBasis":
-        """From the state of the data module, and the record of `rlzoo.callbacks.state.Run`."""
+        """Builds it from the data module's state and `rlzoo.callbacks.state.Run`'s record."""
         fingerprint = data_state.get("fingerprint") or {}
         return cls(fingerprint.get("val"), Record.from_dict(record or {}))
 
 
 def score_changes(before: ScoreBasis, now: ScoreBasis, monitor: str) -> dict[str, list[str]]:
-    """Names what makes earlier scores incomparable, by the column of metrics.csv that marks it.
+    """Returns the changes that make earlier validation scores incomparable.
 
-    Empty if all scores can be compared.
+    The key is the column of metrics.csv that marks such a restart, and the value lists the changes.
+    The result is empty if all scores are still comparable.
 
     Args:
         monitor: the column that chooses the best checkpoint. If it belongs to a suite, the settings

@@ -1,4 +1,4 @@
-"""The metrics of each source of a mixture (docs/data.md)."""
+"""Computes the metrics of each data source in a mixture of data sets (docs/data.md)."""
 
 import math
 from collections import Counter
@@ -14,7 +14,7 @@ Metrics = dict[str, float]
 
 
 def split_by_source(rollouts: Rollouts) -> dict[str, Rollouts]:
-    """The rollouts of each source, by sorted name; empty if the data has no sources."""
+    """Splits rollouts by data source, sorted by name. Returns {} if the data has no sources."""
     indices: dict[str, list[int]] = {}
     for i, source in enumerate(rollouts.sources):
         if source is not None:
@@ -23,7 +23,10 @@ def split_by_source(rollouts: Rollouts) -> dict[str, Rollouts]:
 
 
 def source_metrics(rollouts: Rollouts, scores: Callable[[Rollouts], Metrics]) -> dict[str, Metrics]:
-    """The scores of each source that has responses, with its shares of responses and tokens."""
+    """Returns each source's `scores`, and its shares of all responses and tokens.
+
+    Sources without responses are left out.
+    """
     num_tokens = max(1, int(rollouts.lengths.sum()))
     return {
         source: scores(own)
@@ -36,12 +39,15 @@ def source_metrics(rollouts: Rollouts, scores: Callable[[Rollouts], Metrics]) ->
 
 
 def source_columns(metrics: Mapping[str, Metrics]) -> Metrics:
-    """The columns `source/NAME/METRIC`. No cell of a CSV file thus begins with a user's text."""
+    """Flattens the metrics into columns named `source/NAME/METRIC`.
+
+    The prefix ensures that no cell of a CSV file begins with a user's text.
+    """
     return {f"source/{s}/{name}": x for s, own in metrics.items() for name, x in own.items()}
 
 
 def training_columns(rollouts: Rollouts, sources: Sequence[str]) -> Metrics:
-    """The columns of a rollout step; those of `sources` without a response have shares of 0."""
+    """Returns a rollout step's columns by source. Sources without responses get shares of 0."""
     without = {source: {"response_share": 0.0, "token_share": 0.0} for source in sources}
     return source_columns(without | source_metrics(rollouts, training_scores))
 
@@ -52,45 +58,53 @@ def training_scores(rollouts: Rollouts) -> Metrics:
 
 
 def mean_reward(rollouts: Rollouts) -> float:
-    """See `scored_mean`."""
+    """Returns the mean reward, leaving out unverifiable responses; see `scored_mean`."""
     return scored_mean(rollouts.rewards.double(), rollouts.verdicts == UNVERIFIABLE)
 
 
 def mean_prompt_reward(rollouts: Rollouts, k: int) -> float:
-    """The mean reward of `k` responses to each prompt. Prompts count equally, as in an accuracy,
-    however many of their responses have a score."""
-    if not (rollouts.verdicts == UNVERIFIABLE).any():  # one mean has fewer rounding errors
+    """Returns the mean reward over prompts that have `k` responses each.
+
+    As in an accuracy, every prompt counts equally, however many of its responses have a score.
+    """
+    # If all responses have a score, a single mean gives the same value with less rounding error.
+    if not (rollouts.verdicts == UNVERIFIABLE).any():
         return mean_reward(rollouts)
     means = prompt_rewards(rollouts.rewards.view(-1, k), rollouts.verdicts.view(-1, k))
     return scored_mean(means, means.isnan())
 
 
 def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
-    """[P] float64, the `scored_mean` of each prompt, from rewards and verdicts [P, k]."""
+    """Returns each prompt's `scored_mean`, [P] float64, from rewards and verdicts [P, k]."""
     means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE)
     return rewards.double().new_tensor([*means])
 
 
 def ungraded(rollouts: Rollouts) -> Tensor:
-    """[N] bool, the responses that are unverifiable because an environment, a judge or the server
-    of a reward has failed."""
+    """Marks responses that a failed environment, judge or reward server left ungraded.
+
+    The result is [N] bool.
+    """
     failed = failed_episodes(rollouts)
     return failed if rollouts.ungraded_mask is None else failed | rollouts.ungraded_mask
 
 
 def failed_episodes(rollouts: Rollouts) -> Tensor:
-    """[N] bool."""
+    """Marks the responses whose episode has failed, [N] bool."""
     flags = [episode is not None and episode.failed is not None for episode in rollouts.episodes]
     return torch.tensor(flags, dtype=torch.bool)
 
 
 def grades(rollouts: Rollouts) -> Tensor:
-    """[N] float64: 1 for a correct response, NaN for an ungraded one, and 0 for the others."""
+    """Returns [N] float64: 1 for a correct response, NaN for an ungraded one, and else 0."""
     return rollouts.correct.double().masked_fill(ungraded(rollouts), math.nan)
 
 
 def unscored_shares(rollouts: Rollouts) -> Metrics:
-    """The shares of the responses that mean rewards leave out, and that accuracies do."""
+    """Returns the shares of responses that are left out of the validation scores.
+
+    Mean rewards leave out the `unverifiable` responses, and accuracies only the `ungraded` ones.
+    """
     return {
         "unverifiable": float((rollouts.verdicts == UNVERIFIABLE).double().mean()),
         "ungraded": float(ungraded(rollouts).double().mean()),
@@ -98,7 +112,10 @@ def unscored_shares(rollouts: Rollouts) -> Metrics:
 
 
 def part_means(rollouts: Rollouts) -> Metrics:
-    """The unweighted mean of each part of the reward where it applies, if there are several."""
+    """Returns the unweighted mean of each part of a reward that has several parts.
+
+    Each mean covers only the responses to which that part applies.
+    """
     failed = failed_episodes(rollouts)
     means = {
         name: scored_mean(x.double(), x.isnan() | failed) for name, x in rollouts.parts.items()
@@ -107,15 +124,15 @@ def part_means(rollouts: Rollouts) -> Metrics:
 
 
 def accept_rate(rollouts: Rollouts) -> Metrics:
-    """The share of correct responses among the graded ones with a verdict, if there are any."""
+    """Returns the share of correct responses among those that were graded, or {} if none was."""
     rate = scored_mean(rollouts.correct.double(), ~rollouts.judged | ungraded(rollouts))
     return {} if math.isnan(rate) else {"accept_rate": rate}
 
 
 def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]) -> Metrics:
-    """The weighted mean of each validation score, over the sources that have it.
+    """Averages each validation score over the sources that have it, by the sources' weights.
 
-    `stderr` is that of avg@k, or of the reward if no source has verdicts.
+    `stderr` is the standard error of avg@k, or of the reward if no source has verdicts.
     """
 
     def shares(name: str) -> dict[str, float]:
@@ -129,7 +146,10 @@ def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]
 
 
 def describe_shares(sources: Sequence[str | None], budgets: Sequence[int]) -> str:
-    """Such as "responses: math 82%, code 18%", from the source and the budget of each prompt."""
+    """Describes how the budgets divide among sources, as in "responses: math 82%, code 18%".
+
+    `sources` and `budgets` have one entry for each prompt.
+    """
     counts = Counter[str | None]()
     for source, budget in zip(sources, budgets, strict=True):
         counts[source] += budget

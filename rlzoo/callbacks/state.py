@@ -29,14 +29,17 @@ if TYPE_CHECKING:
 class DataPosition(Protocol):
     """The position of a run in its data; part of every DataModule of rlzoo."""
 
-    rollout_step: int  # steps begun; for supervised training, blocks of updates
+    # The number of rollout steps begun. In supervised training, a step is a block of updates.
+    rollout_step: int
 
     def exhausted(self) -> str | None:
-        """Why there is no more data to train on; None if there is some."""
+        """Returns why there is no more data to train on, or None if there is more."""
 
 
 class Run:
-    """Holds the cost counters, the inference engine, the metrics row being filled and the stop
+    """Holds the state of a run that the loop and its callbacks share.
+
+    That is the cost counters, the inference engine, the metrics row being filled and the stop
     conditions.
 
     A callback gets this object if it has a method `on_boundary(run, algo)`. The loop calls that
@@ -47,17 +50,20 @@ class Run:
         limits: stop conditions.
         ledger: counts responses, tokens, updates and seconds.
         bars: progress bars and the step table.
-        generator: engine and reward; None for supervised training.
-        record: the fields of a `rlzoo.config.records.Record`, for checkpoints.
+        generator: generates responses with the engine and scores them with the reward; None for
+            supervised training.
+        record: the run's settings as checkpoints store them: the fields of a
+            `rlzoo.config.records.Record`.
         exact: False if a resume starts the optimizer anew (`resume=weights`).
         prefetches: whether the next rollout step is generated during training
             (`pipeline=one_step`).
-        max_staleness: rollout steps after the next one that are generated with it.
+        max_staleness: how many rollout steps beyond the next one are generated at the same time as
+            it.
 
     Attributes:
         rollouts: the responses of the current rollout step; None in supervised training.
         partial: the groups of partial rollouts that are still being generated.
-        pilots: the pilots that wait to be trained on in a later rollout step.
+        pilots: the pilot responses that are waiting to be trained on in a later rollout step.
         prompt_counts: how often each prompt of the data has trained.
         offload: moves the trainer off its GPU while the engine is awake (`offload_trainer`).
         row: columns for the current step's row of metrics.csv; a callback may add its own. Training
@@ -122,28 +128,31 @@ class Run:
         )
 
     def add_to_last_row(self, values: dict[str, float]) -> dict[str, float]:
-        """Adds the values whose columns the last row lacks, and returns them. So a hook that logs
-        `loss` does not replace rlzoo's."""
+        """Adds values to the last metrics row, and returns those that were added.
+
+        Existing columns are kept, so a hook that logs `loss` does not replace rlzoo's value.
+        """
         added = {name: value for name, value in values.items() if name not in self.last_row}
         self.last_row |= added
         return added
 
     def sleep_engine(self) -> None:
-        """Leaves the GPU to the trainer, until the next weight sync."""
+        """Puts the engine to sleep until the next weight sync, so the trainer has the GPU."""
         self.engine.sleep()
         self.offload.bring_back()
 
     def is_endless(self, max_epochs: int | None) -> bool:
-        """Whether no limit ends the run."""
+        """Returns whether the run has no limit that would end it."""
         return max_epochs in (None, -1) and all(x is None for x in vars(self.limits).values())
 
     def check_limits(self, data: DataPosition, trainer_limit: str | None) -> None:
-        """Sets `ended_by` if the run has reached a limit; collective.
+        """Sets `ended_by` if the run has reached a limit. All ranks must call it.
 
         Clocks differ between ranks, so rank 0 decides.
 
         Args:
-            trainer_limit: the limit of the Trainer that ends the run with this step, if one does.
+            trainer_limit: the Trainer's limit as `key=value` if it ends the run with this step, or
+                else None.
         """
         limit = self.ledger.exceeded(self.limits) or trainer_limit or data.exhausted()
         results = all_gather((limit, self.stop_requested))
@@ -151,7 +160,7 @@ class Run:
         self.ended_by = results[0][0] or requested
 
     def will_continue(self, updates: int) -> bool:
-        """Deprecated: whether the counts allow another rollout step after so many updates."""
+        """Deprecated. Returns whether the limits allow another step after `updates` updates."""
         message = "Run.will_continue is deprecated: read run.progress, which knows all limits."
         warnings.warn(message, OldNameWarning, stacklevel=2)
         most = self.limits.max_updates
@@ -160,7 +169,7 @@ class Run:
         return self.ledger.exceeded(dataclasses.replace(self.limits, max_seconds=None)) is None
 
     def signal_of_any_rank(self) -> str | None:
-        """The signal that asked any rank to stop; collective."""
+        """Returns the name of a stop signal that any rank received. All ranks must call it."""
         return next((signal for signal in all_gather(self.received_signal) if signal), None)
 
     def close(self) -> None:
@@ -187,9 +196,11 @@ class Run:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continues from the state that `rlzoo.models.checkpoints.run_state` returns, except for
-        the queue, which needs the data. Raises a UserError if the run is to continue exactly, but
-        with another engine."""
+        """Restores the state that `rlzoo.models.checkpoints.run_state` returns.
+
+        The queue is restored separately, since it needs the data. Raises a UserError if an exact
+        resume uses a different engine than the checkpoint.
+        """
         before = state["drawn_by"]
         now = self.engine_name
         if self.exact and before is not None and before != now:

@@ -15,12 +15,17 @@ from rlzoo.logs.status import HEARTBEAT_SECONDS, STATUS_FILE, RunStatus, write_s
 
 
 class StatusFile(Callback):
-    """Writes the status on rank 0, from the start of training: a refused resume changes nothing."""
+    """Writes `status.json` on rank 0.
+
+    Writing begins only when training starts, so a resume that is refused leaves the file unchanged.
+    """
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir = run_dir
         self.status = RunStatus("running")
-        self.ended: Event | None = None  # None in a process that does not write
+        # Set when the run ends, which stops the heartbeat thread. It is None in a process that does
+        # not write the file.
+        self.ended: Event | None = None
 
     def on_train_start(self, trainer: Trainer, pl_module: Any) -> None:
         if trainer.is_global_zero:
@@ -49,7 +54,9 @@ class StatusFile(Callback):
     def update(self, **changes: Any) -> None:
         self.status = replace(self.status, **changes)
         if self.ended is not None:
-            with suppress(OSError):  # the files that the run needs report a full disk
+            # A failed write is ignored here. If the disk is full, writing the files that the run
+            # needs will report it.
+            with suppress(OSError):
                 write_status(self.run_dir, self.status)
 
     def renew(self, ended: Event) -> None:

@@ -7,5 +7,5 @@ class StepTable(Callback):
     """Lets the loop print a line for each rollout step, and a progress bar for each phase."""
 
     def is_shown(self, trainer: Trainer) -> bool:
-        """Only rank 0 prints, and only if Lightning's progress bar does not take the terminal."""
+        """Returns True on rank 0, unless Lightning's progress bar is using the terminal."""
         return trainer.is_global_zero and trainer.progress_bar_callback is None

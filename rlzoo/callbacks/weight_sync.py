@@ -51,11 +51,15 @@ def refuse_broken(policy: nn.Module) -> None:
 
 class ScoredProbe(NamedTuple):
     sequences: list[list[int]]
-    logprobs: Tensor  # [M] the trainer's, of every token but the first of each sequence
+    # [M] the trainer's log-prob of every token except the first of each sequence.
+    logprobs: Tensor
 
 
 def score_probe(algo: PolicyAlgorithm, prompts: Sequence[Prompt]) -> ScoredProbe:
-    """Scores a few prompts before a sync, while the trainer is still on its GPU; collective."""
+    """Computes the trainer's log-probs of a few prompts, to compare with the engine's.
+
+    It runs before a sync, while the trainer is still on its GPU. All ranks must call it.
+    """
     from rlzoo.engines.diagnosis import causes
 
     texts = [prompt for prompt in prompts[: causes.PROBE_SEQUENCES] if prompt.images is None]
@@ -69,8 +73,11 @@ def score_probe(algo: PolicyAlgorithm, prompts: Sequence[Prompt]) -> ScoredProbe
 
 
 def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm) -> bool:
-    """Whether the engines of all ranks keep the limit on a step's log-probs, which tokens of older
-    weights escape; collective."""
+    """Returns whether every rank's engine matches the trainer's log-probs on a few prompts.
+
+    The limit is that of each step's regular comparison, which skips tokens sampled by older
+    weights. All ranks must call it.
+    """
     from rlzoo.engines.diagnosis.causes import mean_difference
 
     logprobs = torch.cat(engine.score(expected.sequences)).cpu()
@@ -78,21 +85,24 @@ def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm)
     return all(all_gather(mismatch <= algo.mismatch.allowed_mean(first=True)))
 
 
-CHECKED_SYNCS = 2  # with check=first: at the start, and after the engine has slept once
+# With `check="first"`, this many syncs are verified: the one at the start, and the one after the
+# engine has slept once.
+CHECKED_SYNCS = 2
 OnDevice = Callable[[], AbstractContextManager[None]]
 
 
 @checked
 class WeightSync(Callback):
-    """Copies the trainer's weights to the engine, in memory, with their version.
+    """Copies the trainer's weights and their version to the engine, without writing files.
 
     Args:
         check: when the engine's weights are compared with the trainer's: "first" (the first two
-            syncs), "always" or "never". Compares checksums, or log-probs if the engine packs its
-            weights so that they cannot be read back. With `max_staleness`, "first" also compares
-            a few log-probs after every other sync, by `algo.max_logprob_gap`.
-        probe_tolerance: largest mean difference of these log-probs, nats. None: what rounding
-            explains in this model, see `rlzoo.models.rounding`.
+            syncs), "always" or "never". The check compares checksums, or log-probs if the engine
+            packs its weights so that they cannot be read back. With `max_staleness`, "first" also
+            compares a few log-probs after each later sync, with the limit `algo.max_logprob_gap`.
+        probe_tolerance: the largest allowed mean difference between the engine's and the trainer's
+            log-probs, in nats. None allows what rounding explains in this model; see
+            `rlzoo.models.rounding`.
     """
 
     def __init__(
@@ -108,7 +118,9 @@ class WeightSync(Callback):
         """Starts the engine and copies the weights."""
         refuse_broken(algo.policy)
         if follow := capabilities(run.engine).follow:
-            follow(algo.policy)  # engine=transformers shares weights in 4 bits
+            # engine=transformers needs the policy object, since it shares 4-bit weights with it
+            # instead of copying them.
+            follow(algo.policy)
         run.offload.move_out()
         bar = run.bars.phase("starting the engine", 1, "engines")
         with run.ledger.phase("engine_start"), bar:
@@ -116,7 +128,10 @@ class WeightSync(Callback):
         self.sync(run, data, algo)
 
     def restart_checks(self) -> None:
-        """Makes the next syncs count as the first ones, after a sleep before the first update."""
+        """Makes the next syncs count as the first ones, so that they are verified again.
+
+        It is called when the engine is put to sleep before the first update.
+        """
         self.num_syncs = 0
 
     def sync(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
@@ -138,9 +153,12 @@ class WeightSync(Callback):
             run.engine.load_weights(engine_weights(algo, run.engine.dtype), run.ledger.updates)
             error = self.compare(run.engine, data, algo, on_device) if check else None
             if expected is not None and not agrees_roughly(run.engine, expected, algo):
-                check = True  # rounding may still explain the difference
+                # The quick comparison failed. Run the full one, since rounding may still explain
+                # the difference.
+                check = True
                 error = self.compare_logprobs(run.engine, data, algo, on_device, longest=0)
-        self.num_syncs += 1  # a sync that has failed and is repeated keeps its check
+        # A sync is counted only after loading succeeds, so one that is retried is still verified.
+        self.num_syncs += 1
         if check and (errors := [message for message in all_gather(error) if message]):
             fail_check(errors[0], RuntimeError)
 
@@ -151,8 +169,11 @@ class WeightSync(Callback):
         algo: PolicyAlgorithm,
         on_device: OnDevice = nullcontext,
     ) -> str | None:
-        """How this rank's engine differs from the trainer; None if it does not. Collective if
-        weights are sharded. `on_device` is that of `probe_mismatch`."""
+        """Describes how this rank's engine differs from the trainer, or returns None.
+
+        With sharded weights, all ranks must call it. `on_device` is a context in which the trainer
+        is on its GPU; see `probe_mismatch`.
+        """
         checksum = engine.checksum()
         if checksum is not None:
             dtype = getattr(torch, engine.dtype)
@@ -173,7 +194,7 @@ class WeightSync(Callback):
         on_device: OnDevice,
         longest: int,
     ) -> str | None:
-        """`compare` by the log-probs of a few prompts; see `probe_mismatch`."""
+        """Does what `compare` does, with the log-probs of a few prompts; see `probe_mismatch`."""
         from rlzoo.engines.diagnosis.causes import probe_mismatch
 
         prompts = data.train_prompts

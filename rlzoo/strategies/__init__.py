@@ -1,4 +1,4 @@
-"""How processes share the policy: replicated (ddp) or sharded (FSDP, DeepSpeed's ZeRO).
+"""Lightning strategies that replicate the policy (DDP) or shard it (FSDP, DeepSpeed's ZeRO).
 
 This file has DDP and FSDP, and `deepspeed.py` has ZeRO.
 """
@@ -25,23 +25,23 @@ from rlzoo.utils.private_names import set_private
 from rlzoo.utils.ranks import world
 from rlzoo.utils.values import AtLeast1, Positive
 
-# A checkpoint has the indices of the optimizers without state under this key.
+# Under this key, a checkpoint lists the indices of the optimizers that have no state yet.
 UNUSED_OPTIMIZERS = "unused_optimizers"
 
 
 def auto(devices: AtLeast1 = 1, nodes: AtLeast1 = 1) -> DDPStrategy | str:
-    """DDP for several processes; one process needs no strategy.
+    """Returns DDP for several processes, and Lightning's "auto" for a single one.
 
     Args:
-        devices: processes of each machine.
-        nodes: machines.
+        devices: the number of processes on each machine.
+        nodes: the number of machines.
     """
     check_arguments(auto, auto, {"devices": devices, "nodes": nodes})
     return "auto" if devices * nodes == 1 else ddp()
 
 
 def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
-    """Every process holds the full policy; gradients are averaged.
+    """Returns DDP: every process holds the full policy, and gradients are averaged.
 
     Args:
         timeout: seconds that a process waits for the others in a collective call.
@@ -79,13 +79,18 @@ class FSDP(ModelParallelStrategy):
         for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
             shard(model, mesh, policy, self.root_device)
         super().setup(trainer)
-        for parameter in module.parameters(recurse=False):  # of no model, and so not sharded
+        # Parameters directly on the LightningModule are not sharded, so FSDP does not average their
+        # gradients. A hook does.
+        for parameter in module.parameters(recurse=False):
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
-        """Returns the state to save. PyTorch gives an optimizer without state one by a step with
-        zero gradients, after which Adam's first update would have about half its size."""
+        """Returns the optimizer state to save, without initializing an unused optimizer.
+
+        PyTorch initializes an empty state by taking a step with zero gradients. If that state
+        stayed, Adam's first real update would have about half its size.
+        """
         is_unused = not optimizer.state
         state = super().optimizer_state(optimizer)
         if is_unused:
@@ -125,12 +130,16 @@ def shard(
 ) -> None:
     """Shards each transformer block of a model, then the rest of it, in place.
 
-    `fully_shard` would first move what it shards to the device, so it gets parameters without data.
+    `fully_shard` would first move the full weights to the device, so it is given parameters on the
+    meta device, and the shards are filled afterwards.
     """
     if isinstance(model, FSDPModule) or not any(True for _ in model.parameters()):
-        return  # the first for a Trainer that runs several times
+        # There is nothing to shard, or an earlier run of the same Trainer has already sharded the
+        # model.
+        return
     lists = (x._no_split_modules for x in model.modules() if isinstance(x, PreTrainedModel))
-    names = {name for names in lists for name in names or ()}  # of transformers' blocks
+    # `_no_split_modules` lists the class names of a transformers model's blocks.
+    names = {name for names in lists for name in names or ()}
     blocks = [module for module in model.modules() if type(module).__name__ in names]
     weights = take_weights(model)
     move_buffers(model, device)
@@ -140,7 +149,10 @@ def shard(
 
 
 def take_weights(model: nn.Module) -> dict[str, nn.Parameter]:
-    """The parameters by name. The model gets others on the meta device; tied ones stay tied."""
+    """Replaces a model's parameters by ones on the meta device, and returns the originals.
+
+    They are returned by name. Tied parameters stay tied.
+    """
     weights = dict(model.named_parameters())
     empty = {
         weight: nn.Parameter(weight.new_empty(weight.shape, device="meta"), weight.requires_grad)
@@ -162,12 +174,13 @@ def move_buffers(model: nn.Module, device: torch.device) -> None:
 def load_shards(
     model: nn.Module, weights: dict[str, nn.Parameter], mesh: DeviceMesh, device: torch.device
 ) -> None:
-    """Allocates this rank's shards of a model, and moves their rows of `weights` into them."""
+    """Allocates this rank's shards of a model, and copies its rows of `weights` into them."""
 
     def allocate(tensor: Tensor) -> Tensor:
         return torch.empty_like(tensor, device=device) if tensor.is_meta else tensor
 
-    model._apply(allocate)  # `to_empty` would erase the buffers
+    # `to_empty` is avoided here, since it would also erase the buffers.
+    model._apply(allocate)
     for name, parameter in model.named_parameters():
         weight = weights.pop(name)
         rows = local_shard(parameter)

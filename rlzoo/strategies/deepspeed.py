@@ -31,7 +31,9 @@ from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import AtLeast0, Positive
 
 BYPASS = "its step bypasses the clipping of gradients"
-OVERRIDDEN = (  # private methods of Lightning's strategy
+# `DeepSpeed` overrides these private methods of Lightning's strategy, and checks that they still
+# exist.
+OVERRIDDEN = (
     "_setup_model_and_optimizer",
     "_initialize_deepspeed_train",
     "_initialize_deepspeed_inference",
@@ -42,9 +44,9 @@ OVERRIDDEN = (  # private methods of Lightning's strategy
 class DeepSpeed(DeepSpeedStrategy):
     """ZeRO stages 1 to 3 (arXiv:1910.02054).
 
-    Differs from Lightning's strategy: it also runs on CPUs (with gloo), a batch is an update of
-    several microbatches, each parameter group is clipped by its own norm, updates with an empty
-    gradient are skipped, and transformers models are sharded while they load.
+    It differs from Lightning's strategy in five ways: it also runs on CPUs (with gloo), a batch is
+    an update of several microbatches, each parameter group is clipped by its own norm, updates with
+    an empty gradient are skipped, and transformers models are sharded while they load.
 
     Args: see conf/strategy/deepspeed_zero3.yaml.
     """
@@ -59,7 +61,8 @@ class DeepSpeed(DeepSpeedStrategy):
     ) -> None:
         import_optional("deepspeed", "deepspeed", f"strategy=deepspeed_zero{stage}")
         if not IS_LINUX:
-            os.environ.setdefault("DS_ACCELERATOR", "cpu")  # on a Mac, DeepSpeed would choose mps
+            # On a Mac, DeepSpeed would otherwise choose the mps device.
+            os.environ.setdefault("DS_ACCELERATOR", "cpu")
         for name in OVERRIDDEN:
             require_private(DeepSpeedStrategy, name, "Lightning")
         zero: dict[str, Any] = {"contiguous_gradients": True, "overlap_comm": False}
@@ -72,11 +75,16 @@ class DeepSpeed(DeepSpeedStrategy):
         config = {
             "zero_optimization": zero | dict(options or {}) | {"stage": stage},
             "zero_allow_untested_optimizer": True,
-            "zero_force_ds_cpu_optimizer": False,  # any torch optimizer steps in host memory too
-            "gradient_clipping": 0.0,  # `group_updates` clips
+            # This allows any torch optimizer with offloading to host memory, not only DeepSpeed's
+            # CPU Adam.
+            "zero_force_ds_cpu_optimizer": False,
+            # DeepSpeed's clipping is off, since `group_updates` clips each parameter group.
+            "gradient_clipping": 0.0,
             "steps_per_print": None,
         }
-        if stage > 1:  # in stage 1 it selects an optimizer that `group_updates` cannot change
+        # Accumulate gradients in float32. In stage 1 this option would select an optimizer class
+        # that `group_updates` cannot patch.
+        if stage > 1:
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         self.timeout = timedelta(seconds=timeout)
         super().__init__(config=config, timeout=self.timeout)
@@ -97,8 +105,9 @@ class DeepSpeed(DeepSpeedStrategy):
             return
         import deepspeed
 
-        # Only gloo: the extension for shared memory compiles for most of a minute at its first use,
-        # and a run that is killed meanwhile leaves a lock that blocks all later runs.
+        # Communicate only through gloo. DeepSpeed's shared-memory extension compiles for most of a
+        # minute at its first use, and a run that is killed meanwhile leaves a lock that blocks all
+        # later runs.
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
         reset_seed()
         self.set_world_ranks()
@@ -112,7 +121,8 @@ class DeepSpeed(DeepSpeedStrategy):
         parameters = [p for p in model.parameters() if p.requires_grad]
         match_sharded_dtype(parameters)
         engine, zero_optimizer, _, _ = deepspeed.initialize(
-            args=Namespace(device_rank=self.local_rank),  # a CPU has no index
+            # Lightning passes the device's index here. A CPU has none, so the local rank is used.
+            args=Namespace(device_rank=self.local_rank),
             config=self.config,
             model=model,
             model_parameters=parameters,
@@ -120,21 +130,25 @@ class DeepSpeed(DeepSpeedStrategy):
             lr_scheduler=lr_scheduler,
             dist_init_required=False,
         )
-        # DeepSpeed copies the default group without its time-out.
+        # DeepSpeed copies the default process group without its time-out, so that is set again.
         zero_optimizer.dp_process_group.set_timeout(self.timeout)
         group_updates(zero_optimizer, self)
         return engine, zero_optimizer
 
     @contextmanager
     def model_sharded_context(self) -> Iterator[None]:
-        """In stage 3, transformers shards a model while it loads. Other models are sharded when
-        training is set up."""
+        """In stage 3, makes transformers shard a model while it loads.
+
+        Other models are sharded when training is set up.
+        """
         self._init_config_if_needed()
         config = None
         if self.zero_stage_3:
             from transformers.integrations.deepspeed import HfDeepSpeedConfig
 
-            config = HfDeepSpeedConfig(self.config)  # transformers only keeps a weak reference
+            # The variable keeps the config alive, since transformers holds only a weak reference to
+            # it.
+            config = HfDeepSpeedConfig(self.config)
         yield
         del config
 
@@ -150,7 +164,8 @@ class DeepSpeed(DeepSpeedStrategy):
         zero = dict(config["zero_optimization"])
         zero.pop("offload_optimizer", None)
         for side_model in getattr(self.lightning_module, "frozen", {}).values():
-            # A separate engine without optimizer gathers the shards of a frozen model.
+            # Each frozen model gets its own DeepSpeed engine, without an optimizer, to gather its
+            # shards.
             engine = deepspeed.initialize(
                 args=Namespace(device_rank=self.local_rank),
                 config=config | {"zero_optimization": zero},
@@ -161,8 +176,10 @@ class DeepSpeed(DeepSpeedStrategy):
             self._side_engines.append(engine.eval())
 
     def _initialize_deepspeed_inference(self, model: nn.Module) -> None:
-        """For `trainer.validate` and `trainer.test`. Lightning passes the index of the device to
-        DeepSpeed, and a CPU has none."""
+        """Sets up DeepSpeed for `trainer.validate` and `trainer.test`, also on CPUs.
+
+        Lightning passes the device's index to DeepSpeed, so CPU devices get a temporary index.
+        """
         devices = self.parallel_devices or []
         if self.on_cpu:
             self.parallel_devices = [torch.device("cpu", index) for index in range(len(devices))]
@@ -186,8 +203,10 @@ class DeepSpeed(DeepSpeedStrategy):
         load_file_weights(self.lightning_module, checkpoint, strict)
 
     def training_step(self, update: Update, batch_idx: int) -> STEP_OUTPUT:
-        """Runs DeepSpeed's forward and backward pass for each microbatch; Lightning runs the last
-        backward pass."""
+        """Runs DeepSpeed's forward and backward pass for each microbatch of an update.
+
+        The last backward pass is left to Lightning.
+        """
         engine = self.deepspeed_engine
         *earlier, last = update.split()
         for microbatch in earlier:
@@ -200,8 +219,11 @@ class DeepSpeed(DeepSpeedStrategy):
 
 
 def match_sharded_dtype(parameters: Sequence[nn.Parameter]) -> None:
-    """Gives trained parameters, such as a critic's head, the dtype of those that ZeRO-3 has sharded
-    while they loaded. Its optimizer takes one dtype, and it converts none if some are sharded."""
+    """Casts unsharded parameters, such as a critic's head, to the dtype of the sharded ones.
+
+    ZeRO-3's optimizer needs a single dtype. DeepSpeed converts no parameter if some were already
+    sharded while they loaded.
+    """
     sharded = next(filter(is_partitioned, parameters), None)
     if sharded is None:
         return
@@ -211,10 +233,13 @@ def match_sharded_dtype(parameters: Sequence[nn.Parameter]) -> None:
 
 
 def join_shards(folder: Path, is_first: bool) -> dict[str, Any]:
-    """Reads a folder as if it were one file, for an evaluation in stage 3; collective. DeepSpeed
-    keeps the weights in the shards of the optimizer, and cannot load them without one.
+    """Reads a sharded ZeRO-3 checkpoint as if it were one file, for an evaluation.
 
-    Only rank 0 holds the parameters, which it later sends to the others. They get their shapes.
+    DeepSpeed keeps the weights in the optimizer's shards, and cannot load them without an
+    optimizer. All ranks must call it.
+
+    Only rank 0 reads the parameters, and later sends them to the other ranks. These get
+    placeholders of the right shapes.
     """
     with sharing_errors():
         state = read_state(folder)
@@ -226,7 +251,10 @@ def join_shards(folder: Path, is_first: bool) -> dict[str, Any]:
 
 
 def partition_norms(optimizer: Any) -> list[Tensor]:
-    """Norm of each parameter group's averaged gradient in stages 1 and 2; collective."""
+    """Returns the norm of each parameter group's averaged gradient, in stages 1 and 2.
+
+    All ranks must call it.
+    """
     if optimizer.cpu_offload:
         norm = optimizer.complete_grad_norm_calculation_for_cpu_offload
         return [norm(parameters) for parameters in optimizer.params_in_partition]
@@ -240,13 +268,14 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
     """Makes a ZeRO optimizer clip each parameter group by its own norm and skip bad updates.
 
     ZeRO computes the norms of its partitioned gradients, then steps group by group (in stage 3 by
-    subgroups). The module gets the norms and decides whether to skip. ZeRO is told that a skipped
-    update overflowed, so it keeps weights and Adam's state. Both replace private methods of
-    DeepSpeed, so each step checks that it has called them.
+    subgroups). The LightningModule gets the norms and decides whether to skip the update. ZeRO is
+    told that a skipped update overflowed, so it leaves the weights and Adam's state unchanged.
+    Clipping and skipping replace private methods of DeepSpeed, so each step checks that DeepSpeed
+    has called the replacements.
 
     Args:
         optimizer: a DeepSpeedZeroOptimizer or DeepSpeedZeroOptimizer_Stage3.
-        strategy: of a PolicyAlgorithm.
+        strategy: the strategy, whose LightningModule is a PolicyAlgorithm.
     """
     updates = GroupUpdates(optimizer, strategy)
     replacements = {
@@ -266,16 +295,20 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
 
 
 class GroupUpdates:
-    """The methods that `group_updates` gives a ZeRO optimizer."""
+    """Holds the methods that `group_updates` patches into a ZeRO optimizer."""
 
     def __init__(self, optimizer: Any, strategy: DeepSpeed) -> None:
         self.optimizer = optimizer
         self.module: Any = strategy.lightning_module  # a PolicyModule
         self.device = strategy.root_device
         self.stage_3 = strategy.zero_stage_3
-        self.originals: dict[str, Callable[..., Any]] = {}  # the replaced methods by name
-        self.scales: dict[str, float] = {}  # of the update in progress, by parameter group
-        self.calls: list[str | int] = []  # in that update: "skip", or "step" and each subgroup
+        # DeepSpeed's original methods, by name.
+        self.originals: dict[str, Callable[..., Any]] = {}
+        # The factor by which clipping scales each parameter group's gradient in the current update.
+        self.scales: dict[str, float] = {}
+        # The calls that DeepSpeed has made in the current update: "skip", or "step" followed by the
+        # index of each subgroup.
+        self.calls: list[str | int] = []
         self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 
     @property
@@ -286,9 +319,10 @@ class GroupUpdates:
 
     @property
     def model_shards(self) -> list[Tensor]:
-        """The flat weights that the passes use, and that each step overwrites with `shards`."""
+        """The flat weights that forward passes use. Each step overwrites them from `shards`."""
         name = "fp16_partitioned_groups_flat" if self.stage_3 else "bit16_groups_flat"
-        return [x for x in getattr(self.optimizer, name) if x is not None]  # None is on a disk
+        # A partition is None if it is offloaded to disk.
+        return [x for x in getattr(self.optimizer, name) if x is not None]
 
     def group_name(self, subgroup: int) -> str:
         group = self.optimizer.sub_group_to_group_id[subgroup] if self.stage_3 else subgroup
@@ -310,7 +344,10 @@ class GroupUpdates:
         return [float(norm) if norm >= 0 else math.inf for norm in norms]
 
     def checked_norms(self, *_: Any) -> Any:
-        """Norms for ZeRO's own check; infinite if the update is to be skipped."""
+        """Computes the clipping factors, decides whether to skip, and returns norms for ZeRO.
+
+        The norms are infinite if the update is to be skipped, which ZeRO treats as an overflow.
+        """
         module = self.module
         limit = clip_limit(module.trainer.gradient_clip_val)
         subgroup_norms = self.subgroup_norms()
@@ -330,9 +367,14 @@ class GroupUpdates:
         return list(reported) if self.stage_3 else reported.norm()
 
     def report_overflow(self, has_overflow: bool = False) -> None:
-        """DeepSpeed would print that the gradients of an empty update are not finite."""
+        """Passes an overflow on to DeepSpeed, unless the update was skipped for being empty.
+
+        DeepSpeed would otherwise print that the gradients of an empty update are not finite.
+        """
         module = self.module
-        if has_overflow and not self.calls:  # in bfloat16, stages 1 and 2 see it before any norm
+        # In bfloat16, stages 1 and 2 detect an overflow before they compute any norm, so the skip
+        # is recorded here.
+        if has_overflow and not self.calls:
             module.update_watch.check({"policy": math.inf}, module.divisor, module.ledger)
             self.calls.append("skip")
         self.originals["_update_scale"](has_overflow and module.update_watch.skipped != "empty")

@@ -16,8 +16,9 @@ from rlzoo.models.lora.frozen_weights import with_frozen_weights
 def read_single_file(
     strategy: Strategy, path: str | os.PathLike[str], weights_only: bool | None
 ) -> dict[str, Any] | None:
-    """Reads a file whose weights are all that the run takes from it. The ranks of a machine share
-    one copy in memory, since the file is mapped.
+    """Reads a single-file checkpoint, if the run needs no optimizer state from it.
+
+    The file is memory-mapped, so the ranks of a machine share one copy.
 
     Returns:
         None for a folder of shards, and for a file from which a fit needs the optimizer state.
@@ -36,8 +37,11 @@ def is_fitting(strategy: Strategy) -> bool:
 def load_file_weights(
     module: LightningModule | None, checkpoint: Mapping[str, Any], strict: bool
 ) -> None:
-    """Loads the full weights of a checkpoint into their shards; collective. It has none if
-    Lightning's strategy has read it, since that loads them at once."""
+    """Loads a checkpoint's full weights into the sharded model. All ranks must call it.
+
+    It does nothing if Lightning's strategy has read the checkpoint, since that loads the weights
+    while reading and leaves no `state_dict`.
+    """
     if module is None or "state_dict" not in checkpoint:
         return
     reshard(module)
