@@ -27,7 +27,7 @@ init_from: null      # a checkpoint or model directory whose weights a new run s
 tokenizer: null      # directory or hub name of another tokenizer for the model; null: its own
 replay: null         # a run's rollouts/, or a file in it: train on these responses instead of generating
 plan: false          # true: estimate memory, responses and hours, and stop; or for a GPU: gb200, gh200, gh200_144gb, gb10, b200, h200, h100, h100_pcie, h100_nvl, a100, a100_40gb, a40, a6000, l40s, l4, a10g, t4, rtx3090, rtx4090, rtx5090, rtx_pro_6000
-trial: false         # true: train one rollout step (or for 20 seconds), and say what a run would learn from, how long it takes and what would help
+trial: false         # true: train one rollout step (more if they are short), and say what a run would learn from, how long it takes and what would help
 debug: false         # true: show stack traces
 report: true         # write report.html, learning.png and objective.png at the end of the run
 reporter:            # the class that writes them

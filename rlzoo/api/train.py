@@ -325,6 +325,7 @@ def fit(cfg: DictConfig) -> None:
     from rlzoo import run
     from rlzoo.callbacks.preemption import Preempted, received
     from rlzoo.cli.trial import try_run
+    from rlzoo.cli.trial_advice import Syntax
     from rlzoo.loop.launch.training import train_checked
 
     if cfg.plan:
@@ -341,7 +342,7 @@ def fit(cfg: DictConfig) -> None:
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
         received.clear()  # by an earlier run
         try:
-            try_run(cfg) if cfg.trial else train_checked(cfg)
+            try_run(cfg, Syntax.PYTHON) if cfg.trial else train_checked(cfg)
             # In the last step the run is complete, but the program is to stop too.
             stopped_by = next((signal.Signals(number).name for number in received), None)
         except (KeyboardInterrupt, SystemExit) as error:

@@ -103,14 +103,14 @@ def trial_note(cfg: DictConfig, gain: Gain) -> str | None:
     return f"{steps}, and is {gain.speedup:.1f} times as fast."
 
 
-def trial_advice(cfg: DictConfig, gain: Gain) -> tuple[str, str] | None:
+def trial_advice(cfg: DictConfig, gain: Gain) -> tuple[dict[str, int | None], str] | None:
     """A setting to add and its reason, if the run should have or lose partial rollouts."""
     if gain.speedup is None or (gain.speedup >= MIN_SPEEDUP) == is_set(cfg):
         return None
     if is_set(cfg):
-        return "partial_rollout_tokens=null", "Partial rollouts save too little time in this run."
+        return {"partial_rollout_tokens": None}, "Partial rollouts save too little time here."
     reason = "A step waits for its longest responses, which can go on in the next one."
-    return f"partial_rollout_tokens={gain.segment_tokens}", reason
+    return {"partial_rollout_tokens": gain.segment_tokens}, reason
 
 
 def steady_groups(rollouts: Rollouts, segment_tokens: int) -> list[Group]:

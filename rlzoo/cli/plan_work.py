@@ -2,6 +2,8 @@
 
 import math
 from collections import Counter
+from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from omegaconf import DictConfig, OmegaConf
@@ -55,6 +57,11 @@ def count_work(
     updates: int | None = None,
     added: AddedResponses | None = None,
     context: int | None = None,
+    *,
+    sampler: object = None,
+    sampled: float = 1.0,
+    val_lengths: Sequence[int] = (),
+    steps: int | None = None,
 ) -> Work:
     """The work of a run until its first limit.
 
@@ -64,13 +71,26 @@ def count_work(
         updates: of a rollout step; None reads the settings.
         added: by the algorithm's `extend_rollouts`.
         context: the model's positions, which limit the responses of validation too.
+        sampler, sampled: see `expected_length`.
+        val_lengths: the tokens of some responses at validation's highest length limit. Without
+            them, lengths are taken to grow in proportion to the limit.
+        steps: counts the work of so many rollout steps, whatever the limits are.
     """
-    costs, length = expected_length(cfg, mean, updates, added)
-    steps, ended_by = length or (costs.steps_per_epoch, None)
+    costs, length = expected_length(cfg, mean, updates, added, sampler, sampled)
+    last_step, ended_by = length or (costs.steps_per_epoch, None)
+    steps = steps or last_step
     plans = math.ceil(steps / costs.steps_per_epoch)
-    times, by_limit = validations(cfg, steps, costs.mean_responses, num_validated)
+    # The interval of validation follows the settings, whatever a sampler adds.
+    per_step = costs._replace(responses=cfg.datamodule.responses_per_step).mean_responses
+    times, by_limit = validations(cfg, steps, per_step, num_validated)
     validated = by_limit.total()
-    most_tokens = sum(count * min(limit, context or limit) for limit, count in by_limit.items())
+
+    def relative_length(limit: int) -> float:
+        if val_lengths:
+            return fmean(min(tokens, limit) for tokens in val_lengths) / mean
+        return min(limit, context or limit) / int(cfg.datamodule.max_response_tokens)
+
+    total_length = sum(count * relative_length(limit) for limit, count in by_limit.items())
     return Work(
         mean=mean,
         steps=steps,
@@ -84,7 +104,7 @@ def count_work(
         ended_by=ended_by,
         added=steps * costs.added,
         added_mean=mean * added.length if added else 0.0,
-        validated_length=most_tokens / max(1, validated) / cfg.datamodule.max_response_tokens,
+        validated_length=total_length / max(1, validated),
     )
 
 

@@ -23,7 +23,6 @@ from rlzoo.evaluation.report.staleness_gain import (
     predict,
     run_has_server,
 )
-from rlzoo.samplers.base import Sampler
 
 MAX_STEPS = 256  # of a run that are simulated
 
@@ -37,21 +36,19 @@ class Outlook(NamedTuple):
 
 class StalenessCheck(Callback):
     """Finds out in a trial whether its run can have `max_staleness`, and refuses it as the run
-    would. The trial itself has another sampler, no prefetching and no partial rollouts.
+    would. The trial itself has no prefetching and no partial rollouts.
 
     Args:
-        cfg, sampler: of the run.
+        cfg: the settings of the run.
     """
 
-    def __init__(self, cfg: DictConfig, sampler: Sampler) -> None:
+    def __init__(self, cfg: DictConfig) -> None:
         self.cfg = cfg
-        self.sampler = sampler
         self.obstacle: str | None = None
 
     def on_train_start(self, trainer: Any, algo: Any) -> None:
         settings = self.cfg.datamodule
         data = copy.copy(trainer.datamodule)
-        data.sampler = self.sampler
         data.prefetch = self.cfg.pipeline != "none"
         data.partial_rollout_tokens = settings.partial_rollout_tokens
         self.obstacle = staleness_obstacle(algo, data)
@@ -117,10 +114,10 @@ def staleness_note(cfg: DictConfig, outlook: Outlook) -> str | None:
     )
 
 
-def staleness_advice(cfg: DictConfig, outlook: Outlook) -> tuple[str, str] | None:
+def staleness_advice(cfg: DictConfig, outlook: Outlook) -> tuple[dict[str, int], str] | None:
     """A setting to add and its reason, if the run should have `max_staleness`."""
     prediction = advised_staleness(outlook.steps, outlook.has_server)
     if prediction is None or cfg.datamodule.max_staleness:
         return None
     reason = f"{describe_idle_share(outlook.steps)} {describe_prediction(prediction)}"
-    return f"max_staleness={prediction.max_staleness}", reason
+    return {"max_staleness": prediction.max_staleness}, reason

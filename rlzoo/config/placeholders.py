@@ -90,7 +90,12 @@ def is_supervised(cfg: DictConfig) -> bool:
 
 
 def expected_length(
-    cfg: DictConfig, tokens: float, updates: int | None = None, added: AddedResponses | None = None
+    cfg: DictConfig,
+    tokens: float,
+    updates: int | None = None,
+    added: AddedResponses | None = None,
+    sampler: object = None,
+    sampled: float = 1.0,
 ) -> tuple[StepCosts, tuple[int, str] | None]:
     """The costs of a run that generates responses, and its `run_length`.
 
@@ -99,11 +104,14 @@ def expected_length(
         updates: the algorithm's `updates_per_step`; None reads the settings, which lack the
             defaults of a user's class.
         added: by the algorithm's `extend_rollouts`.
+        sampler: the run's sampler; None reads its settings.
+        sampled: the responses of a rollout step, as a multiple of `responses_per_step`.
     """
     data = cfg.datamodule
     updates = updates or cfg.algo.updates * cfg.algo.passes
-    costs = step_costs(cfg.get("sampler"), data, updates, data.prompts_per_epoch)
-    costs = costs._replace(tokens=tokens).with_added(added or AddedResponses())
+    costs = step_costs(sampler or cfg.get("sampler"), data, updates, data.prompts_per_epoch)
+    costs = costs._replace(tokens=tokens, responses=round(sampled * costs.responses))
+    costs = costs.with_added(added or AddedResponses())
     return costs, run_length(Limits(**cfg.limits), costs, cfg.trainer.get("max_epochs"))
 
 

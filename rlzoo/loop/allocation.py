@@ -26,6 +26,7 @@ def allocate(loop: RolloutLoopBase) -> None:
 
         loop.sync_weights()
         pilots = generate_pilots(run, data, sampler, loop.algo, loop.memory.repeat)
+        report_graded(loop, pilots)
     with run.ledger.phase("planning"):
         prompt_ids = [prompt.id for prompt in prompts]
         budgets = sampler.allocate(prompt_ids, data.responses_per_allocation)
@@ -52,6 +53,7 @@ def observe(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
     """Passes the results of a generation round to the sampler."""
     run = loop.run
     sampler = loop.sampler
+    report_graded(loop, rollouts)
     norms = None
     if sampler.needs == "norms" and not sampler.pilots:
         from rlzoo.loop.pilots import NORMS, response_norms
@@ -64,3 +66,8 @@ def observe(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
     run.row |= sampler.metrics(observation)
     sampler.observe(observation)
     raise_errors_of_others()
+
+
+def report_graded(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
+    if on_graded := loop.run.generator.on_graded:
+        on_graded(rollouts)

@@ -80,7 +80,7 @@ def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:
     elif limits.max_tokens:
         ends.append(f"{limits.max_tokens:,} generated tokens")
     if limits.max_seconds:
-        ends.append(f"at most {format_duration(limits.max_seconds)}")
+        ends.append(f"no new step after {format_duration(limits.max_seconds)}")
     return ", ".join(ends)
 
 

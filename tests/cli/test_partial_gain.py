@@ -50,8 +50,8 @@ def test_plan_does_not_advise_what_would_be_refused():
 def test_trial_advises_by_the_measured_seconds():
     without, with_setting = planned(256), planned(256, SET)
     fast, slow, unknown = (Gain(768, 3000, 10.0, saved) for saved in (5.0, 1.0, None))
-    assert trial_advice(without, fast)[0] == "partial_rollout_tokens=768"
-    assert trial_advice(with_setting, slow)[0] == "partial_rollout_tokens=null"
+    assert trial_advice(without, fast)[0] == {"partial_rollout_tokens": 768}
+    assert trial_advice(with_setting, slow)[0] == {"partial_rollout_tokens": None}
     assert trial_advice(without, slow) is trial_advice(with_setting, fast) is None
     assert trial_advice(without, unknown) is trial_advice(with_setting, unknown) is None
     assert trial_note(without, fast).endswith("instead of 3,000, and is 2.0 times as fast.")

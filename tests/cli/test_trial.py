@@ -1,47 +1,77 @@
-"""`trial=true`: what one rollout step says about a run."""
+"""`trial=true` describes the run that was asked for."""
 
+import json
 import re
 
 import pytest
-from omegaconf import OmegaConf
 
 import rlzoo
-from rlzoo.cli.trial import Signal, Trial, advice, duration
+import rlzoo.cli.trial
+from rlzoo.cli.trial_result import TrialResult
+from rlzoo.cli.trial_signal import Signal
+from rlzoo.cli.trial_time import duration, run_hours, run_work, time_lines
+from rlzoo.config.choices import option_names
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.loop.launch.run_dir import claim
-from tests.helpers import warm
-
-WELL = Signal(64, 8, 6, 0.4, 1.0, 20.0, 31)
-POOR = Signal(64, 8, 0, 0.0, 1.0, 200.0, 0)
+from rlzoo.samplers import Auto
+from tests.config.composed import compose
+from tests.helpers import toy_runs, warm
+from tests.helpers.manual import read_blocks
 
 
 @pytest.fixture(autouse=True)
 def one_step_alone(monkeypatch):
-    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.001)
 
 
-def settings(**changes):
-    """What `advice` reads of a configuration."""
-    data = {"max_response_tokens": 200, "responses_per_step": 128}
-    keys = {"model": {"lora": None}, "trainer": {"accelerator": "cpu"}}
-    return OmegaConf.create(keys | changes | {"datamodule": data | changes.get("datamodule", {})})
+def never_correct(completions, **_):
+    return [0.0] * len(completions)
 
 
-def advised(signals, hours=0.1, **changes):
-    trial = Trial()
-    trial.signals = signals
-    return [setting for setting, _ in advice(settings(**changes), trial, hours)]
+never_correct.gives_verdicts = True
+
+
+def train(folder, **settings):
+    """Trains on steps of 4 prompts with 8 responses each, none of which is correct."""
+    sizes = {"prompts_per_epoch": 16, "responses_per_prompt": 8, "responses_per_step": 32}
+    own = {"run_dir": folder, "reward": never_correct, "max_responses": 320}
+    own |= {"callbacks.checkpoint": None, "callbacks.export": None}
+    shared = {name: x for name, x in toy_runs.SETTINGS.items() if "checkpoint" not in name}
+    with warm.process_kept():
+        return rlzoo.train(**shared | sizes | own | settings)
+
+
+def summary(folder):
+    return json.loads((folder / "summary.json").read_text())
+
+
+@pytest.fixture
+def estimated_work(monkeypatch):
+    """Gets the work that each trial of the test counts for its run."""
+    works = []
+
+    def recording_hours(cfg, result):
+        works.append(run_work(cfg, result))
+        return run_hours(cfg, result)
+
+    monkeypatch.setattr(rlzoo.cli.trial, "run_hours", recording_hours)
+    return works
+
+
+# --- the output ---------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 def test_a_trial_reports_on_one_step_and_leaves_the_directory_to_the_run(tmp_path):
-    for _ in range(2):  # the second replaces the first
-        told = warm.passed(tmp_path, "trial=true")
-    assert "Engine and trainer agree" in told
-    assert "Trial: 16 responses to 4 prompts" in told
-    assert "The run has 2 rollout steps and takes" in told
-    assert re.search(r"tokens=8, a rollout step has 8 decoding steps instead of \d+, and is", told)
+    for _ in range(2):  # The second trial replaces the first.
+        output = warm.passed(tmp_path, "trial=true")
+    # The engine is compared with the trainer before the first update, and after the first result.
+    assert output.index("Trial: 16 responses to 4 prompts") < output.index("and trainer agree")
+    assert "The run has 2 rollout steps and takes" in output and "at most" not in output
+    assert re.search(
+        r"tokens=8, a rollout step has 8 decoding steps instead of \d+, and is", output
+    )
     claim(tmp_path, resuming=False).close()
     files = {path.name for path in (tmp_path / "trial").iterdir()}
     assert {"rollouts", "metrics.csv"} <= files and "checkpoints" not in files
@@ -50,23 +80,11 @@ def test_a_trial_reports_on_one_step_and_leaves_the_directory_to_the_run(tmp_pat
 @pytest.mark.slow
 def test_another_template_is_tried_where_nothing_can_be_learned(tmp_path):
     """The tiny policy knows the question alone, without a letter before it."""
-    told = warm.passed(tmp_path, "trial=true", "data.template.user_prefix=xxxxxxxxxxxxxxxx")
-    (line,) = [line for line in told.splitlines() if line.startswith("plain")]
-    assert int(line.split()[1]) >= 2, told
-    assert "Add: data/template=plain" in told
-
-
-def test_advice_fits_what_was_found():
-    assert advised({"yours": WELL}) == []
-    assert advised({"yours": POOR}) == [""]  # words alone: easier questions, sft first
-    assert advised({"yours": POOR, "number": WELL}) == ["data/template=number"]
-    cut_off = WELL._replace(ended=0.2)
-    assert advised({"yours": cut_off}) == ["max_response_tokens=800"]
-    short = "responses_per_step=64 max_seconds=1800"
-    assert advised({"yours": WELL}, hours=30) == [f"{short} max_response_tokens=62"]
-    assert advised({"yours": WELL._replace(longest_correct=150)}, hours=30) == [short]
-    gpu = {"trainer": {"accelerator": "gpu"}, "datamodule": {"max_response_tokens": 1024}}
-    assert advised({"yours": cut_off}, hours=30, **gpu) == ["max_response_tokens=4096"]
+    output = warm.passed(tmp_path, "trial=true", "data.template.user_prefix=xxxxxxxxxxxxxxxx")
+    (line,) = [line for line in output.splitlines() if line.startswith("plain")]
+    assert int(line.split()[1]) >= 2, output
+    assert re.search(r"Trying the prompt template plain \(2 of \d\): 16 more responses", output)
+    assert "Add: data/template=plain" in output
 
 
 def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
@@ -76,47 +94,15 @@ def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
 
 
 @pytest.mark.slow
-def test_trial_in_a_program(tmp_path, capsys):
-    run = rlzoo.train(*warm.SMALL, trial=True, max_responses=16, run_dir=tmp_path)
+def test_program_gets_its_syntax_and_its_sampler_back(tmp_path, capsys):
+    sampler = Auto()
+    state = repr(sampler.state_dict())
+    run = train(tmp_path, trial=True, sampler=sampler, max_responses=32)
     output = capsys.readouterr().out
     assert "prompts that teach" in output and "has 1 rollout step and" in output
+    assert "Pass to rlzoo.train: max_response_tokens=16" in output and "lower bound" not in output
     assert run.metrics["reward"].notna().sum() == 1
-
-
-def test_short_run_does_not_take_zero_minutes():
-    assert [*map(duration, (1e-4, 0.5, 2))] == ["0.4 seconds", "30.0 minutes", "2.0 hours"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("tiny", "is_lower_bound"), [(0, True), (5e7, False)])
-def test_time_is_a_lower_bound_if_the_trial_truncates(tiny, is_lower_bound, tmp_path, monkeypatch):
-    monkeypatch.setattr("rlzoo.cli.trial.TINY", tiny)
-    monkeypatch.setattr("rlzoo.cli.trial.MAX_TOKENS", 2)
-    output = warm.passed(tmp_path, "trial=true", "max_response_tokens=3")
-    assert ("This is a lower bound: 100% of the responses" in output) == is_lower_bound
-
-
-def reasons(signal):
-    trial = Trial()
-    trial.signals = {"yours": signal}
-    return " ".join(reason for _, reason in advice(settings(), trial, 0.1))
-
-
-def test_template_that_makes_answers_wrong_is_not_advised():
-    always_correct = Signal(4, 1, 0, 1.0, 1.0, 3.0, 3)
-    misled = always_correct._replace(teaching=1, correct=0.75)
-    assert advised({"yours": always_correct, "number": misled}) == [""]
-
-
-def test_advice_that_the_facts_contradict_is_left_out():
-    assert "easier" in reasons(POOR)
-    assert "easier" not in reasons(POOR._replace(correct=None))
-    assert "easier" not in reasons(POOR._replace(ended=0.0))
-
-
-def test_large_images_get_a_limit_on_a_cpu():
-    assert advised({"yours": WELL._replace(image_tokens=832)}) == ["max_image_pixels=262144"]
-    assert advised({"yours": WELL._replace(image_tokens=64)}) == []
+    assert repr(sampler.state_dict()) == state
 
 
 def crashes(client, question):
@@ -141,3 +127,149 @@ def test_run_of_an_agent_that_crashes_says_so_first(tmp_path):
     assert "Next:" not in output
     assert output.count("The first prompt") == 1 and "Mine" in output
     assert "forecast" in diagnose(read_run(tmp_path))[0].evidence
+
+
+# --- what the run learns from -------------------------------------------------------------------
+
+RULES = {
+    "it has a correct response": "raft raft_pp raft_pp_clip_higher raft_pp_no_clip sdpo sdpo_paper",
+    "a response has an advantage, a teacher": "hdpo luffy opd opsd opsd_paper",
+    "a response has an advantage:": "ppo reinforce reinforce_no_all_correct reinforce_no_all_wrong"
+    " treerl vineppo",
+}
+ALGORITHMS = [name for name in option_names("algo") if name not in ("sft", "shared", "clipped")]
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("opsd_paper")
+@pytest.mark.parametrize("algo", ALGORITHMS)
+def test_signal_is_that_of_the_algorithm(algo, tmp_path, capsys):
+    """Nothing is solved, and a second part of the reward differs within groups."""
+    settings = {"algo": algo, "reward": [never_correct, toy_runs.varied], "trial": True}
+    settings |= {"opd": {"algo.teacher": "tiny"}}.get(algo, {})
+    if algo == "opsd_paper":
+        settings |= {"responses_per_prompt": 1, "responses_per_step": 4}
+    run = train(tmp_path, **settings)
+    output = capsys.readouterr().out
+    rules = (rule for rule, names in RULES.items() if algo in names.split())
+    rule = next(rules, "it has both correct and wrong responses")
+    assert f"a prompt teaches if {rule}" in output and "Nothing was solved" in output
+    teaching = int(re.search(r": (\d+) of 4 here", output)[1])
+    differing = re.search(r"has trained on (\d+) of", output)
+    trained = int(differing[1]) if differing else teaching
+    assert (trained > 0) == (run.metrics["updates"].max() > 0)
+    if rule.startswith("it has"):
+        assert teaching == 0
+    if "teacher" in rule:
+        assert "easier" not in output and "Trying the prompt template" not in output
+    else:
+        assert ("only from varied" in output) == (trained > 0)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_readme_trial_of_a_model_that_solves_nothing(tmp_path, monkeypatch, capsys):
+    """The README's reward with SmolLM2-135M-Instruct. Responses end where `is_short` does."""
+    monkeypatch.setattr("rlzoo.cli.trial_callback.TEMPLATES", ("number",))
+    (block,) = (x for x in read_blocks("README.md") if "trial=True" in x.code)
+    problems = [
+        {
+            "question": f"A baker has {n} trays with 37 rolls each, and sells {n + 418} rolls."
+            " How many rolls are left?",
+            "answer": str(36 * n - 418),
+        }
+        for n in range(131, 251)
+    ]
+    changes = {"model": "HuggingFaceTB/SmolLM2-135M-Instruct", "data": problems}
+    changes |= {"run_dir": tmp_path, "max_response_tokens": 200, "engine": "transformers"}
+    whole_train = rlzoo.train
+    monkeypatch.setattr(rlzoo, "train", lambda **settings: whole_train(**settings | changes))
+    with warm.process_kept():
+        exec(block.code, {})
+    output = capsys.readouterr().out
+    print(output)  # `pytest -rP` shows it.
+    assert "Nothing was solved" in output and "wrong responses: 0 of 4 here" in output
+    assert re.search(r"The signal comes only from is_short \(\d prompts?\), and not from", output)
+    assert "The signal is the length" in output
+    assert "Pass to rlzoo.train: " in output and "data/template" not in output
+
+
+# --- how long the run takes ---------------------------------------------------------------------
+
+SAMPLERS = {name: {"sampler": name} for name in option_names("sampler")}
+SAMPLERS["oversample"] = {"sampler": "dynamic", "sampler.oversample": True}
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("dynamic")
+@pytest.mark.parametrize("sampler", SAMPLERS)
+def test_steps_and_responses_are_those_of_the_run(
+    sampler, tmp_path, monkeypatch, capsys, estimated_work
+):
+    # An epoch of a trial is one step, so this trial has two on a machine of any speed.
+    monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 3600.0)
+    settings = SAMPLERS[sampler] | {"trainer.max_epochs": 2, "max_responses": 250}
+    train(tmp_path, trial=True, **settings)
+    output = capsys.readouterr().out
+    train(tmp_path, **settings)
+    (work,) = estimated_work
+    run = summary(tmp_path)
+    if sampler == "oversample":  # Its first step has fewer spare prompts than all later ones.
+        assert work.steps == 2 and run["rollout_steps"] == 3
+    else:
+        assert work.steps == run["rollout_steps"]
+        assert work.responses + work.pilots - work.reused == run["responses"]
+    assert re.search(rf"The run has (about )?{work.steps} rollout step", output)
+    assert ("Round 4 of the sampler: 32 more responses" in output) == (sampler == "dynamic")
+
+
+@pytest.mark.slow
+def test_longer_validation_is_measured(tmp_path, capsys, estimated_work):
+    """The responses of validation end long after training's limit, and long before their own."""
+    settings = {"val_max_response_tokens": 96, "data.val_prompts": 16, "max_responses": 32}
+    settings |= {"datamodule.temperature": 1.0}
+    train(tmp_path, trial=True, **settings)
+    assert "length of validation: 16 responses of up to 96 tokens" in capsys.readouterr().out
+    train(tmp_path, **settings)
+    (work,) = estimated_work
+    tokens = work.validated * work.validated_length * work.mean
+    assert tokens == pytest.approx(summary(tmp_path)["ledger"]["tokens/val"], rel=0.2)
+
+
+def measured(**changes):
+    """Returns a trial in which a step of 16 responses of 10 tokens takes 3 seconds."""
+    result = TrialResult(signals={"yours": Signal(16, 4, 2, 0.5, 0.5, 10.0, 10)}, **changes)
+    result.step_responses = 16
+    result.seconds = {"sampling/train": 1.0, "training": 2.0}
+    result.counts |= {"responses/train": 16, "tokens/train": 160}
+    return result
+
+
+def test_time_follows_validation_and_each_limit():
+    cfg = compose(*warm.SMALL, "limits.max_responses=160")
+    short, long = (measured(val_lengths=[n], num_validated=8) for n in (10, 50))
+    # There are 10 steps, and 2 validations of 16 responses with a limit of 32 tokens.
+    assert 3600 * run_hours(cfg, short) == pytest.approx(30 + 2)
+    assert 3600 * run_hours(cfg, long) == pytest.approx(30 + 2 * 3.2)
+    cfg.limits.max_seconds = 12
+    assert run_work(cfg, short).steps == 4
+    cfg.limits.max_responses = None
+    cfg.limits.max_seconds = 3001
+    assert "The run has about 1,000 rollout steps" in next(time_lines(cfg, short, 1.0))
+    cfg.limits.max_seconds = None
+    assert next(time_lines(cfg, short, 1.0)).startswith("No limit ends the run. An epoch has 2")
+    cfg.limits.max_updates = 8
+    short.counts |= {"updates": 1, "skipped/empty": 1}
+    assert "skipped 50% of its updates" in [*time_lines(cfg, short, 1.0)][-1]
+
+
+def test_short_run_does_not_take_zero_minutes():
+    assert [*map(duration, (1e-4, 0.5, 2))] == ["0.4 seconds", "30.0 minutes", "2.0 hours"]
+
+
+@pytest.mark.slow
+def test_time_is_a_lower_bound_if_the_trial_truncates(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.cli.trial.TINY", 0)
+    monkeypatch.setattr("rlzoo.cli.trial.MAX_TOKENS", 2)
+    output = warm.passed(tmp_path, "trial=true", "max_response_tokens=3")
+    assert "This is a lower bound: 100% of the responses" in output

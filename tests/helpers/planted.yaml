@@ -103,6 +103,10 @@
 - [a wrong sync goes unnoticed among old tokens, WeightSync.sync, "not check and self.check == 'first' and algo.mismatch.is_asynchronous", "False", tests/loop/test_staleness.py -k wrong_sync]
 
 # rlzoo/cli
+- [a trial counts a length bonus as teaching, teaching_mask, "torch.where(step.judged, step.correct.float(), step.rewards)", step.rewards, tests/cli/test_trial_signal.py]
+- [a trial advises a template that does not lead in its column, best_template, "(signals[x].worth(basis), -signals[x].tokens)", "signals[x].worth(basis) / signals[x].tokens", tests/cli/test_trial_advice.py]
+- [a trial ignores the responses that the sampler adds, sampled_share, "trial.counts['responses/train'] / trial.step_responses", "1.0", tests/cli/test_trial.py]
+- [a trial takes validation to be as long as training, work_seconds, "work.validated * work.validated_length * work.mean", "work.validated * work.mean", tests/cli/test_trial.py]
 - [near duplicates may have different numbers and answers, first_of_group, exact.copy(), np.zeros_like(exact), tests/cli/curate/test_duplicates.py]
 - [reworded questions are not found, EvaluationIndex.matches, "is_copy | same_answer & ((shares >= PARTLY_COPIED) | same_words)", is_copy, tests/cli/curate/test_overlap.py]
 - [a finished stage runs again after a kill, run_stages, not path.exists(), "True", tests/cli/curate/test_curation.py]

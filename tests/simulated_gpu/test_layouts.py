@@ -4,6 +4,7 @@ import json
 import os
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -30,10 +31,11 @@ def training_parts(run_dir: Path) -> dict[str, float]:
 
 
 def train_on_two(run_dir: Path, *options: str, total: float = 0, capacity: float = 0) -> dict:
-    """Returns the run's config.yaml."""
+    """Returns the config.yaml of the run, or of its trial."""
     arguments = (forked.free_port(), run_dir, options, total, capacity)
     run_on_simulated_gpu(train_on_a_rank, *arguments, ranks=2)
-    return yaml.safe_load((run_dir / "config.yaml").read_text())
+    folder = run_dir / "trial" if "trial=true" in options else run_dir
+    return yaml.safe_load((folder / "config.yaml").read_text())
 
 
 def train_on_a_rank(rank, port, run_dir, options, total, capacity):
@@ -43,7 +45,8 @@ def train_on_a_rank(rank, port, run_dir, options, total, capacity):
         set_total_memory(int(total))
     if capacity:
         set_capacity(capacity)
-    learn(run_dir, *RUN, *options)
+    with mock.patch("rlzoo.cli.trial.MIN_SECONDS", 0.001):
+        learn(run_dir, *RUN, *options)
 
 
 @pytest.mark.deepspeed
@@ -60,6 +63,19 @@ def test_auto_shards_trains_and_resumes(tmp_path):
     assert column(run_dir, "updates")[-1] == 4
     log = (run_dir / "log.txt").read_text()
     assert "because DDP does not fit" in log and "because the resumed run has it" in log
+
+
+@pytest.mark.deepspeed
+def test_trial_has_the_layout_that_auto_chooses(tmp_path):
+    """The reward has no verdicts, so the further round is that of a longer validation."""
+    trial = ("trial=true", "datamodule.val_max_response_tokens=8", "sampler=dynamic")
+    trial += ("callbacks.validation={_target_:rlzoo.callbacks.Validation}",)
+    smallest = ("model.gradient_checkpointing=true", "algo.tokens_per_microbatch=1")
+    assert "stage" not in train_on_two(tmp_path, *trial, *smallest)["strategy"]
+    too_small = sum(training_parts(tmp_path / "trial").values()) / (1 - SLACK["cuda"]) - 1e5
+    assert train_on_two(tmp_path, *trial, total=too_small)["strategy"]["stage"] == 2
+    assert (tmp_path / "trial/log.txt").read_text().count("because DDP does not fit") == 1
+    assert column(tmp_path / "trial", "updates")[-1] > 0
 
 
 @pytest.mark.deepspeed

@@ -34,9 +34,8 @@ def main(argv: list[str]) -> None:
     overrides = parser.parse_args(argv).overrides
     with tempfile.TemporaryDirectory() as folder:
         run_dir = f"run_dir={folder}"
-        match = re.search(
-            r"takes ([\d.,]+) (hours|minutes|seconds)", run(*overrides, run_dir, "trial=true")
-        )
+        output = run(*overrides, run_dir, "trial=true")
+        match = re.search(r"takes about ([\d.,]+) (hours|minutes|seconds)", output)
         assert match, "the trial names no duration"
         forecast = float(match[1].replace(",", "")) * HOURS[match[2]]
         run(*overrides, run_dir)

@@ -156,7 +156,7 @@ def test_costs_of_step_plan_and_validation_are_logged():
         " steps: datamodule.responses_per_step.\n"
     )
     loop.run.limits = Limits(max_responses=100_000, max_seconds=600)
-    length = "run         about 65 steps (limits.max_responses=100,000), at most 10 min\n"
+    length = "run         about 65 steps (limits.max_responses=100,000), no new step after 10 min\n"
     assert costs_line(loop) == costs + length
     # 3 steps of 1,024 responses, the pilots of the first, 2 validations of 4,096
     for limits in (Limits(max_responses=7000), Limits(max_responses=100_000, max_updates=12)):

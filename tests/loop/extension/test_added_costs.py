@@ -7,7 +7,7 @@ import re
 import pytest
 
 from rlzoo.cli import plan
-from rlzoo.cli.trial import Signal
+from rlzoo.cli.trial_signal import Basis, Signal
 from rlzoo.config.assembly.resolve import resolve
 from rlzoo.data.rollout_files import readable
 from rlzoo.logs.ledger import Ledger
@@ -75,7 +75,7 @@ def test_trial_describes_the_own_responses(keeps_own, is_derived):
         return Rollouts.join([given, own]) if keeps_own else given
 
     step = extended(hook, is_two)
-    assert Signal.of(step) == Signal(4, 2, 1, 0.0, 0.0, LIMIT, 0)
+    assert Signal.of(step, Basis.CONTRAST) == Signal(4, 2, 1, 0.0, 0.0, LIMIT, 0)
     assert not any(readable(step, TOKENIZER)["reward"])
 
 

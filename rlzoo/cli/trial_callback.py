@@ -1,0 +1,286 @@
+"""The callback that watches the rollout steps of a trial, and generates its further rounds."""
+
+import copy
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import yaml
+from lightning import Callback
+from omegaconf import DictConfig
+
+from rlzoo.callbacks.state import Run
+from rlzoo.cli.partial_gain import Gain, generation_seconds, segment_tokens_of
+from rlzoo.cli.trial_advice import LITTLE
+from rlzoo.cli.trial_report import describe_grades, first_result
+from rlzoo.cli.trial_result import TrialResult
+from rlzoo.cli.trial_signal import YOURS, Basis, Signal, basis_of, find_sources, training_mask
+from rlzoo.cli.trial_time import GENERATED
+from rlzoo.config.assembly.memory import val_response_tokens
+from rlzoo.config.folder import conf_dir
+from rlzoo.data.mixture import TemplateBySource
+from rlzoo.data.response_limits import within_context
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.engines.base import SamplingParams
+from rlzoo.errors import UserError
+from rlzoo.learning.traits import updates_per_step
+from rlzoo.logs.ledger import LOGPROB_PHASE, Ledger
+from rlzoo.logs.progress import format_count
+from rlzoo.rewards.incentives.watch import IncentiveWatch
+from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.types import Prompt, Rollouts
+from rlzoo.utils.cluster import is_first
+
+# These phases of the ledger are not a part of every step.
+START_PHASES = ("engine_start", "logprob_check", "rehearsal")
+TEMPLATES = ("number", "plain", "qwen_boxed")  # These files of conf/data/template are tried.
+MAX_TRIED_PROMPTS = 32  # Each other template gets at most so many prompts.
+MAX_VAL_PROMPTS = 16  # The length of validation is measured with one response to so many prompts.
+SHORT = 50  # Responses with more tokens than this take long on a CPU.
+
+
+def say(*lines: str) -> None:
+    """Prints at once, and on the first rank only."""
+    if is_first():
+        print("\n".join(lines), flush=True)
+
+
+class StepClock:
+    """Averages the seconds and counts of a ledger over the rollout steps since `restart`."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.seconds: Mapping[str, float] = {}
+        self.counts: Mapping[str, float] = {}
+
+    def restart(self, ledger: Ledger) -> None:
+        self.steps = 0
+        self.seconds = ledger.spent()
+        self.counts = ledger.counts.copy()
+
+    def end_step(self, ledger: Ledger) -> tuple[dict[str, float], defaultdict[str, float]]:
+        """Returns the seconds by phase and the counts of a mean step."""
+        self.steps += 1
+
+        def means(now: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
+            return {name: (value - before.get(name, 0)) / self.steps for name, value in now.items()}
+
+        counts = defaultdict(float, means(ledger.counts, self.counts))
+        return means(ledger.spent(), self.seconds), counts
+
+
+class Trial(Callback):
+    """Fills a `TrialResult`, and prints the first responses as soon as they are graded.
+
+    Args:
+        cfg: the settings of the run, not those of the trial.
+        result: has what is known before the trial begins.
+    """
+
+    def __init__(self, cfg: DictConfig, result: TrialResult) -> None:
+        self.cfg = cfg
+        self.result = result
+        self.clock = StepClock()
+        self.segment_tokens: int | None = None
+        self.val_params: SamplingParams | None = None
+        self.sampler_state: dict[str, Any] = {}
+        self.num_rounds = 0
+        self.data: RolloutDataModule | None = None
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        self.data = data = trainer.datamodule
+        self.sampler_state = copy.deepcopy(data.sampler.state_dict())
+        self.segment_tokens = segment_tokens_of(self.cfg, data.sampler)
+        if self.cfg.callbacks.get("validation"):
+            self.val_params = longest_validation(self.cfg, data, self.result.max_tokens)
+            data.reserve_context(data.max_prompt_tokens, self.val_params.max_response_tokens)
+
+    def restore_sampler(self) -> None:
+        """Makes the sampler forget the trial, since a program may pass it to the run next."""
+        if self.data is not None:
+            self.data.sampler.load_state_dict(self.sampler_state)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        pl_module.loop.run.generator.on_graded = self.print_round
+
+    def print_round(self, rollouts: Rollouts) -> None:
+        """Prints the first graded responses, and a line for each further round of that step."""
+        assert self.data is not None
+        if not len(rollouts):
+            return
+        self.num_rounds += 1
+        if self.num_rounds > 1:
+            responses = format_count(len(rollouts), "more response")
+            grades = describe_grades(rollouts)
+            say(f"Round {self.num_rounds} of the sampler: {responses}, {grades}.")
+            return
+        say(*first_result(rollouts, self.data.tokenizer))
+        if self.data.sampler.pilots:
+            say("These were the sampler's pilots. The responses of the rollout step follow.")
+        if self.data.sampler.max_rounds > 1:
+            say("The sampler may generate further rounds before the update.")
+
+    def on_boundary(self, run: Run, algo: Any) -> None:
+        result = self.result
+        rollouts = run.rollouts
+        data = algo.trainer.datamodule
+        assert rollouts is not None
+        is_first_step = not result.signals
+        self.time_step(run.ledger, algo, is_first_step)
+        if result.incentive_watch is None:
+            parts = run.generator.reward.parts
+            result.incentive_watch = IncentiveWatch(parts, data.tokenizer.decode, step_share=1.0)
+        result.incentive_watch.add(rollouts)
+        result.episode_seconds.append([x.seconds for x in rollouts.episodes if x is not None])
+        if is_first_step:
+            run.generator.on_graded = None
+            self.describe_step(run, algo, rollouts)
+            self.measure_validation(run, algo, rollouts.without_added())
+            self.try_templates(run, algo, rollouts.without_added().prompts)
+            self.clock.restart(run.ledger)
+            if not run.ended_by:
+                say("Further rollout steps only measure the time.")
+        else:
+            run.bars.enabled = False  # A hundred steps may fit into a trial.
+        if run.ended_by and self.segment_tokens and not algo.extends_rollouts:
+            result.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
+
+    def time_step(self, ledger: Ledger, algo: Any, is_first_step: bool) -> None:
+        """Updates the costs of a mean step, and those that a run has only once."""
+        result = self.result
+        result.seconds, result.counts = self.clock.end_step(ledger)
+        once = [*START_PHASES]
+        if is_first_step:
+            once.append("other")  # It includes the loading of models and data.
+            passes = algo.logprob_passes
+            if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
+                once.append(LOGPROB_PHASE)  # Only the first step compares all log-probs.
+        start_seconds = sum(result.seconds.pop(name, 0.0) for name in once)
+        if is_first_step:
+            result.start_seconds = start_seconds
+
+    def describe_step(self, run: Run, algo: Any, rollouts: Rollouts) -> None:
+        result = self.result
+        data = algo.trainer.datamodule
+        weights = {name: part.weight for name, part in run.generator.reward.parts.items()}
+        result.algorithm = type(algo).__name__
+        result.basis = basis_of(algo)
+        result.updates_per_step = updates_per_step(algo)
+        result.sampler = data.sampler
+        result.step_responses = data.responses_per_step
+        result.step_pilots = data.sampler.pilots * data.prompts_per_allocation
+        result.signals[YOURS] = Signal.of(rollouts, result.basis, training_mask(rollouts, algo))
+        result.sources = find_sources(rollouts, algo, weights)
+
+    def measure_validation(self, run: Run, algo: Any, rollouts: Rollouts) -> None:
+        """Generates a few responses as validation would, unless those of the step show how long
+        they are; collective."""
+        data = algo.trainer.datamodule
+        params = self.val_params
+        if params is not None and may_have_other_lengths(params, data.params, rollouts):
+            prompts = (data.val_prompts or rollouts.prompts)[:MAX_VAL_PROMPTS]
+            say(
+                f"Measuring the length of validation: {format_count(len(prompts), 'response')} of"
+                f" up to {params.max_response_tokens:,} tokens."
+            )
+            algo.loop.sync_weights()
+            rollouts = run.generator.generate(prompts, [1] * len(prompts), "val", 0, params=params)
+        self.result.val_lengths = rollouts.lengths.tolist()
+
+    def try_templates(self, run: Run, algo: Any, prompts: Sequence[Prompt]) -> None:
+        """Asks the same questions with the other templates, if that may help; collective."""
+        result = self.result
+        data = algo.trainer.datamodule
+        if not may_gain_by_template(result, algo) or has_fixed_template(data, prompts):
+            return
+        group = data.responses_per_prompt
+        count = min(MAX_TRIED_PROMPTS, data.responses_per_step // group)
+        reworded = reword(prompts[:count], data)
+        for number, (name, encoded) in enumerate(reworded.items(), start=1):
+            responses = format_count(group * len(encoded), "more response")
+            say(f"Trying the prompt template {name} ({number} of {len(reworded)}): {responses}.")
+            algo.loop.sync_weights()
+            rollouts = run.generator.generate(encoded, [group] * len(encoded), "pilot", 0)
+            result.signals[name] = Signal.of(rollouts, result.basis)
+
+    def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
+        """Generates once what a step with partial rollouts would; collective."""
+        result = self.result
+        step = sum(result.seconds.values())
+        longest = int(rollouts.lengths.max())
+        sizes = self.cfg.datamodule
+        is_cut = result.max_tokens is not None and result.max_tokens < sizes.max_response_tokens
+        if is_cut or result.step_responses != sizes.responses_per_step:
+            return Gain(tokens, longest, step, None)
+        if longest <= tokens:
+            return Gain(tokens, longest, step, 0.0)
+        say("Measuring partial rollouts: the responses of one step are generated again.")
+        algo.loop.sync_weights()
+        partial = generation_seconds(run.generator, rollouts, tokens) / len(rollouts)
+        sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
+        whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
+        saved = (whole - partial) * result.counts["responses/train"]
+        if algo.logprob_passes.engine_is_exact:  # Old tokens would need a forward pass.
+            saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
+        return Gain(tokens, longest, step, saved)
+
+
+def longest_validation(
+    cfg: DictConfig, data: RolloutDataModule, max_tokens: int | None
+) -> SamplingParams:
+    """Returns how validation samples, with the highest length limit of its split and suites."""
+    limit = max(data.val_params.max_response_tokens, val_response_tokens(cfg))
+    params = data.val_params._replace(max_response_tokens=min(limit, max_tokens or limit))
+    return within_context(params, data.tokenizer)
+
+
+def may_have_other_lengths(val: SamplingParams, train: SamplingParams, rollouts: Rollouts) -> bool:
+    """Returns whether validation samples otherwise, or continues responses that were cut off."""
+    samples_otherwise = val._replace(max_response_tokens=train.max_response_tokens) != train
+    is_longer = val.max_response_tokens > train.max_response_tokens
+    return samples_otherwise or (is_longer and bool(rollouts.truncated.any()))
+
+
+def may_gain_by_template(result: TrialResult, algo: Any) -> bool:
+    """Returns whether few prompts teach, or the responses are long for a CPU."""
+    signal = result.signals[YOURS]
+    if result.basis is Basis.TEACHER or signal.correct is None:
+        return False
+    is_costly = algo.device.type == "cpu" and signal.tokens > SHORT
+    return is_costly or signal.worth(result.basis) < LITTLE
+
+
+def has_fixed_template(data: RolloutDataModule, prompts: Iterable[Prompt]) -> bool:
+    """Returns whether no single template can replace the wording of the prompts."""
+    template = data.source.template
+    if data.environment or any(prompt.turns for prompt in prompts):
+        return True
+    is_mixed = isinstance(template, TemplateBySource)
+    return is_mixed and len({*map(texts, vars(template)["templates"].values())}) > 1
+
+
+def reword(prompts: Sequence[Prompt], data: RolloutDataModule) -> dict[str, Sequence[Prompt]]:
+    """Returns the prompts in each of `TEMPLATES` that differs from the run's."""
+    bare = [replace(prompt, token_ids=()) for prompt in prompts]
+    reworded: dict[str, Sequence[Prompt]] = {}
+    for name in TEMPLATES:
+        template = load_template(name)
+        if texts(template) != texts(data.source.template):
+            # The prompts may become too long, or the model may allow no system prompt.
+            with suppress(UserError):
+                reworded[name] = template.encode(bare, data.tokenizer, data.max_prompt_tokens)
+    return reworded
+
+
+def texts(template: PromptTemplate) -> tuple[str | None, ...]:
+    return template.system, template.user_prefix, template.user_suffix
+
+
+def load_template(name: str) -> PromptTemplate:
+    """Loads a template of conf/data/template that adds texts to the question."""
+    settings = yaml.safe_load((conf_dir() / "data" / "template" / f"{name}.yaml").read_text())
+    return PromptTemplate(
+        **{k: v for k, v in settings.items() if k not in ("defaults", "_target_")}
+    )

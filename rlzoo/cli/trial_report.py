@@ -1,0 +1,95 @@
+"""Describes the responses of a trial, and what the run would learn from them."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rlzoo.callbacks.source_metrics import accept_rate
+from rlzoo.cli.plan_tables import table
+from rlzoo.cli.trial_result import TrialResult
+from rlzoo.cli.trial_signal import YOURS, Basis, Signal, Sources
+from rlzoo.data.rollout_files import readable
+from rlzoo.logs.early_ends import main_fact
+from rlzoo.logs.progress import format_count
+from rlzoo.types import Rollouts
+
+
+def first_result(rollouts: Rollouts, tokenizer: Any) -> Iterator[str]:
+    """Yields the lines about the first graded responses of a trial."""
+    if fact := main_fact(rollouts.episodes):
+        yield f"{fact}\n"
+    responses = format_count(len(rollouts), "response")
+    prompts = format_count(len(rollouts.prompts), "prompt")
+    yield f"Trial: {responses} to {prompts}, {describe_grades(rollouts)}. The first one:\n"
+    columns = readable(rollouts.at([0]), tokenizer)
+    row = {name: values[0] for name, values in columns.items()}
+    read = "" if row["answer read"] is None else f", answer read: {row['answer read']}"
+    reference = f", reference: {row['gold answer']}" if row["gold answer"] else ""
+    yield f"{row['question']}\n> {row['response']}\n(reward {row['reward']:.3g}{read}{reference})\n"
+
+
+def describe_grades(rollouts: Rollouts) -> str:
+    """Returns a text such as "70% correct", or the mean reward if there are no verdicts."""
+    correct = accept_rate(rollouts).get("accept_rate")
+    if correct is None:
+        return f"mean reward {float(rollouts.rewards.mean()):.3g}"
+    return f"{format_share(correct)} correct"
+
+
+def format_share(share: float) -> str:
+    """Formats a share in percent, as 0% only if it is exactly 0."""
+    return "<1%" if 0 < share < 0.01 else f"{share:.0%}"
+
+
+def signal_lines(trial: TrialResult) -> Iterator[str]:
+    """Yields the table of prompt templates, its explanation, and the source of the signal."""
+    yours = trial.signals[YOURS]
+    yield from table(list(rows(trial.signals)))
+    yield ""
+    if yours.correct == 0:
+        yield "Nothing was solved: with your prompt template, no response is correct."
+    yield f"{teaching_rule(trial)}: {yours.teaching} of {yours.prompts} here."
+    if len(trial.signals) > 1 and trial.basis.needs_step:
+        yield "The other templates did not train, so they are compared by their correct responses."
+    if (trained := trial.sources.trained) != yours.teaching:
+        yield f"{trial.algorithm} has trained on {trained} of these {yours.prompts} prompts."
+    yield from source_lines(trial.sources, trial.basis)
+
+
+def rows(signals: Mapping[str, Signal]) -> Iterator[list[str]]:
+    yield ["prompt template", "prompts that teach", "correct", "complete", "mean tokens"]
+    for name, signal in signals.items():
+        correct = "" if signal.correct is None else format_share(signal.correct)
+        teaching = "" if signal.teaching is None else f"{signal.teaching} of {signal.prompts}"
+        yield [name, teaching, correct, f"{signal.ended:.0%}", f"{signal.tokens:.0f}"]
+
+
+def teaching_rule(trial: TrialResult) -> str:
+    """Returns the meaning of the column "prompts that teach" for the trial's algorithm."""
+    has_verdicts = trial.signals[YOURS].correct is not None
+    contrast = "both correct and wrong responses" if has_verdicts else "different rewards"
+    conditions = {
+        Basis.CONTRAST: f"it has {contrast}",
+        Basis.CORRECT: "it has a correct response",
+        Basis.REWARDS: "a response has an advantage",
+        Basis.TEACHER: "a response has an advantage, a teacher or a worked solution to learn from",
+    }
+    return f"With {trial.algorithm}, a prompt teaches if {conditions[trial.basis]}"
+
+
+def source_lines(sources: Sources, basis: Basis) -> Iterator[str]:
+    """Yields which parts of the reward give the signal, and whether it follows the length."""
+    subject = "The reward's signal" if basis is Basis.TEACHER else "The signal"
+    active = [f"{name} ({format_count(n, 'prompt')})" for name, n in sources.parts.items() if n]
+    origin = " and ".join(active)
+    if sources.ignores_correctness:
+        origin = origin or "other differences in reward"
+        yield f"{subject} comes only from {origin}, and not from correctness."
+    elif active:
+        idle = " or ".join(name for name, count in sources.parts.items() if not count)
+        yield f"{subject} comes from {origin}{f', and not from {idle}' if idle else ''}."
+    if sources.lengths:
+        favored, others = sources.lengths
+        yield (
+            f"{subject} is the length: the responses that it favors have {favored:.0f} tokens on"
+            f" average, and the others {others:.0f}."
+        )

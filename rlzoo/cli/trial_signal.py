@@ -1,0 +1,206 @@
+"""Measures what an algorithm can learn from the responses of a trial."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor
+
+from rlzoo.callbacks.source_metrics import accept_rate
+from rlzoo.data.prompt_log import num_image_tokens
+from rlzoo.learning.advantages import group_stats
+from rlzoo.learning.requirements import declared_requirements
+from rlzoo.logs.early_ends import main_fact
+from rlzoo.types import Prompt, Rollouts
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
+YOURS = "yours"  # This is the name of the run's own prompt template in the table.
+SMALL_IMAGE = 512 * 512  # This number of pixels is advised on a CPU.
+SHAPING = "the algorithm's shape_rewards"
+MIN_LENGTH_CORRELATION = 0.6  # From this correlation on, a reward is said to follow the length.
+
+
+class Basis(Enum):
+    """What an algorithm learns from."""
+
+    CONTRAST = auto()  # It compares the responses to a prompt, as GRPO does.
+    CORRECT = auto()  # It needs a correct response, as RAFT and SDPO do.
+    REWARDS = auto()  # It needs no contrast among the policy's own responses, as PPO does not.
+    TEACHER = auto()  # It has a teacher or worked solutions.
+
+    @property
+    def needs_step(self) -> bool:
+        """Whether only the algorithm's own rollout step shows which prompts teach."""
+        return self in (Basis.REWARDS, Basis.TEACHER)
+
+
+def basis_of(algo: PolicyAlgorithm) -> Basis:
+    """Returns what an algorithm learns from, by its declarations."""
+    requirements = declared_requirements(algo)
+    traits = algo.traits
+    if "solutions" in requirements or algo.teachers is not None:
+        return Basis.TEACHER
+    if "verdicts" in requirements and not traits.uses_rewards and traits.responses_per_unit == 1:
+        return Basis.CORRECT
+    if traits.is_own_teacher:
+        return Basis.TEACHER
+    if algo.smallest_group > 1 and not algo.extends_rollouts:
+        return Basis.CONTRAST
+    return Basis.REWARDS
+
+
+class Signal(NamedTuple):
+    """A row of the trial's table: the responses with one prompt template."""
+
+    responses: int
+    prompts: int
+    teaching: int | None  # The number of prompts that teach the task; None if it is unknown.
+    correct: float | None  # The share of correct responses; None if the reward has no verdicts.
+    ended: float  # The share of responses that ended before the length limit.
+    tokens: float  # The mean length of a response.
+    longest_correct: int  # The tokens of the longest correct response; 0 if there is none.
+    fact: str | None = None  # Says so if most episodes ended without a result; see `main_fact`.
+    image_tokens: float = 0.0  # The mean tokens of a prompt's images, unless they are scaled down.
+
+    @classmethod
+    def of(cls, step: Rollouts, basis: Basis, trains: Tensor | None = None) -> Signal:
+        """Describes the policy's own responses. Added ones count only where they teach.
+
+        Args:
+            trains: [N] bool, see `training_mask`; None if the algorithm has not seen the responses.
+        """
+        rollouts = step.without_added()
+        teaches = trains if basis.needs_step else teaching_mask(step, basis)
+        return cls(
+            responses=len(rollouts),
+            prompts=len(rollouts.prompts),
+            teaching=None if teaches is None else count_prompts(step, teaches),
+            correct=accept_rate(rollouts).get("accept_rate"),
+            ended=1 - float(rollouts.truncated.double().mean()),
+            tokens=float(rollouts.lengths.double().mean()),
+            longest_correct=max(rollouts.lengths[rollouts.correct].tolist(), default=0),
+            fact=main_fact(rollouts.episodes),
+            image_tokens=sum(map(large_image_tokens, rollouts.prompts)) / len(rollouts.prompts),
+        )
+
+    def worth(self, basis: Basis) -> float:
+        """Returns the share by which prompt templates are compared: that of the prompts that teach,
+        or that of correct responses if only a rollout step would show the former."""
+        if basis.needs_step and self.correct is not None:
+            return self.correct
+        return (self.teaching or 0) / self.prompts
+
+    @property
+    def is_mostly_correct(self) -> bool:
+        return (self.correct or 0) > 0.5
+
+
+class Sources(NamedTuple):
+    """Where the advantages of a rollout step come from."""
+
+    # The number of prompts with a response that has an advantage or a teacher.
+    trained: int = 0
+    # For each part of the reward, the number of these prompts for which its scores differ.
+    parts: Mapping[str, int] = {}
+    # Whether rewards differ, although no compared responses differ in correctness.
+    ignores_correctness: bool = False
+    # The mean tokens of the favored responses and of the others, if the rewards follow the length.
+    lengths: tuple[float, float] | None = None
+
+
+def training_mask(step: Rollouts, algo: PolicyAlgorithm) -> Tensor:
+    """Returns [N] bool, the responses of a trained step that had an advantage or a teacher."""
+    assert step.advantages is not None and step.needs_forward is not None, "set by prepare_updates"
+    if algo.traits.compares_distributions:
+        return step.needs_forward
+    # A loss without advantages has NaN for the responses that it trains on.
+    return step.advantages != 0
+
+
+def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
+    """Returns [N] bool, responses from which an algorithm of this basis can learn the task."""
+    if basis is Basis.CORRECT:
+        return step.correct & ~step.excluded
+    grades = torch.where(step.judged, step.correct.float(), step.rewards)
+    return differ_in_group(grades, step.group_ids, ~step.excluded)
+
+
+def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tensor:
+    """Returns [N] bool, the counted responses of groups whose counted values [N] are not equal."""
+    differs = torch.zeros_like(counted)
+    differs[counted] = ~group_stats(values[counted], group_ids[counted]).degenerate
+    return differs
+
+
+def count_prompts(step: Rollouts, mask: Tensor) -> int:
+    """Counts the step's own prompts with a response in the mask [N]. A prompt `PARENT/NAME` that
+    the algorithm has made counts for its parent."""
+    own = {prompt.id for prompt in step.without_added().prompts}
+    marked = {step.prompts[group].id for group in step.group_ids[mask].tolist()}
+    derived = marked - own
+    return sum(x in marked or any(i.startswith(f"{x}/") for i in derived) for x in own)
+
+
+def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, float]) -> Sources:
+    """Finds the parts of the reward that tell apart the responses of the prompts that train.
+
+    Args:
+        weights: the weight of each part of the reward.
+    """
+    trains = training_mask(step, algo)
+    trained = count_prompts(step, trains)
+    basis = basis_of(algo)
+    if not (algo.traits.uses_rewards or basis is Basis.CONTRAST):
+        return Sources(trained)
+    counted = torch.isin(step.group_ids, step.group_ids[trains]) & ~step.excluded
+    compares_prompts = basis is Basis.REWARDS and not algo.extends_rollouts
+    group_ids = torch.zeros_like(step.group_ids) if compares_prompts else step.group_ids
+    return compare_rewards(step, group_ids, counted, weights)._replace(trained=trained)
+
+
+def compare_rewards(
+    step: Rollouts, group_ids: Tensor, counted: Tensor, weights: Mapping[str, float]
+) -> Sources:
+    """Describes how the rewards of the counted responses [N] differ within their groups [N]."""
+
+    def differ(values: Tensor) -> Tensor:
+        return differ_in_group(values.nan_to_num(), group_ids, counted)
+
+    parts = {
+        name: count_prompts(step, differ(scores))
+        for name, scores in step.parts.items()
+        if weights.get(name) != 0
+    }
+    rewards = step.rewards
+    differs = differ(rewards)
+    if step.shaped_rewards is not None and (shaped := differ(step.shaped_rewards) & ~differs).any():
+        parts[SHAPING] = count_prompts(step, shaped)
+        rewards = step.shaped_rewards
+        differs |= shaped
+    if not differs.any() or differ((step.correct & step.judged).float()).any():
+        return Sources(parts=parts)
+    lengths = favored_lengths(rewards[differs], step.lengths[differs].float(), group_ids[differs])
+    return Sources(parts=parts, ignores_correctness=bool(step.judged.any()), lengths=lengths)
+
+
+def favored_lengths(
+    rewards: Tensor, lengths: Tensor, group_ids: Tensor
+) -> tuple[float, float] | None:
+    """Returns the mean length of the responses above their group's mean reward, and that of the
+    others; None unless rewards and lengths [N] are strongly correlated within groups."""
+    centered = [x - group_stats(x, group_ids).mean for x in (rewards, lengths)]
+    if torch.cosine_similarity(centered[0], centered[1], dim=0).abs() < MIN_LENGTH_CORRELATION:
+        return None
+    is_favored = centered[0] > 0
+    return float(lengths[is_favored].mean()), float(lengths[~is_favored].mean())
+
+
+def large_image_tokens(prompt: Prompt) -> int:
+    """Returns the tokens of a prompt's images, or 0 if the run scales them down already."""
+    limit = prompt.images.max_pixels if prompt.images else None
+    return 0 if limit is not None and limit <= SMALL_IMAGE else num_image_tokens(prompt)

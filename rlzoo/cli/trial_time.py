@@ -1,0 +1,152 @@
+"""Estimates the rollout steps and the time of a run from those of its trial."""
+
+from bisect import bisect_left
+from collections.abc import Iterator
+
+from omegaconf import DictConfig
+
+from rlzoo.cli.partial_gain import is_set, trial_note
+from rlzoo.cli.plan_work import Work, count_work
+from rlzoo.cli.staleness_trial import speedup_of_setting, staleness_note
+from rlzoo.cli.trial_result import TrialResult
+from rlzoo.cli.trial_signal import YOURS
+from rlzoo.config.assembly.memory import val_response_tokens
+from rlzoo.logs.limits import MAX_STEPS, AddedResponses
+from rlzoo.logs.progress import format_count
+
+# These phases of the ledger take equally long in a rollout step of any size.
+FIXED_PHASES = ("weight_sync", "offload", "other")
+GENERATED = ("train", "pilot")  # The sampler asks for the responses of these streams.
+
+
+def sampled_share(trial: TrialResult) -> float:
+    """Returns the responses of a step as a multiple of `responses_per_step`. A sampler may replace
+    prompts, or stop early."""
+    return trial.counts["responses/train"] / trial.step_responses
+
+
+def added_responses(trial: TrialResult) -> AddedResponses:
+    """Returns what `extend_rollouts` has generated, whether it has returned it or not."""
+    counts = trial.counts
+    if not counts["responses/added"]:
+        return AddedResponses()
+    number = counts["responses/added"] / counts["responses/train"]
+    return AddedResponses(number, counts["tokens/added"] / counts["tokens/train"] / number)
+
+
+def run_work(cfg: DictConfig, trial: TrialResult) -> Work:
+    """Counts the work of the run until its first limit, which may be `max_seconds`."""
+
+    def work_of(steps: int | None) -> Work:
+        return count_work(
+            cfg,
+            trial.signals[YOURS].tokens,
+            trial.num_validated,
+            trial.updates_per_step,
+            added_responses(trial),
+            sampler=trial.sampler,
+            sampled=sampled_share(trial),
+            val_lengths=trial.val_lengths,
+            steps=steps,
+        )
+
+    def seconds_before_last_validation(steps: int) -> float:
+        work = work_of(steps)
+        share = 1 - 1 / max(1, work.validations)
+        return work_seconds(cfg, trial, work._replace(validated=round(share * work.validated)))
+
+    work = work_of(None)
+    limit = cfg.limits.max_seconds
+    if limit is None:
+        return work
+    candidates = range(1, work.steps if work.ended_by else MAX_STEPS)
+    steps = 1 + bisect_left(candidates, limit, key=seconds_before_last_validation)
+    if work.ended_by and steps == work.steps:
+        return work
+    return work_of(steps)._replace(ended_by=f"limits.max_seconds={limit:,}")
+
+
+def run_hours(cfg: DictConfig, trial: TrialResult) -> float:
+    """Returns the hours of the whole run on this machine."""
+    return work_seconds(cfg, trial, run_work(cfg, trial)) / 3600
+
+
+def generation_seconds_per(trial: TrialResult, unit: str) -> float:
+    """Returns the seconds in which one of "responses" or "tokens" is generated and graded."""
+    seconds = sum(s for name, s in trial.seconds.items() if name.partition("/")[2] in GENERATED)
+    return seconds / sum(trial.counts[f"{unit}/{stream}"] for stream in GENERATED)
+
+
+def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
+    """Returns the seconds that some work takes at the speed of the trial."""
+    seconds = {k: s for k, s in trial.seconds.items() if k.partition("/")[2] not in GENERATED}
+    per_step = sum(seconds.pop(name, 0.0) for name in FIXED_PHASES)
+    if trial.gain and is_set(cfg):
+        per_step -= trial.gain.saved_seconds or 0.0
+    per_pilot = seconds.pop("planning", 0.0) / trial.step_pilots if trial.step_pilots else 0.0
+    generation = generation_seconds_per(trial, "responses")
+    per_response = generation + sum(seconds.values()) / trial.counts["responses/train"]
+    steps = work.steps * per_step + work.responses * per_response
+    pilots = work.pilots * per_pilot + (work.pilots - work.reused) * generation
+    validated_tokens = work.validated * work.validated_length * work.mean
+    validation = validated_tokens * generation_seconds_per(trial, "tokens")
+    speedup = speedup_of_setting(cfg, trial.outlook)
+    return trial.start_seconds + steps / speedup + pilots + validation
+
+
+def duration(hours: float) -> str:
+    if hours < 1 / 60:
+        return f"{3600 * hours:.1f} seconds"
+    return f"{hours:,.1f} hours" if hours >= 1 else f"{60 * hours:.1f} minutes"
+
+
+def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[str]:
+    """Yields the length of the run, and what the estimate includes and lacks."""
+    work = run_work(cfg, trial)
+    sampled = sampled_share(trial)
+    if sampled != 1:
+        budget = cfg.datamodule.responses_per_step
+        yield (
+            f"With its sampler, a rollout step has about {sampled * budget:,.0f} responses instead"
+            f" of {budget:,}. That changes as the policy learns."
+        )
+    if number := added_responses(trial).number:
+        yield f"For each of these responses, the algorithm generates {number:.3g} more."
+    steps = format_count(work.steps, "rollout step")
+    ended_by = work.ended_by or ""
+    is_estimate = sampled != 1 or ended_by.startswith(("limits.max_seconds", "limits.max_tokens"))
+    subject = "The run" if ended_by else "No limit ends the run. An epoch"
+    length = f"about {steps}" if is_estimate else steps
+    yield f"{subject} has {length} and takes about {duration(hours)} on this machine."
+    yield from lower_bound_notes(cfg, trial, ended_by)
+    if cfg.pipeline != "none":
+        yield "The trial does not generate during its updates, so the run's pipeline may be faster."
+    if trial.gain and (note := trial_note(cfg, trial.gain)):
+        yield note
+    if trial.outlook and (note := staleness_note(cfg, trial.outlook)):
+        yield note
+
+
+def lower_bound_notes(cfg: DictConfig, trial: TrialResult, ended_by: str) -> Iterator[str]:
+    """Yields the reasons for which the run may take longer than the estimate."""
+    ended = trial.signals[YOURS].ended
+    limit = cfg.datamodule.max_response_tokens
+    if (cut := trial.max_tokens) is not None:
+        val_limit = val_response_tokens(cfg) if cfg.callbacks.get("validation") else 0
+        if limit > cut and ended < 1:
+            yield (
+                f"This is a lower bound: {1 - ended:.0%} of the responses reach the trial's limit"
+                f" of {cut} tokens, and the run allows {limit:,}."
+            )
+        elif val_limit > cut and max(trial.val_lengths) >= cut:
+            yield (
+                f"This is a lower bound: responses of validation reach the trial's limit of {cut}"
+                f" tokens, and the run allows {val_limit:,}."
+            )
+    skipped = sum(n for name, n in trial.counts.items() if name.startswith("skipped/"))
+    if skipped and ended_by.startswith("limits.max_updates"):
+        share = skipped / (skipped + trial.counts["updates"])
+        yield (
+            f"The run may be longer: the trial skipped {share:.0%} of its updates, and skipped"
+            " ones do not count towards max_updates."
+        )
