@@ -1,61 +1,75 @@
-"""`rlzoo init FOLDER` creates a folder with a custom algorithm, a reward, data and a test."""
+"""`rlzoo init FOLDER` creates a project: an algorithm, a reward, their test, data and a study."""
 
 import argparse
+import itertools
 import json
+import random
+import shlex
 import sys
 from importlib.resources import files
 from pathlib import Path
 
-FILES = {"training.py": "training.py", "checks.py": "test_{}.py"}
-CONFIGURATION = """\
-# rlzoo run --config {name}/run.yaml
-algo: clipped                # settings of the clipped policy loss
-algo._target_: {name}.training.MyAlgorithm
-sampler: uniform
-model: tiny                  # hf with model.path for any model in Hugging Face format
-data: file
-data.path: {name}/questions.jsonl
-reward.parts.short:
-  _target_: {name}.training.short
-  weight: 0.1
-limits.max_responses: 1024
+MODULES = ("mine.py", "mine_test.py")  # They are copied from the folder starter.
+NUM_HELD_OUT = 100
+SETTINGS = """\
+# Run this in the folder of this file: rlzoo run --config run.yaml
+model: tiny              # or a directory, or a name on the Hugging Face hub
+data: questions.jsonl    # about 5% of the questions are held out for validation
+max_responses: 1024      # the length of the run
+algo: mine.MyAlgorithm
+reward: [math, mine.short]
+reward.parts.short.weight: 0.1
 """
+VARIANTS = """\
+# Run this in the folder of run.yaml: rlzoo study study --seeds 3
+common: [--config, run.yaml, sampler=uniform, val_every=1]
+variants:
+  GRPO: [algo=grpo]
+  Ours: []    # This variant changes nothing, so it has the algorithm of run.yaml.
+reference: GRPO
+# No question of heldout.jsonl is in questions.jsonl. Keep it so when you replace them.
+eval: [heldout.jsonl, k=4, temperature=1.0, top_p=1.0, max_response_tokens=96]
+"""
+NEXT_STEPS = """\
+Created {folder}/. Next:
+  cd {quoted}
+  python mine_test.py            # tests the algorithm and the reward of mine.py
+  rlzoo run --config run.yaml    # trains with them
+  rlzoo study study --seeds 3    # compares the algorithm with GRPO on heldout.jsonl"""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="rlzoo init", description=__doc__)
-    parser.add_argument("folder", type=Path, help="a new folder, whose name is a Python name")
+    parser.add_argument("folder", type=Path, help="a new folder")
     folder: Path = parser.parse_args().folder
-    if not folder.name.isidentifier() or folder.parent != Path():
-        sys.exit(
-            f"rlzoo: {folder} must be a name such as my_project, without dashes and slashes: Python"
-            " imports it from the working directory."
-        )
     if folder.exists() or folder.is_symlink():
         sys.exit(f"rlzoo: {folder} exists already. Choose another name.")
-    create(folder)
-    print(
-        f"Created {folder}/. Next:\n"
-        f"  rlzoo run --config {folder}/run.yaml    trains the algorithm with the reward\n"
-        f"  pytest {folder}                         tests both"
-    )
+    try:
+        create(folder)
+    except OSError as error:
+        sys.exit(f"rlzoo: {folder} cannot be created: {error.strerror}. Choose another folder.")
+    print(NEXT_STEPS.format(folder=folder, quoted=shlex.quote(str(folder))))
 
 
 def create(folder: Path) -> None:
-    """Writes all files."""
-    folder.mkdir()
-    (folder / "__init__.py").touch()
-    for source, name in FILES.items():
-        text = files("rlzoo.cli").joinpath("starter", source).read_text(encoding="utf-8")
-        text = text.replace("rlzoo.cli.starter", folder.name)
-        (folder / name.format(folder.name)).write_text(text)
-    (folder / "run.yaml").write_text(CONFIGURATION.format(name=folder.name))
-    rows = (
-        {"question": f"What is {a} + {b}?", "answer": str(a + b)}
-        for a in range(10, 50)
-        for b in range(10, 20)
-    )
-    (folder / "questions.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    """Writes all files. Their paths and imports are relative to the folder, as in the guide."""
+    (folder / "study").mkdir(parents=True)
+    for name in MODULES:
+        text = files("rlzoo.cli").joinpath("starter", name).read_text(encoding="utf-8")
+        (folder / name).write_text(text.replace("rlzoo.cli.starter.", ""))
+    (folder / "run.yaml").write_text(SETTINGS)
+    (folder / "study" / "variants.yaml").write_text(VARIANTS)
+    lines = question_lines()
+    (folder / "heldout.jsonl").write_text("".join(lines[:NUM_HELD_OUT]))
+    (folder / "questions.jsonl").write_text("".join(lines[NUM_HELD_OUT:]))
+
+
+def question_lines() -> list[str]:
+    """Returns the lines of a JSONL file with different sums, shuffled with a fixed seed."""
+    pairs = [*itertools.product(range(10, 40), repeat=2)]
+    random.Random(0).shuffle(pairs)
+    rows = ({"question": f"What is {a} + {b}?", "answer": str(a + b)} for a, b in pairs)
+    return [f"{json.dumps(row)}\n" for row in rows]
 
 
 if __name__ == "__main__":

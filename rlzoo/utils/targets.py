@@ -30,9 +30,20 @@ def target_of(node: Node) -> Callable[..., Any]:
     except pydoc.ErrorDuringImport as error:
         target = None
         reason = f"{describe_raised(error.value or error)}."
+    else:
+        if target is None:
+            reason += missing_module_advice(str(path))
     if not callable(target):
         raise UserError(f"{path} cannot be imported: {reason}")
     return target
+
+
+def missing_module_advice(path: str) -> str:
+    """Returns a sentence to add if the first module of an import path does not exist; else ""."""
+    module, _, name = path.partition(".")
+    if not name or not module.isidentifier() or pydoc.locate(module) is not None:
+        return ""
+    return f" Python finds no module {module}: work in the folder that has it, or install it."
 
 
 def is_routine(value: object) -> bool:

@@ -1,40 +1,104 @@
 """`rlzoo init` and configurations in files."""
 
+import json
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from omegaconf import OmegaConf
 
 from rlzoo.cli import init
-from rlzoo.cli.starter import checks
-from rlzoo.config.composition import compose_config, hydra_config
+from rlzoo.cli.starter import mine_test
+from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
+from tests.helpers.forked_popen import ForkedPopen
+from tests.helpers.manual import Reader
+
+# The run.yaml of version 0.7.0, whose folder is a package and is used from its parent.
+RELEASED_SETTINGS = """\
+algo: clipped
+algo._target_: old_project.training.MyAlgorithm
+sampler: uniform
+model: tiny
+data: file
+data.path: old_project/questions.jsonl
+reward.parts.short:
+  _target_: old_project.training.short
+  weight: 0.1
+limits.max_responses: 1024
+"""
 
 
-def test_the_created_folder_has_a_run_that_is_valid(tmp_path, monkeypatch):
+@pytest.fixture
+def project(tmp_path):
+    """A reader who works in a new folder of `rlzoo init`."""
+    init.create(tmp_path / "project")
+    return Reader(tmp_path / "project")
+
+
+def checked_settings(*arguments):
+    cfg = compose_config(expand_config_file(arguments), "train")
+    check_settings(cfg)
+    return cfg
+
+
+def test_folder_is_created_once_under_any_name(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(sys, "argv", ["rlzoo init", "fresh_project"])
+    monkeypatch.setattr(sys, "argv", ["rlzoo init", "papers/my first-idea"])
     init.main()
-    with hydra_config(expand_config_file(["--config", "fresh_project/run.yaml", "seed=3"])) as cfg:
-        check_settings(cfg)
-        assert (cfg.algo._target_, cfg.seed) == ("fresh_project.training.MyAlgorithm", 3)
-        assert cfg.reward.parts.short.weight == 0.1
+    assert "cd 'papers/my first-idea'" in capsys.readouterr().out
     with pytest.raises(SystemExit, match="exists already"):
+        init.main()
+    monkeypatch.setattr(sys, "argv", ["rlzoo init", "papers/my first-idea/run.yaml/below"])
+    with pytest.raises(SystemExit, match="cannot be created"):
         init.main()
 
 
+def test_settings_are_valid_within_the_folder(project):
+    with project.in_folder():
+        cfg = checked_settings("--config", "run.yaml", "seed=3")
+        assert Path(cfg.data.path).is_file()
+    assert (cfg.algo._target_, cfg.seed) == ("mine.MyAlgorithm", 3)
+    assert cfg.reward.parts.short.weight == 0.1
+
+
+def test_held_out_questions_are_not_in_the_training_file(project):
+    lines = [(project.folder / f"{x}.jsonl").read_text() for x in ("questions", "heldout")]
+    training, held_out = ({json.loads(x)["question"] for x in text.splitlines()} for text in lines)
+    assert (len(training), len(held_out), len(training & held_out)) == (800, 100, 0)
+
+
+@pytest.mark.slow
+def test_folder_of_a_released_version_works_from_its_parent(project):
+    old = project.folder / "old_project"
+    old.mkdir()
+    (old / "__init__.py").touch()
+    (project.folder / "mine.py").rename(old / "training.py")
+    (old / "run.yaml").write_text(RELEASED_SETTINGS)
+    with project.in_folder():
+        cfg = checked_settings("--config", "old_project/run.yaml")
+    assert cfg.algo._target_ == "old_project.training.MyAlgorithm"
+
+
 def test_the_tests_of_the_created_folder_pass():
-    checks.test_advantages_compare_responses_to_the_same_prompt()
-    checks.test_shorter_responses_get_a_higher_reward()
+    mine_test.test_advantages_compare_responses_to_the_same_prompt()
+    mine_test.test_shorter_responses_get_a_higher_reward()
 
 
 @pytest.mark.slow
 @pytest.mark.heavy
-def test_the_algorithm_of_the_created_folder_keeps_the_laws():
-    checks.test_algorithm_keeps_the_laws()
+def test_printed_commands_work_without_pytest(project, monkeypatch):
+    monkeypatch.setitem(sys.modules, "pytest", None)
+    monkeypatch.setattr(subprocess, "Popen", ForkedPopen)
+    settings = project.folder / "run.yaml"
+    settings.write_text(init.SETTINGS.replace("1024", "32") + "responses_per_step: 32\n")
+    test, run, study = (x.partition("#")[0] for x in init.NEXT_STEPS.splitlines()[2:])
+    assert project.run(test).count("test_") == 3 and "have passed" in project.output
+    assert "Validation avg@8" in project.run(run)
+    assert "heldout avg@4" in project.run(study.replace("--seeds 3", "--seeds 1 --jobs 1"))
 
 
 @pytest.mark.slow

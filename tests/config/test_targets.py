@@ -139,6 +139,13 @@ def test_what_is_not_there_is_said():
             target_of({"_target_": path})
 
 
+def test_missing_module_is_named():
+    with pytest.raises(UserError, match="no module nothing: work in the folder that has it"):
+        target_of({"_target_": "nothing.there"})
+    with pytest.raises(UserError, match=r"class or function\.$"):
+        target_of({"_target_": f"{__name__}.Nobody"})
+
+
 class Passing(GRPO):
     """Passes an argument on that it gives a default of its own, without an annotation."""
 

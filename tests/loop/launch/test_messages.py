@@ -51,7 +51,7 @@ NOT_SETTINGS = {  # `name=value` of something else
         "return_full_text",
     ),  # arguments of Python functions
     *("srcdoc", "width", "height", "style"),  # of HTML
-    "reward.parts.short",  # that `rlzoo init` creates
+    *("reward.parts.short", "reward.parts.short.weight"),  # that `rlzoo init` creates
     *("callbacks.curriculum.column", "callbacks.curriculum.order"),  # of a callback that users add
     *("trainer.test", "trainer.validate", "trainer.predict"),  # methods of Lightning's Trainer
     *("key", "s", "n", "charset", "content", "report.html"),

@@ -1,8 +1,8 @@
-"""Run with `pytest`."""
+"""Tests mine.py. Run it with `python mine_test.py`, or with pytest if you have installed that."""
 
 import torch
 
-from rlzoo.cli.starter.training import MyAlgorithm, short
+from rlzoo.cli.starter.mine import MyAlgorithm, short
 from rlzoo.testing import check_algorithm
 from rlzoo.types import Rollouts
 
@@ -29,3 +29,11 @@ def test_advantages_compare_responses_to_the_same_prompt() -> None:
 
 def test_shorter_responses_get_a_higher_reward() -> None:
     assert short(["1234567890", ""]) == [0.9, 1.0]
+
+
+if __name__ == "__main__":
+    for name, test in [*globals().items()]:
+        if name.startswith("test_"):
+            print(name, flush=True)
+            test()
+    print("All tests have passed.")
