@@ -11,7 +11,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.rewards.deciding import is_guess
-from rlzoo.rewards.declaration import declared
+from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.lazy_policies import try_lazy_policies
 from rlzoo.rewards.made_up import (
     GROUP_SIZES,
@@ -22,6 +22,7 @@ from rlzoo.rewards.made_up import (
     try_part,
 )
 from rlzoo.rewards.math.grading import unusable_reference
+from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.parts import leading_number, strict_match
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
@@ -123,13 +124,18 @@ def warn_of_guess(reward: WeightedReward) -> None:
 
 
 def describe_verdict(reward: WeightedReward) -> str:
-    """Which part of a sum decides whether a response is correct, and how to choose another."""
-    limit = "at least 1" if reward.correct_above is None else f"over {reward.correct_above:g}"
-    return (
-        f"A response is correct if reward.parts.{reward.verdict} gives {limit}"
-        " (reward.correct_above). reward.verdict=NAME chooses another part:"
-        f" {', '.join(name for name in reward.parts if name != reward.verdict)}."
-    )
+    """Says which part of a sum decides whether a response is correct, and how to choose another."""
+    part = reward.parts[reward.verdict]
+    name = reward.verdict
+    # Users choose the math verifier as `math`, or by default, and never write its key.
+    if type(part.function) is MathReward:
+        name = f"math (reward/{reward.verdict} in metrics.csv)"
+    sentences = [f"The reward {name} decides which responses are correct."]
+    if not is_verifier(part.reward):
+        limit = "at least 1" if reward.correct_above is None else f"over {reward.correct_above:g}"
+        sentences.append(f"They need a score of {limit}; reward.correct_above sets that limit.")
+    others = " or ".join(f"reward.verdict={x}" for x in reward.parts if x != reward.verdict)
+    return " ".join([*sentences, f"To let another reward decide, set {others}."])
 
 
 def check_parts(

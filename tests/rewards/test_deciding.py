@@ -140,7 +140,7 @@ def test_explicit_verdict_has_precedence():
     cfg = compose_config([*overrides, "reward.verdict=format_reward"], "train")
     reward = as_reward(cfg.reward)
     assert reward(PROMPTS, TEXTS, [False] * 3).verdicts.tolist() == [1, 1, 0]
-    assert "if reward.parts.format_reward gives" in describe_verdict(reward)
+    assert "The reward format_reward decides" in describe_verdict(reward)
 
 
 def test_settings_before_a_list_of_rewards_apply():
@@ -161,9 +161,18 @@ def test_math_after_a_reward_with_accuracy_is_a_part(first):
 def test_log_names_the_deciding_part_and_the_setting():
     message = describe_verdict(as_reward([format_reward, check_answer, check_numbers]))
     assert message == (
-        "A response is correct if reward.parts.check_numbers gives at least 1"
-        " (reward.correct_above). reward.verdict=NAME chooses another part: format_reward,"
-        " check_answer."
+        "The reward check_numbers decides which responses are correct. They need a score of at"
+        " least 1; reward.correct_above sets that limit. To let another reward decide, set"
+        " reward.verdict=format_reward or reward.verdict=check_answer."
+    )
+
+
+@pytest.mark.slow
+def test_log_calls_the_verifier_math():
+    cfg = compose_config(expand_config_file([f"reward=[math,{__name__}.format_reward]"]), "train")
+    assert describe_verdict(as_reward(cfg.reward)) == (
+        "The reward math (reward/accuracy in metrics.csv) decides which responses are correct."
+        " To let another reward decide, set reward.verdict=format_reward."
     )
 
 
