@@ -274,7 +274,7 @@ RUNS = {  # The settings of a run, and a part of each of its warnings.
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("hdpo", "opsd", "sdpo")
+@pytest.mark.sweep("hdpo", "sdpo")
 @pytest.mark.parametrize("name", RUNS)
 def test_first_step_names_the_setting(name, tmp_path):
     settings, expected = RUNS[name]

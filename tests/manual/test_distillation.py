@@ -1,8 +1,14 @@
 """docs/distillation.md: its examples run, and do what the page says."""
 
+import runpy
+from types import SimpleNamespace
+
 import pytest
 
 import rlzoo
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.types import Prompt
 from tests.helpers.manual import follow_page
 from tests.manual.short_runs import (
     NO_CHECKPOINT,
@@ -23,6 +29,7 @@ def reader(tmp_path_factory):
         "responses_per_step=64 ": "",
         "max_responses=256": "max_responses=16",
         **in_runs(["student", "distributions", "subjects", "opsd", "sdpo", "clipped"], NO_EXPORT),
+        **in_runs(["current"], NO_EXPORT),
     }
     settings = (
         *QUIET,
@@ -68,6 +75,23 @@ def test_divergence_of_distributions_is_logged(reader, name):
 def test_own_divergence_trains(reader):
     metrics = load(reader, "clipped").metrics.iloc[-1]
     assert metrics["grad_norm"] > 0 and metrics["divergence"] < 0.05
+
+
+def test_current_release_of_opsd_trains(reader):
+    metrics = load(reader, "current").metrics.iloc[-1]
+    assert metrics["grad_norm"] > 0 and metrics["updates"] == 1
+
+
+def test_only_the_teacher_thinks(reader):
+    tokenizer = load_tokenizer("tiny")
+    tokenizer.chat_template += "{% if not enable_thinking %}0{% endif %}"
+    template = PromptTemplate(arguments={"enable_thinking": False})
+    data = SimpleNamespace(tokenizer=tokenizer, source=SimpleNamespace(template=template))
+    for name, is_thinking in {"Clipped": False, "ThinkingTeacher": True}.items():
+        algo = runpy.run_path(reader.folder / "clipped.py")[name]("tiny", divergence="forward")
+        algo.trainer = SimpleNamespace(datamodule=data)
+        hinted = algo.hinted_ids(Prompt("id", "What is 1 + 1?", "2"), "1+1=2")
+        assert tokenizer.decode(hinted).endswith("<|assistant|>") == is_thinking
 
 
 def test_teacher_adds_a_tenth_to_grpos_advantages(reader):
