@@ -106,21 +106,28 @@ class GeneratorUse(TorchFunctionMode):
 class Step:
     """The selection, scores and advantages of some responses, for one update on all of them.
 
+    Args:
+        scores_singly: gives each response its own scoring pass. That is slower, but the rounding
+            errors then do not depend on the order of the responses.
+
     Attributes:
         rollouts: the responses, with any stored ones after them.
         units: those that train, in lists that stay in one microbatch.
         with_pass: those of them that a run would not skip.
     """
 
-    def __init__(self, algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
+    def __init__(
+        self, algo: PolicyAlgorithm, rollouts: Rollouts, scores_singly: bool = True
+    ) -> None:
         self.algo = algo
         passes = algo.logprob_passes
         self.rollouts, *_ = updates.collect_responses(deepcopy(rollouts), algo, Sampler(), None)
         updates.begin_step(algo, self.rollouts)
         self.units = [[*map(int, unit)] for unit in updates.training_groups(algo, self.rollouts)]
+        budget = 1 if scores_singly else algo.tokens_per_microbatch
         with (
             mock.patch.object(passes, "groups_to_score", return_value=self.units),
-            mock.patch.object(algo, "tokens_per_microbatch", 1),  # rounds equally in any order
+            mock.patch.object(algo, "tokens_per_microbatch", budget),
         ):
             self.credit = updates.scores_and_advantages(algo, self.rollouts, self.units)
         self.with_pass = passes.with_gradient(self.units, self.credit)
