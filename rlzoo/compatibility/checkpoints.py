@@ -64,6 +64,7 @@ def upgrade_data_state(state: dict[str, Any]) -> None:
     state.setdefault("fingerprint", None)
     if "allocator" in state:
         state.setdefault("has_released_sampler", True)
+        state.setdefault("has_released_discount", True)
         state.setdefault("steps_ahead", 0)
     shard = state.get("shard")
     if "total_budget" in state and shard and isinstance(shard, list | tuple):

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from rlzoo.compatibility.old_names import RELEASED_GVM
-from rlzoo.compatibility.settings import is_gvm
+from rlzoo.compatibility.settings import is_auto, is_gvm
 
 PARSER_VERSION = 3  # the default of data.parser_version
 CHANGED_SIZES = {  # defaults in `sizes`: the released values, and today's
@@ -28,6 +28,7 @@ RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
 # a resumed run acts as it did.
 BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
 RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
+RELEASED_DISCOUNT = 0.99  # A sampler had this `discount` before it became one of its settings.
 
 
 def keep_released_defaults(
@@ -131,12 +132,14 @@ def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -
     }
 
 
-def complete_released_gvm(config: dict[str, Any]) -> None:
-    """Adds the settings of GVM that the config.yaml of a released run lacks, to repeat that run."""
+def complete_released_sampler(config: dict[str, Any]) -> None:
+    """Adds the sampler settings that a released config.yaml lacks, to repeat its run."""
     sampler = config.get("sampler") or {}
     is_from_preset = is_gvm(sampler) and "alpha" in sampler
     if is_from_preset and "cost" not in sampler:
         config["sampler"] = RELEASED_GVM | sampler
+    if is_auto(sampler):
+        sampler.setdefault("discount", RELEASED_DISCOUNT)
 
 
 def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:

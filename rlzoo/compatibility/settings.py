@@ -116,6 +116,11 @@ def is_gvm(node: Mapping[str, Any]) -> bool:
     return bool(re.fullmatch(r"rlzoo\..*\bGVM(Budgets)?", str(node.get("_target_"))))
 
 
+def is_auto(node: Mapping[str, Any]) -> bool:
+    """Returns whether a node names rlzoo's sampler `Auto`, by any of the paths that it has had."""
+    return bool(re.fullmatch(r"rlzoo\..*\bAuto", str(node.get("_target_"))))
+
+
 def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     """Makes one node of a sampler's two, `allocator` and `callback`.
 

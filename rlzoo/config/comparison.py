@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
-from rlzoo.compatibility.defaults import BECAME_AUTO, RELEASED_ARGUMENTS
+from rlzoo.compatibility.defaults import BECAME_AUTO, RELEASED_ARGUMENTS, RELEASED_DISCOUNT
 from rlzoo.compatibility.digests import have_same_parts
 from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.config.composition import IMPORT_PATH
@@ -105,6 +105,8 @@ class SettingComparison:
     ) -> Iterator[Difference]:
         is_collection = bool(key) and "_target_" not in old and "_target_" not in new
         has_same_target = are_equal(old.get("_target_"), new.get("_target_"))
+        if key == "sampler" and has_same_target and "discount" in new:
+            old = {"discount": RELEASED_DISCOUNT, **old}
         for name in dict.fromkeys([*old, *new]):
             child = f"{key}.{name}" if key else name
             pair = old.get(name, MISSING), new.get(name, MISSING)

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 from omegaconf import OmegaConf
 
-from rlzoo.compatibility.defaults import complete_released_gvm
+from rlzoo.compatibility.defaults import complete_released_sampler
 from rlzoo.compatibility.settings import upgrade_config
 from rlzoo.config.composition import (
     compose_in_program,
@@ -308,7 +308,7 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     settings = follow_run_dir(saved, str(saved.get("run_dir")))
     settings["trainer"]["strategy"] = "${strategy}"
     upgrade_config(settings)
-    complete_released_gvm(settings)
+    complete_released_sampler(settings)
     if "sources" in (settings.get("data") or ()):
         settings["data"].pop("template", None)  # a copy of the first source's
     for key in passed_by_run(settings):  # the saved run did not read it

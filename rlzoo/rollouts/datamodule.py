@@ -535,7 +535,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             "total_budget": self.total_budget,
             "steps_per_plan": self.steps_per_allocation,
             "allocator": self.sampler.state_dict(),
-            "has_released_sampler": self.builder.released_defaults is not None,
+            "has_released_sampler": self.builder.has_released_sampler,
+            "has_released_discount": self.builder.has_released_discount,
         }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
@@ -574,6 +575,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.sampler.load_state_dict(state["allocator"])
         if state["has_released_sampler"]:
             self.builder.restore_sampler_defaults(self)
+        if state["has_released_discount"]:
+            self.builder.restore_discount(self)
 
     def fingerprint(self) -> dict[str, Any]:
         """Digests of the data, by which a resumed run recognizes them."""

@@ -16,7 +16,7 @@ from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
 NUM_FEATURES = 256  # hash buckets of tokens and token pairs
 DECAY = 0.95  # weight of an observation, per rollout step since
-MEMORY = 0.99  # This is the default of `Auto`'s `discount`.
+MEMORY = 0.999  # This is the default of `Auto`'s `discount`.
 PRIOR_PRECISION = 0.5  # of each regression weight; of the constant, a hundredth of it
 NEWTON_STEPS = 20  # at most, of a fit
 MIN_VARIANCE = 1e-9  # of a prompt's reward, so that it has a logarithm

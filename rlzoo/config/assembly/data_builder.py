@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol, cast
 from lightning import Trainer
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.compatibility.defaults import restore_released_sampler
+from rlzoo.compatibility.defaults import RELEASED_DISCOUNT, restore_released_sampler
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.config.assembly.arguments import (
     attribute_parameters,
@@ -23,6 +23,7 @@ from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
 from rlzoo.config.assembly.protocols import Algorithm, AssembledData
+from rlzoo.config.assembly.released import set_released_discount
 from rlzoo.config.assembly.resolve import Resolved, resolve
 from rlzoo.config.assembly.trainer import (
     Model,
@@ -40,9 +41,10 @@ from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.memory.workload import trainer_hardware
+from rlzoo.samplers.auto import Auto
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.gvm import GVM
-from rlzoo.utils.introspection import unset_arguments
+from rlzoo.utils.introspection import defaulted_arguments, unset_arguments
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +96,8 @@ class DataBuilder:
     Attributes:
         has_prompts: whether prompts, tokenizer and sampler are objects, which need no model.
         released_defaults: the sampler's defaults in a run that an earlier version began.
+        has_released_sampler, has_released_discount: whether the run began before the defaults of
+            GVM changed, and before that of `Auto`'s discount did.
     """
 
     def __init__(
@@ -112,7 +116,9 @@ class DataBuilder:
             and isinstance(tokenizer, PreTrainedTokenizerBase)
             and isinstance(choices.sampler, Sampler)
         )
-        self.released_defaults: dict[str, Any] | None = None
+        self.released_defaults: dict[str, Any] = {}
+        self.has_released_sampler = False
+        self.has_released_discount = False
 
     def hyperparameters(self, data: DataToBuild) -> dict[str, Any]:
         return plain_arguments(data, self.owner, self.arguments)
@@ -223,5 +229,20 @@ class DataBuilder:
             unset = [name for name in RELEASED_GVM if f"sampler.{name}" not in self.settings]
         else:
             unset = unset_arguments(data.sampler, GVM)
-        restored = restore_released_sampler(data.sampler, unset)
-        self.released_defaults = (self.released_defaults or {}) | restored
+        self.released_defaults |= restore_released_sampler(data.sampler, unset)
+        self.has_released_sampler = True
+
+    def restore_discount(self, data: DataToBuild) -> None:
+        """Gives `Auto` the discount of the version that began the run, unless it was given one."""
+        self.has_released_discount = True
+        sampler = data.sampler
+        if not isinstance(sampler, Auto):
+            return
+        is_named = self.choices.sampler == "auto" and callback_sampler(data.trainer) is None
+        if is_named:
+            is_unset = "sampler.discount" not in self.settings
+        else:
+            is_unset = "discount" in defaulted_arguments(sampler)
+        if is_unset:
+            set_released_discount(sampler)
+            self.released_defaults["discount"] = RELEASED_DISCOUNT

@@ -10,11 +10,13 @@ from typing import Any
 import yaml
 
 from rlzoo.compatibility.defaults import (
+    RELEASED_DISCOUNT,
     keep_released_defaults,
     released_arguments,
     released_gvm_settings,
     released_lr,
 )
+from rlzoo.config import local
 from rlzoo.config.assembly.layout import recorded_parallel
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.assembly.protocols import Algorithm
@@ -36,8 +38,9 @@ from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
-from rlzoo.utils.introspection import RECORD, constructor_signature
-from rlzoo.utils.targets import ancestors
+from rlzoo.samplers.auto import MEMORY, Auto
+from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
+from rlzoo.utils.targets import ancestors, is_kind, target_of
 from rlzoo.utils.values import value_at
 
 
@@ -156,10 +159,35 @@ def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
     """
     if not cfg.get("sampler") or "GVM" not in ancestors(cfg.sampler._target_):
         return
-    defaults = yaml.safe_load((conf_dir() / "sampler" / "gvm.yaml").read_text("utf-8"))
+    add_settings(cfg.sampler, released_gvm_settings(unset_sampler_keys(cfg, "gvm"), resumed))
+
+
+def restore_discount(cfg: Settings) -> None:
+    """Gives `Auto` or its subclass the released discount, unless the settings have one."""
+    if not cfg.get("sampler"):
+        return
+    path = cfg.sampler._target_
+    sampler = local.object_at(path) if local.is_local(path) else target_of(cfg.sampler)
+    if isinstance(sampler, Auto) and "discount" in defaulted_arguments(sampler):
+        set_released_discount(sampler)
+    elif is_kind(sampler, Auto):
+        argument = constructor_signature(sampler).parameters.get("discount")
+        is_omitted = "discount" not in cfg.sampler and argument and argument.default == MEMORY
+        if is_omitted or "discount" in unset_sampler_keys(cfg, "auto"):
+            add_settings(cfg.sampler, {"discount": RELEASED_DISCOUNT})
+
+
+def set_released_discount(sampler: Auto) -> None:
+    """Changes a sampler that has been built, and the arguments that a checkpoint records of it."""
+    sampler.memory.discount = RELEASED_DISCOUNT
+    vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
+
+
+def unset_sampler_keys(cfg: Settings, preset: str) -> set[str]:
+    """Returns the sampler's keys that nobody sets, and that have the values of a file in conf/."""
+    defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
     given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
-    unchanged = {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()}
-    add_settings(cfg.sampler, released_gvm_settings(unchanged - given, resumed))
+    return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given
 
 
 def restore_lr(cfg: Settings, resumed: Mapping[str, Any]) -> None:
