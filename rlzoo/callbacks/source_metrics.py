@@ -124,7 +124,10 @@ def part_means(rollouts: Rollouts) -> Metrics:
 
 
 def accept_rate(rollouts: Rollouts) -> Metrics:
-    """Returns the share of correct responses among those that were graded, or {} if none was."""
+    """Returns the share of correct responses among the graded ones that have a verdict.
+
+    The result is empty if there are no such responses.
+    """
     rate = scored_mean(rollouts.correct.double(), ~rollouts.judged | ungraded(rollouts))
     return {} if math.isnan(rate) else {"accept_rate": rate}
 

@@ -1,4 +1,7 @@
-"""Asks the sampler for budgets, and tells it the results; collective."""
+"""Asks the sampler how many responses each prompt gets, and reports the results back to it.
+
+All ranks must call these functions together.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def allocate(loop: RolloutLoopBase) -> None:
-    """Generates pilots if the sampler needs them, and sets the budgets."""
+    """Lets the sampler set each prompt's budget, which is its number of responses.
+
+    If the sampler needs pilot responses to estimate accept rates, they are generated first.
+    """
     run = loop.run
     data = loop.data
     sampler = loop.sampler
@@ -31,7 +37,9 @@ def allocate(loop: RolloutLoopBase) -> None:
         prompt_ids = [prompt.id for prompt in prompts]
         budgets = sampler.allocate(prompt_ids, data.responses_per_allocation)
         data.set_budgets(dict(zip(prompt_ids, budgets, strict=True)))
-    if not sampler.per_step:  # else further rounds add to them
+    # A `per_step` sampler adds to the budgets in later generation rounds, so its budgets are logged
+    # after the step.
+    if not sampler.per_step:
         table = budget_table(sampler, prompts, budgets, data.upcoming_step)
         loop.rollout_log.write_budgets(data.allocation_index, table)
     if pilots is not None:
@@ -40,7 +48,7 @@ def allocate(loop: RolloutLoopBase) -> None:
 
 
 def keep_pilots(loop: RolloutLoopBase, pilots: Rollouts) -> None:
-    """Keeps those that will train, and logs all."""
+    """Buffers the pilot responses that will also be trained on, and logs all pilots."""
     data = loop.data
     if reuse := pilot_reuse(loop.sampler, data):
         budgets = data.upcoming_budgets() if reuse == "first_step" else data.budgets

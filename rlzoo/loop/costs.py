@@ -1,4 +1,4 @@
-"""The rows of the table at the start of a run that say what it will generate."""
+"""Describes how many responses a run will generate, for the table printed at its start."""
 
 from rlzoo.callbacks.validation import Validation
 from rlzoo.logs.limits import Limits, StepCosts, run_length
@@ -15,11 +15,11 @@ def describe_costs(
     is_extended: bool = False,
     max_epochs: int | None = None,
 ) -> str:
-    """The size of a rollout step, of the pilots, of a validation and of the run.
+    """Returns table rows with the sizes of a step, the pilots, a validation and the run.
 
     Args:
         is_extended: whether the algorithm has `extend_rollouts`.
-        max_epochs: of the Trainer.
+        max_epochs: the Trainer's `max_epochs`.
     """
     step = costs.responses
     rows = {"each step": f"{step:,} responses of up to {data.params.max_response_tokens:,} tokens"}
@@ -55,7 +55,10 @@ def describe_costs(
 
 
 def sampler_notes(sampler: Sampler, responses_per_step: int, limits: Limits) -> list[str]:
-    """What spare prompts and replacements add to the table, which cannot know their number."""
+    """Returns notes below the table if the sampler may add or replace prompts in a step.
+
+    The table cannot include these prompts, since their number is not known in advance.
+    """
     factor = max(sampler.max_oversampling, sampler.max_rounds if sampler.replaces else 1)
     if factor == 1:
         return []
@@ -68,10 +71,12 @@ def sampler_notes(sampler: Sampler, responses_per_step: int, limits: Limits) -> 
 
 
 def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:
-    """Such as "about 28 steps (limits.max_responses=7,168)"; empty without limits.
+    """Describes the run's length, such as "about 28 steps (limits.max_responses=7,168)".
+
+    The text is empty if the run has no limits.
 
     Args:
-        length: see `run_length`.
+        length: the result of `run_length`: the number of rollout steps, and the limit that sets it.
     """
     ends = []
     if length:
