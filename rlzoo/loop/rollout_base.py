@@ -120,7 +120,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
                 data.load_state_dict(self.step_start.data_state)
         self.step_start = None
         self.algo.mismatch.is_asynchronous = data.max_staleness > 0
-        self.sampler.log = self.algo.log  # type: ignore[attr-defined]  # as for a callback
+        # The sampler gets `log` and `log_dict`, which Lightning gives to every callback.
+        self.sampler.log = self.algo.log  # type: ignore[attr-defined]
         self.sampler.log_dict = self.algo.log_dict  # type: ignore[attr-defined]
         if stage == "test":
             self.test_prompts = data.test_prompts()

@@ -33,7 +33,8 @@ class StoreExchange:
         self.size = size
         environment = cluster_plugins()[0]
         has_agent_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-        self.store: Any = dist.TCPStore(  # type: ignore[attr-defined]  # public, not in __all__
+        # TCPStore is public, but type checkers miss it because it is not in `__all__`.
+        self.store: Any = dist.TCPStore(  # type: ignore[attr-defined]
             environment.main_address,
             environment.main_port,
             is_master=index == 0 and not has_agent_store,
