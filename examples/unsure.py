@@ -14,5 +14,5 @@ class Unsure(GRPO):
     def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
         advantages = super().compute_advantages(rollouts)
         entropy = rollouts.scores["entropy"]
-        mean = torch.cat([torch.zeros(0), *entropy]).mean()
+        mean = torch.cat(entropy)[torch.cat(rollouts.masks)].mean()  # without the replies of tools
         return [a * e / mean for a, e in zip(advantages, entropy, strict=True)]

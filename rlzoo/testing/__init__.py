@@ -5,6 +5,6 @@ other inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the r
 """
 
 from rlzoo.testing.check import check_algorithm
-from rlzoo.testing.findings import LAWS, UncheckedWarning
+from rlzoo.testing.findings import LAWS, LawWarning, UncheckedWarning
 
-__all__ = ["LAWS", "UncheckedWarning", "check_algorithm"]
+__all__ = ["LAWS", "LawWarning", "UncheckedWarning", "check_algorithm"]

@@ -4,17 +4,36 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from torch import Tensor
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.loop.mistakes import logged_mistakes
-from rlzoo.testing import correction_law, credit_laws, devices, loss_laws, ranks, run_laws
-from rlzoo.testing.findings import LAWS, Findings, UncheckedWarning, describe_error
+from rlzoo.testing import (
+    advisory_laws,
+    argument_law,
+    correction_law,
+    credit_laws,
+    devices,
+    loss_laws,
+    ranks,
+    run_laws,
+)
+from rlzoo.testing.findings import (
+    ADVISORY,
+    LAWS,
+    Findings,
+    LawWarning,
+    UncheckedWarning,
+    describe_error,
+    describe_laws,
+)
 from rlzoo.testing.probes import Probe
 from rlzoo.testing.runs import CheckedLoop, Subject, quiet_process
 from rlzoo.types import Rollouts
@@ -41,7 +60,11 @@ PROBES: list[tuple[str, Callable[[Probe], None]]] = [
     ("direction", credit_laws.check_direction),
     ("gradient", loss_laws.check_loss_gradients),
     ("device", devices.check_device),
+    ("reference", advisory_laws.check_reference),
+    ("temperature", advisory_laws.check_temperature),
+    ("masked_tokens", advisory_laws.check_masked_tokens),
 ]
+ON_PURPOSE = "If the method breaks a law on purpose, list it in the argument `skip`."
 
 
 def check_algorithm(
@@ -53,6 +76,9 @@ def check_algorithm(
     **arguments: Any,
 ) -> dict[str, str]:
     """Trains an algorithm for a few tiny steps on a CPU, and tests the laws of docs/extending.md.
+
+    The laws `reference`, `temperature`, `masked_tokens` and `arguments` never fail. A `LawWarning`
+    names those that the class breaks.
 
     Args:
         cls: a subclass of `PolicyAlgorithm`.
@@ -83,9 +109,13 @@ def check_algorithm(
         check_laws(subject, strategies, Path(folder), findings)
     unchecked = findings.describe_unchecked()
     if findings.broken:
-        lines = [f"{cls.__name__} breaks these laws:", *findings.describe_broken(), *unchecked]
-        lines.append("If the method breaks a law on purpose, list it in the argument `skip`.")
+        broken = describe_laws(findings.broken | findings.warnings)
+        lines = [f"{cls.__name__} breaks these laws:", *broken, *unchecked, ON_PURPOSE]
         raise AssertionError("\n".join(lines)) from findings.first_error
+    if findings.warnings:
+        doubtful = describe_laws(findings.warnings)
+        lines = [f"{cls.__name__} may have a mistake:", *doubtful, ON_PURPOSE]
+        warnings.warn("\n".join(lines), LawWarning, stacklevel=2)
     if unchecked:
         lines = [f"Some laws cannot be decided for {cls.__name__}:", *unchecked]
         warnings.warn("\n".join(lines), UncheckedWarning, stacklevel=2)
@@ -103,9 +133,12 @@ def known_names(argument: str, names: Collection[str], choices: Collection[str])
 def check_laws(
     subject: Subject, strategies: Sequence[str], folder: Path, findings: Findings
 ) -> None:
-    run = train_and_probe(subject, folder, findings)
+    arguments = argument_law.ArgumentCheck(subject)
+    run = train_and_probe(subject, folder, findings, arguments)
     if run is None:
         return
+    with findings.judging("arguments"):
+        arguments.check_in_runs(run, folder)
     if "resume" not in findings.skip:
         with findings.judging("resume"):
             run_laws.check_resume(run, subject, folder)
@@ -116,13 +149,15 @@ def check_laws(
                     ranks.check_ranks(run, subject, folder, strategy, outcome)
 
 
-def train_and_probe(subject: Subject, folder: Path, findings: Findings) -> CheckedLoop | None:
+def train_and_probe(
+    subject: Subject, folder: Path, findings: Findings, arguments: argument_law.ArgumentCheck
+) -> CheckedLoop | None:
     """The run that the others are compared with; None if it fails."""
     algo = subject.build()
     algo.update_watch.max_skipped = sys.maxsize  # the law `finite` reports them
     tensors = {name: value for name, value in vars(algo).items() if isinstance(value, Tensor)}
     checkpoint = None if "resume" in findings.skip else folder / "step.ckpt"
-    run = CheckedLoop(checkpoint, partial(run_probes, findings, tensors))
+    run = CheckedLoop(checkpoint, partial(run_probes, findings, tensors, arguments))
     try:
         run.fit(subject, algo, folder)
     except Exception as error:  # the class may raise anything
@@ -150,7 +185,11 @@ def explain_failure(error: Exception) -> tuple[str, str]:
 
 
 def run_probes(
-    findings: Findings, tensors: Mapping[str, Tensor], run: CheckedLoop, rollouts: Rollouts
+    findings: Findings,
+    tensors: Mapping[str, Tensor],
+    arguments: argument_law.ArgumentCheck,
+    run: CheckedLoop,
+    rollouts: Rollouts,
 ) -> None:
     """Judges a run at the start of its last step; `tensors` are those of the constructor."""
     algo = run.algo
@@ -158,7 +197,11 @@ def run_probes(
     probe = Probe(algo, rollouts, constants, run.set_by_extension)
     checks = [(law, partial(check, run)) for law, check in RUN_CHECKS]
     checks += [(law, partial(check, probe)) for law, check in PROBES]
+    checks.append(("arguments", partial(arguments.find_suspects, probe)))
     for law, check in checks:
-        if law not in findings.skip:
-            with findings.judging(law):
-                check()
+        if law in findings.skip:
+            continue
+        # A run's warning fails the check, so an advisory law must not leave one behind.
+        undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
+        with findings.judging(law), undo_warnings:
+            check()

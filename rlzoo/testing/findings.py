@@ -1,7 +1,7 @@
 """The laws of an algorithm, and what a check has found about each."""
 
 import traceback
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 
 from rlzoo.algos import PolicyAlgorithm
@@ -24,11 +24,21 @@ LAWS = {
     "device": "the loss makes no tensor on another device",
     "resume": "a resumed run equals an uninterrupted one",
     "ranks": "two ranks equal one process",
+    "reference": "the update does not push away from the reference",
+    "temperature": "the temperature divides all logits, and nothing else",
+    "masked_tokens": "the reply of a tool changes no advantage",
+    "arguments": "each argument of the class changes something",
 }
+# These laws only warn, since the check cannot tell a mistake from a method that is meant so.
+ADVISORY = ("reference", "temperature", "masked_tokens", "arguments")
 
 
 class UncheckedWarning(UserWarning):
     """`check_algorithm` could not decide a law for a class."""
+
+
+class LawWarning(UserWarning):
+    """A class breaks a law for which `check_algorithm` only warns."""
 
 
 class BrokenLaw(Exception):
@@ -46,11 +56,13 @@ class Findings:
         self.skip = skip
         self.broken: dict[str, list[str]] = {}
         self.unchecked: dict[str, str] = {}
+        self.warnings: dict[str, list[str]] = {}  # of the broken laws in `ADVISORY`
         self.first_error: Exception | None = None  # that the class has raised
 
     def add(self, law: str, message: str) -> None:
         if law not in self.skip:
-            self.broken.setdefault(law, []).append(message)
+            messages = self.warnings if law in ADVISORY else self.broken
+            messages.setdefault(law, []).append(message)
 
     @contextmanager
     def judging(self, law: str) -> Iterator[None]:
@@ -58,22 +70,25 @@ class Findings:
         try:
             yield
         except Undecided as reason:
-            self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
+            if law not in ADVISORY:  # Users' tests compare the undecided laws with a fixed set.
+                self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:
             self.add(law, str(message))
         except Exception as error:  # the class may raise anything
             self.first_error = self.first_error or error
             self.add(law, describe_error(error))
 
-    def describe_broken(self) -> list[str]:
-        return [
-            f"- {law} ({rule}): {message}"
-            for law, rule in LAWS.items()
-            for message in self.broken.get(law, ())
-        ]
-
     def describe_unchecked(self) -> list[str]:
         return [f"- unchecked: {law}. {reason}" for law, reason in self.unchecked.items()]
+
+
+def describe_laws(messages: Mapping[str, list[str]]) -> list[str]:
+    """Returns a line for each message, with its law."""
+    return [
+        f"- {law} ({rule}): {message}"
+        for law, rule in LAWS.items()
+        for message in messages.get(law, ())
+    ]
 
 
 def describe_error(error: Exception) -> str:

@@ -90,6 +90,11 @@ class Subject:
         return RolloutDataModule(**{"responses_per_step": per_epoch} | settings)
 
 
+def checksum(weights: state.Weights) -> int:
+    tensors = (tensor for model in weights.values() for tensor in model.values())
+    return hash(tuple(map(state.plain, tensors)))
+
+
 class Probed(Exception):
     """Ends a run whose algorithm the probes have used."""
 
@@ -108,6 +113,7 @@ class CheckedLoop(RolloutLoop):
             update, have used a global random generator. Each update gets its own seed.
         set_by_extension: the attributes that the latest `extend_rollouts` has changed.
         has_advantages: whether any response had one.
+        checksums: a checksum of all weights after each step.
     """
 
     def __init__(
@@ -124,6 +130,7 @@ class CheckedLoop(RolloutLoop):
         self.has_random_updates = False
         self.set_by_extension: list[str] = []
         self.has_advantages = False
+        self.checksums: list[int] = []
         self._seeded_update = ExitStack()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -175,6 +182,7 @@ class CheckedLoop(RolloutLoop):
             trainer.save_checkpoint(self.save_to, weights_only=False)
         if self.data.rollout_step <= NUM_STEPS:
             self.final_weights = state.copy_weights(self.algo)
+            self.checksums.append(checksum(self.final_weights))
             self.final_attributes = state.comparable_attributes(self.algo)
         if self.probe is None and self.data.rollout_step == NUM_STEPS:
             self.run.ended_by = "the check"

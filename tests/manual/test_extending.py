@@ -40,6 +40,7 @@ def load(reader, name):
 
 
 @pytest.mark.heavy
+@pytest.mark.filterwarnings("error::rlzoo.testing.LawWarning")
 @pytest.mark.parametrize("name", SUBCLASSES)
 def test_subclass_keeps_the_laws(name, tmp_path):
     reader = Reader(tmp_path)

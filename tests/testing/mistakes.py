@@ -4,17 +4,20 @@ The cases are model-labelled.
 """
 
 import random
+from typing import Literal
 
 import torch
 
-from rlzoo import GRPO
+from rlzoo import GRPO, PPO
 from rlzoo.learning.losses import (
     LossOutput,
+    kl_estimate,
     kl_to_reference,
     policy_log_ratio,
     token_level,
     zero_without_advantage,
 )
+from rlzoo.models.logprobs import response_hidden, scatter
 
 
 def token_losses(logprobs, batch):
@@ -320,3 +323,70 @@ class OwnCorrection(GRPO):
     def policy_loss(self, logprobs, batch):
         weights = (batch.old_logprobs - batch.engine_logprobs).exp().clamp(max=2)
         return (batch.weights * weights * token_losses(logprobs, batch)).sum()
+
+
+class KLAsBonus(GRPO):
+    """Adds the KL to the reward."""
+
+    credit_scores = ("old_logprobs", "ref_logprobs")
+
+    def shape_rewards(self, rollouts):
+        pairs = zip(rollouts.scores["old_logprobs"], rollouts.scores["ref_logprobs"], strict=True)
+        return rollouts.rewards + 0.01 * torch.stack([(old - ref).sum() for old, ref in pairs])
+
+
+class WeightAroundClamp(GRPO):
+    """Beyond the KL's bound only the weight has a gradient, which leads away from the reference."""
+
+    scores = ("old_logprobs", "ref_logprobs")
+
+    def auxiliary_loss(self, scores, batch):
+        ratio = policy_log_ratio(scores["logprobs"], batch.old_logprobs, batch.weights).exp()
+        kl = kl_estimate(scores["logprobs"], batch.ref_logprobs)
+        return 0.05 * (batch.weights * ratio * kl.clamp(max=10)).sum()
+
+
+class UntemperedTopK(GRPO):
+    """Forgets the temperature in a small term whose value is constant, as SimKO's ratios are."""
+
+    def policy_scores(self, batch):
+        logits = self.policy.lm_head(response_hidden(self.policy, batch))
+        top = logits.log_softmax(-1).topk(3).values
+        ratio = scatter((top - top.detach()).exp().mean(-1), batch.response_mask)
+        return super().policy_scores(batch) | {"top_ratio": ratio}
+
+    def auxiliary_loss(self, scores, batch):
+        return -0.01 * (batch.weights * batch.advantages * scores["top_ratio"]).sum()
+
+
+class TemperedValues(PPO):
+    def policy_scores(self, batch):
+        scores = super().policy_scores(batch)
+        return scores | {"values": scores["values"] / self.temperature}
+
+
+class DiscountedReplies(GRPO):
+    def compute_advantages(self, rollouts):
+        pairs = zip(super().compute_advantages(rollouts), rollouts.sizes, strict=True)
+        return [advantage * 0.99 ** torch.arange(size) for advantage, size in pairs]
+
+
+class SizedByLengths(GRPO):
+    """Has no advantages for the tokens of replies, so it fails with tools."""
+
+    def compute_advantages(self, rollouts):
+        pairs = zip(super().compute_advantages(rollouts), rollouts.lengths, strict=True)
+        return [advantage.repeat(length) for advantage, length in pairs]
+
+
+class UnreadArgument(GRPO):
+    def __init__(self, *args, whiten: bool = True, **options):
+        super().__init__(*args, **options)
+        self.whiten = whiten
+
+
+class DroppedArgument(GRPO):
+    """Names an argument of its parent, and does not pass it on."""
+
+    def __init__(self, *args, reward_scale: Literal["zero_one", "plus_minus_one"] = "zero_one"):
+        super().__init__(*args)

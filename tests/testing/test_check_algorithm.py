@@ -5,17 +5,22 @@ import os
 import pkgutil
 import re
 from functools import partial
+from typing import Annotated
 
 import pytest
 import torch
 
 from experiments.subclass_checks.mistakes import LeaveOneOutSpike
 from rlzoo import GRPO
+from rlzoo.algos.base.needs import Needs
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
-from rlzoo.testing import LAWS, UncheckedWarning, check_algorithm
+from rlzoo.testing import LAWS, LawWarning, UncheckedWarning, check_algorithm
+from rlzoo.testing.findings import ADVISORY
 from tests.helpers.doc_pages import ROOT
 from tests.testing import methods, mistakes
+
+pytestmark = pytest.mark.filterwarnings("error::rlzoo.testing.LawWarning")
 
 MISTAKES = {  # the law that each breaks, and a part of the message
     "Mean": ("microbatches", "`policy_loss`"),
@@ -47,12 +52,23 @@ MISTAKES = {  # the law that each breaks, and a part of the message
     "ShortAdvantages": ("hooks", "ShortAdvantages.compute_advantages"),
     "OwnTemperature": ("hooks", "temperature"),
 }
+DOUBTFUL = {  # These mistakes only get a warning.
+    "KLAsBonus": ("reference", "`shape_rewards`"),
+    "WeightAroundClamp": ("reference", "5 nats below"),
+    "UntemperedTopK": ("temperature", "self.temperature"),
+    "TemperedValues": ("temperature", "change too: values"),
+    "DiscountedReplies": ("masked_tokens", "other results"),
+    "SizedByLengths": ("masked_tokens", "of the shape"),
+    "UnreadArgument": ("arguments", "whiten=False"),
+    "DroppedArgument": ("arguments", "reward_scale='plus_minus_one'"),
+}
 METHODS = {  # with their arguments, and the laws that cannot be decided
     **dict.fromkeys(("FIPO", "VESPO", "RLSD", "SAGE", "EMAPG", "ResRL"), ({}, set())),
     **dict.fromkeys(("RLExtra", "TrajectoryBalance"), ({}, set())),
     "P3O": ({"skip": ["microbatches"]}, {"metrics"}),  # its sample size is that of a microbatch
     "REAL": ({}, {"correction"}),  # its loss reads no advantages
-    "TOPD": ({}, {"direction"}),  # it has no rewards
+    # It has no rewards, and its returns count the tokens of replies.
+    "TOPD": ({"skip": ["masked_tokens"]}, {"direction"}),
     "SeededChoice": ({}, {"microbatches", "padding", "metrics", "groups", "resume"}),
     "Thresholds": ({}, {"groups"}),
 }
@@ -76,6 +92,61 @@ def failure(cls, law, **arguments):
 def test_mistake_is_named(name):
     law, advice = MISTAKES[name]
     assert advice in failure(getattr(mistakes, name), law)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.parametrize("name", DOUBTFUL)
+def test_advisory_law_names_its_mistake_alone(name):
+    law, advice = DOUBTFUL[name]
+    with pytest.warns(LawWarning, match=re.escape(advice)) as caught:
+        check_algorithm(getattr(mistakes, name), skip=LAWS.keys() - {*ADVISORY})
+    assert re.findall(r"^- (\w+) \(", str(caught[0].message), re.M) == [law]
+
+
+@pytest.mark.slow
+def test_advisory_laws_warn_unless_skipped_and_never_fail():
+    class Doubtful(
+        mistakes.UnreadArgument,
+        mistakes.KLAsBonus,
+        mistakes.UntemperedTopK,
+        mistakes.DiscountedReplies,
+    ):
+        pass
+
+    warned = ["reference", "temperature", "masked_tokens"]
+    with pytest.warns(LawWarning) as caught:
+        assert check_algorithm(Doubtful, skip=LAWS.keys() - {*warned}, updates=1) == {}
+    assert re.findall(r"^- (\w+) \(", str(caught[0].message), re.M) == warned
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_argument_that_acts_elsewhere_gets_no_warning():
+    class Elsewhere(GRPO):
+        def __init__(
+            self,
+            *args,
+            factor: float = 1.0,
+            logged: float = 0.5,
+            coef: float = 0.0,
+            power: Annotated[float, Needs("coef")] = 2.0,
+            dual_clip: float = 10.0,
+        ):
+            super().__init__(*args, dual_clip=dual_clip)
+            self.factor = factor
+            self.logged = logged
+            self.coef = coef
+            self.power = power
+
+        def parameter_groups(self):
+            return [group | {"lr": self.factor * 1e-4} for group in super().parameter_groups()]
+
+        def shape_rewards(self, rollouts):
+            self.log("mine/length", rollouts.lengths.float().quantile(self.logged))
+            return rollouts.rewards - self.coef * rollouts.lengths**self.power
+
+    assert check_algorithm(Elsewhere, skip=LAWS.keys() - {"arguments"}) == {}
 
 
 @pytest.mark.slow
@@ -125,6 +196,7 @@ def test_sound_method_passes(name, recwarn):
     arguments, undecided = METHODS[name]
     assert check_algorithm(getattr(methods, name), **arguments).keys() == undecided
     assert any(x.category is UncheckedWarning for x in recwarn) == bool(undecided)
+    assert not any(x.category is LawWarning for x in recwarn)
 
 
 @pytest.mark.slow
@@ -152,4 +224,5 @@ def test_wrong_call_is_no_broken_law(arguments, message):
 def test_manual_and_mistakes_cover_every_law():
     section = (ROOT / "docs/extending.md").read_text().split("## Test an")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.M) == [*LAWS]
-    assert {law for law, _ in MISTAKES.values()} == LAWS.keys() - {"ranks"}
+    assert {law for law, _ in MISTAKES.values()} == LAWS.keys() - {"ranks", *ADVISORY}
+    assert {law for law, _ in DOUBTFUL.values()} == {*ADVISORY}

@@ -1,0 +1,166 @@
+"""The law `arguments`, which only warns: each argument that a subclass adds changes something.
+
+A probe with another value shows the effect of most arguments at once. The others may act in a hook
+that the probes do not repeat, such as `optimizer_step`, so a run with that value decides.
+"""
+
+import inspect
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+from unittest import mock
+
+from lightning import Trainer
+
+from rlzoo.algos import PolicyAlgorithm
+from rlzoo.algos.base.needs import declared_needs
+from rlzoo.loop.extension import seeded_random
+from rlzoo.testing import state
+from rlzoo.testing.findings import BrokenLaw
+from rlzoo.testing.probes import Probe, Step
+from rlzoo.testing.run_laws import change_of
+from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject
+from rlzoo.utils.introspection import annotations_of, constructor_arguments, is_checked
+
+
+def other_values(value: object, annotation: object) -> list[Any]:
+    """Returns values that are far enough from an argument's to reach its thresholds and periods."""
+    candidates: list[Any] = []
+    if get_origin(annotation) is Literal:
+        candidates = [*get_args(annotation)]
+    elif isinstance(value, bool):
+        candidates = [not value]
+    elif isinstance(value, int):
+        candidates = [1, 2 * value + 1]
+    elif isinstance(value, float):
+        candidates = [value / 50, (value + 1) / 2 if value < 1 else 2 * value + 1]
+    return [x for x in dict.fromkeys(candidates) if x != value]
+
+
+def own_arguments(cls: type[PolicyAlgorithm]) -> dict[str, object]:
+    """Returns the annotation of each argument that a constructor below those of rlzoo names."""
+    arguments: dict[str, object] = {}
+    for constructor in (vars(x)["__init__"] for x in cls.__mro__ if "__init__" in vars(x)):
+        if is_checked(constructor):
+            break
+        annotations = annotations_of(constructor)
+        names = inspect.signature(constructor).parameters
+        arguments = {name: annotations.get(name) for name in names} | arguments
+    return arguments
+
+
+def inherited_arguments(cls: type[PolicyAlgorithm]) -> set[str]:
+    """Returns the arguments that a constructor of rlzoo names."""
+    constructors = (vars(x).get("__init__") for x in cls.__mro__)
+    return {name for x in constructors if x and is_checked(x) for name in annotations_of(x)}
+
+
+def values_to_try(subject: Subject, algo: PolicyAlgorithm) -> dict[str, list[Any]]:
+    """Returns other values by argument, unless `Needs` declares that it has no effect here."""
+    values = constructor_arguments(algo)
+    needs = declared_needs(subject.cls)
+    inactive = {
+        name
+        for name, need in needs.items()
+        if need is not None and not need.is_met_by(values.get(need.setting))
+    }
+    others = {
+        name: other_values(values.get(name), annotation)
+        for name, annotation in own_arguments(subject.cls).items()
+        if name not in inactive
+    }
+    return {name: candidates for name, candidates in others.items() if candidates}
+
+
+def with_argument(subject: Subject, name: str, value: object) -> Subject:
+    return replace(subject, arguments={**subject.arguments, name: value})
+
+
+def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
+    """Returns the attributes that the constructor sets differently for the other subject."""
+    before, after = (state.attributes(x.build()) for x in (subject, other))
+    return {
+        name: value
+        for name, value in after.items()
+        if isinstance(value, int | float | str) and value != before.get(name)
+    }
+
+
+def probe_results(probe: Probe, attributes: dict[str, Any]) -> object:
+    """Returns the gradients, metrics and logged values of a step with these attributes."""
+    probe.snapshot.restore()
+    vars(probe.algo).update(attributes)
+    with mock.patch.object(type(probe.algo), "log") as log, seeded_random(0):
+        losses = Step(probe.algo, probe.rollouts, scores_singly=False).whole
+    logged = [(call.args, call.kwargs) for call in log.call_args_list]
+    return state.plain([losses.gradients, losses.scores, losses.metrics, logged])
+
+
+class ComparingLoop(CheckedLoop):
+    """A loop that stops as soon as its weights differ from those of an earlier run."""
+
+    def __init__(self, earlier: CheckedLoop) -> None:
+        super().__init__()
+        self.earlier = earlier
+
+    def save_and_stop(self, trainer: Trainer) -> None:
+        super().save_and_stop(trainer)
+        if self.checksums != self.earlier.checksums[: len(self.checksums)]:
+            self.run.ended_by = "the check"
+
+
+class ArgumentCheck:
+    """Tries other values of a subject's arguments, first in probes and then in runs.
+
+    Attributes:
+        suspects: the arguments that showed no effect in a probe, with the values that were tried.
+    """
+
+    def __init__(self, subject: Subject) -> None:
+        self.subject = subject
+        self.suspects: dict[str, list[Any]] = {}
+
+    def find_suspects(self, probe: Probe) -> None:
+        to_try = values_to_try(self.subject, probe.algo)
+        expected = probe_results(probe, {}) if to_try else None
+        for name, values in to_try.items():
+            if not any(self.changes_probe(probe, expected, name, x) for x in values):
+                self.suspects[name] = values
+
+    def changes_probe(self, probe: Probe, expected: object, name: str, value: object) -> bool:
+        try:
+            attributes = changed_attributes(self.subject, with_argument(self.subject, name, value))
+            if name in attributes and name in inherited_arguments(self.subject.cls):
+                return True  # The class passes the argument on to its parent.
+            return bool(attributes) and probe_results(probe, attributes) != expected
+        except Exception:  # A class that refuses a value, or fails with it, reads it.
+            return True
+
+    def check_in_runs(self, run: CheckedLoop, folder: Path) -> None:
+        """Raises if a suspect does not change the run either."""
+        if not self.suspects or change_of(run, "self.policy") == 0:
+            return
+        unused = [
+            f"{name}={' or '.join(map(repr, values))}"
+            for name, values in self.suspects.items()
+            if not any(self.changes_run(run, folder, name, x) for x in values)
+        ]
+        if unused:
+            raise BrokenLaw(
+                f"{NUM_STEPS} rollout steps are the same with {', and with '.join(unused)}. Use"
+                " each argument, or pass it on to super().__init__. If it only acts later or with"
+                " other arguments, pass values with which it does, or declare that with `Needs`."
+            )
+
+    def changes_run(self, run: CheckedLoop, folder: Path, name: str, value: object) -> bool:
+        """Returns whether a run with this value ends with other weights or another state."""
+        other = with_argument(self.subject, name, value)
+        initial = (state.comparable_attributes(x.build()) for x in (self.subject, other))
+        set_by_value = state.differing_attributes(*initial)
+        repeated = ComparingLoop(run)
+        try:
+            repeated.fit(other, other.build(), folder)
+        except Exception:  # A class that fails with a value reads it.
+            return True
+        differing = state.differing_attributes(run.final_attributes, repeated.final_attributes)
+        return repeated.checksums != run.checksums or not {*differing} <= {*set_by_value}
