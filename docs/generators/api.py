@@ -25,6 +25,7 @@ SECTIONS = {
     " models.logprobs.response_scores models.logprobs.response_hidden models.gather.run_as_forward"
     " learning.losses.zero_without_advantage learning.losses.token_level"
     " learning.selection.unsolved_groups types.StoredResponse types.Turn types.turn_tokens"
+    " learning.requirements.learns_from"
     " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm",
     "Algorithms": "loop.supervised.SFT algos.distillation.OPD algos.distillation.OPSD"
     " algos.distillation.SDPO algos.distillation.HDPO algos.distillation.Distillation",

@@ -22,6 +22,7 @@
 - [one refused job ends a sweep, run.run, "if not sweep:\n    raise", raise, tests/utils/test_ranks.py]
 
 # rlzoo/algos
+- [every rank logs the algorithm's warnings, RunWarnings.__call__, "world()[0] == 0", "True", tests/loop/test_requirements.py]
 - [a resumed run gets fused norms in bfloat16, PolicyModule.on_load_checkpoint, "checkpoint['fuses_bfloat16_norms']", "True", tests/simulated_gpu/test_bfloat16_norms.py]
 - [stored responses take no FLOPs, flops.training_flops, rollouts.with_stored or rollouts, rollouts, tests/algos/base/test_stored_responses.py]
 - [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/base/test_arguments.py]
@@ -337,6 +338,9 @@
 - [MLflow writes what it does not open, MLflow._local_uri, "folder.exists() or not (find_spec('sqlalchemy') and find_spec('alembic'))", "True or not (find_spec('sqlalchemy') and find_spec('alembic'))", tests/logs/test_trackers.py]
 
 # rlzoo/loop
+- [a method that lacks its input trains in silence, RolloutLoop.next_updates, "self.requirement_checks.warn_of_missing(requirements, rollouts)", pass, tests/loop/test_requirements.py]
+- [a step without solutions warns though other rows have some, RequirementChecks.describe_missing_solutions, self.data_has_solutions, "False", tests/loop/test_requirements.py]
+- [a resumed run repeats the algorithm's warnings, RolloutLoopBase.on_load_checkpoint, 'state.get("warnings", [])', "[]", tests/loop/test_requirements.py]
 - [a group that the sampler drops counts as trained, prompt_choice.count_prompts, "rollouts.group_ids[rollouts.sampler_mask]", "rollouts.group_ids", tests/samplers/test_prompt_choice.py]
 - [a repeat in a mixture counts as another prompt, id_in_data, "prompt_id if is_in_data else original_id", "prompt_id", tests/samplers/test_prompt_choice.py]
 - [a sampler with budgets of 0 does not say that it chooses prompts, prompt_choice.chooses_prompts, "sampler.bounds(num_prompts, num_responses)[0] == 0", "False", tests/samplers/test_prompt_choice.py]
