@@ -1,4 +1,4 @@
-# SDPO as in its authors' code of 13 February 2026, arXiv:2601.20802: the student's top 100 tokens, and an averaged teacher
+# SDPO as in its authors' code of 13 February 2026, arXiv:2601.20802: the student's top 100 tokens, and an averaged teacher.
 # The values are those of commit 0e6d510, which also turns Qwen3's thinking off. This preset does not.
 defaults:
   - sdpo
