@@ -43,6 +43,7 @@ from rlzoo.config.sweeps import (
 )
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
 from rlzoo.logs.details import is_for_terminal
+from rlzoo.logs.warning_files import recording_warnings
 from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
 from rlzoo.utils.garbage import command_process, large_imports
 
@@ -146,7 +147,8 @@ def run(cfg: DictConfig) -> float | None:
     launcher = get_class(hydra_config.launcher._target_).__mro__
     sweep = multirun and not any("submitit" in base.__module__ for base in launcher)
     try:
-        run_one(cfg, sweep)
+        with recording_warnings():
+            run_one(cfg, sweep)
         return job_score(cfg) if multirun and is_first() else None
     except Failure as failure:
         if not sweep:

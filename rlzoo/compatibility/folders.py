@@ -15,15 +15,17 @@ RUN_FILES = (
     *("config.yaml", "config.resume-*.yaml", "environment.json", "environment.resume-*.json"),
     *("forecast.json", "out_of_memory.json", "metrics.csv", "status.json", "summary.json"),
     *("learning.png", "objective.png", "report.html", "log.txt"),
+    # Later versions add these. A copy of their folders may lack the record, which is a hidden file.
+    *("warnings.jsonl", "question_keys.npy"),
     *("checkpoints", "policy", "policy/README.md", "adapter", "inputs/model", "inputs/tokenizer"),
 )
 EVALUATION_FILES = (
     *("config.yaml", "environment.json", "log.txt", "figures.json", "figures.txt"),
-    *("responses", "tokenizer", "questions.parquet"),
+    *("responses", "tokenizer", "questions.parquet", "warnings.jsonl"),
 )
 STUDY_FILES = (
     *("results.csv", "curves.csv", "table.md", "table.tex", "table.csv"),
-    *("figure.png", "figure.pdf"),
+    *("figure.png", "figure.pdf", "warnings.json"),
 )
 COMPARISON_FILES = ("comparison.json", "comparison.md", "comparison.tex", "comparison.csv")
 CURATION_FILES = ("source.arrow", "stages", "rows.parquet", "report.markdown")

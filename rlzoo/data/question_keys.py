@@ -77,6 +77,13 @@ def read_keys(run_dir: Path) -> Array | None:
     return None
 
 
-def write_keys(run_dir: Path, keys: Array) -> None:
+def write_keys(run_dir: Path, keys: Array, continued: Path | None = None) -> None:
+    """Stores the keys of a run, so that an evaluation does not need its data.
+
+    Args:
+        continued: the directory of a run whose weights it continues, and whose keys it adds.
+    """
+    if continued is not None and (earlier := read_keys(continued)) is not None:
+        keys = np.union1d(keys, earlier)
     with atomic_write(reserve(run_dir, QUESTION_KEYS)) as path, path.open("wb") as file:
         np.save(file, keys)

@@ -1,53 +1,68 @@
-"""Warns of a suite whose questions the model is trained on.
-
-Questions are compared by `Prompt.row_key`, so one is missed if its row has its own system prompt,
-tools or template arguments, or is passed to an environment. An evaluation knows only the questions
-in the run's rollout files: none of a supervised run, or of a step without a file.
-"""
+"""Warns of a suite whose questions are in the training data (`rlzoo.data.question_keys`)."""
 
 import logging
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import numpy as np
-import pyarrow
-import pyarrow.parquet as pq
-
 from rlzoo.data.lazy import Array
-from rlzoo.data.rollout_files import MEDIA
+from rlzoo.data.question_keys import is_trained_on, keys_of_rollouts, read_keys
+from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.types import Prompt
-from rlzoo.types.prompts import row_key
 from rlzoo.utils.cluster import is_first
 
 log = logging.getLogger(__name__)
 
-
-def trained_row_keys(run_dir: Path) -> Array:
-    """`Prompt.row_key` of the questions in the readable rollout files of a run."""
-    keys = set[int]()
-    for path in step_files(run_dir).values():
-        with suppress(OSError, ValueError, KeyError, TypeError, pyarrow.ArrowException):
-            keys |= read_row_keys(path)
-    return np.array([*keys], np.uint64)
+EXAMPLE_LENGTH = 70  # characters
 
 
-def read_row_keys(path: Path) -> set[int]:
-    with pq.ParquetFile(path) as file:
-        columns = [name for name in ("question", MEDIA) if name in file.schema_arrow.names]
-        rows = file.read(columns).to_pylist()
-    questions = {(row["question"], row.get(MEDIA) or "") for row in rows}
-    return {row_key(question, media_hash=media_hash) for question, media_hash in questions}
+def overlap_warning(
+    suite: str, questions: Sequence[Prompt], keys: Array, is_lower_bound: bool = False
+) -> LoggedWarning | None:
+    """Returns the warning about a suite; None if none of its questions has one of the keys.
 
-
-def warn_of_overlap(suite: str, prompts: Sequence[Prompt], trained: Array) -> None:
-    """Warns if some prompts of a suite have the `Prompt.row_key` of a training prompt."""
-    shared = np.isin(np.array([prompt.row_key for prompt in prompts], np.uint64), trained)
-    if shared.any() and is_first():
-        log.warning(
-            f"eval.{suite}: {shared.sum():,} of {len(prompts):,} questions are also training"
-            f" prompts (such as {prompts[int(shared.argmax())].id!r}), so the suite overestimates"
-            " the accuracy. Remove them from one of the two. For generated questions, give"
-            f" eval.{suite}.data the settings of the run's data, also its num_test."
+    Args:
+        is_lower_bound: whether the keys are only of a part of the training data.
+    """
+    shared = is_trained_on(questions, keys)
+    if not shared.any():
+        return None
+    first = questions[int(shared.argmax())]
+    example = " ".join(first.question.split())
+    if len(example) > EXAMPLE_LENGTH:
+        example = f"{example[:EXAMPLE_LENGTH]}..."
+    message = (
+        f"eval.{suite}: {'at least ' * is_lower_bound}{shared.sum():,} of {len(questions):,}"
+        f" questions are also training prompts (such as {example!r}), so the suite overestimates"
+        " the accuracy. Remove them from one of the two."
+    )
+    if first.grader is not None:
+        message += (
+            f" For generated questions, give eval.{suite}.data the settings of the run's data, also"
+            " its num_test."
         )
+    # The whole message is the kind, so that variants with different counts each show their own.
+    return LoggedWarning(message, log.name, kind=message)
+
+
+def is_overlap_warning(warning: LoggedWarning) -> bool:
+    return warning.logger == log.name
+
+
+def warn_of_overlap(
+    suite: str, questions: Sequence[Prompt], keys: Array, is_lower_bound: bool = False
+) -> None:
+    """Logs the `overlap_warning`, if there is one."""
+    if is_first() and (warning := overlap_warning(suite, questions, keys, is_lower_bound)):
+        log.warning(warning.message, extra={"kind": warning.kind})
+
+
+def warn_of_trained_questions(suites: Mapping[str, Sequence[Prompt]], run_dir: Path | None) -> None:
+    """Warns of the suites that a run has trained on. If it has stored no keys, as those of a
+    Trainer or of an earlier version have not, its rollout files give a lower bound."""
+    if run_dir is None or not is_first():
+        return
+    stored = read_keys(run_dir)
+    keys = keys_of_rollouts(step_files(run_dir).values()) if stored is None else stored
+    for name, questions in suites.items():
+        warn_of_overlap(name, questions, keys, is_lower_bound=stored is None)

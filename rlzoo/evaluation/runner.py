@@ -43,7 +43,7 @@ from rlzoo.evaluation.conditions import (
 )
 from rlzoo.evaluation.metrics import metrics_tables, suite_metrics
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
-from rlzoo.evaluation.overlap import trained_row_keys, warn_of_overlap
+from rlzoo.evaluation.overlap import is_overlap_warning, warn_of_trained_questions
 from rlzoo.evaluation.responses import (
     generate_missing,
     is_complete,
@@ -62,6 +62,13 @@ from rlzoo.evaluation.suites import (
 )
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import read_settings
+from rlzoo.logs.warning_files import (
+    WARNINGS,
+    LoggedWarning,
+    read_warnings,
+    recording_warnings,
+    save_warnings,
+)
 from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process, set_up_process
 from rlzoo.loop.launch.run_dir import LOG, describe, installed, lock_folder, make
 from rlzoo.memory.fitting import resolve_engine_auto
@@ -78,10 +85,11 @@ log = logging.getLogger(__name__)
 
 EVALUATION_TIMEOUT = timedelta(days=1)  # ranks wait for the slowest; a dead one is noticed at once
 TOKENIZER = "tokenizer"  # folder with the tokenizer that decodes the responses
-FILES = ("environment.json", LOG, "figures.json", "figures.txt", "responses", TOKENIZER)
+FILES = ("environment.json", LOG, WARNINGS, "figures.json", "figures.txt", "responses", TOKENIZER)
 
 
 @restored_process()
+@recording_warnings()
 def evaluate_model(cfg: DictConfig) -> None:
     """Generates the missing responses of each suite, and writes and prints the metrics."""
     source = find_model(cfg.model.path, cfg.untrusted)
@@ -126,7 +134,8 @@ def evaluate_model(cfg: DictConfig) -> None:
         bars.print_line(f"model: {source.description}")
         if environment is not None and environment.tools:
             bars.print_line(f"tools: {', '.join(environment.tools)}")
-        warn_of_trained_questions(suites, source)
+        warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
+        save_warnings(run_dir, lasting_warnings(run_dir))
         if is_first():
             # The other ranks write there only after the collective call below.
             reserve(run_dir, "responses")
@@ -153,12 +162,11 @@ def check_folder(run_dir: Path) -> None:
     require_own(run_dir, [*settings, *FILES], "run_dir")
 
 
-def warn_of_trained_questions(suites: Mapping[str, PreparedSuite], source: ModelSource) -> None:
-    """Warns of questions that are in the rollout files of the model's run."""
-    if source.run_dir is not None and is_first():
-        trained = trained_row_keys(source.run_dir)
-        for name, suite in suites.items():
-            warn_of_overlap(name, suite.prompts, trained)
+def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
+    """Returns the warnings about the stored responses. Each start repeats its other checks, and
+    may have other suites."""
+    warnings = read_warnings(run_dir) if (run_dir / "responses").is_dir() else []
+    return [x for x in warnings if not x.is_of_start and not is_overlap_warning(x)]
 
 
 def resolve_images(

@@ -195,7 +195,7 @@ class Suite:
         """The suite for validation during training. The engine makes room for its sequences."""
         prompts = self.prompts(name, data.tokenizer)
         warn_of_own_template(name, vars(self.data.template), vars(data.source.template))
-        warn_of_overlap(name, prompts, data.train_prompts.hashes.questions)
+        warn_of_overlap(name, prompts, data.training_keys())
         params = self.params(data.val_params)
         warn_of_shortened(name, prompts, params, data.tokenizer)
         params = within_context(params, data.tokenizer)

@@ -49,6 +49,12 @@ Run directory:
     out_of_memory.json: >-
       after the run [ran out of GPU memory](scale.md#recover-from-running-out-of-memory) and stopped: the reduced
       settings that a resume applies
+    warnings.jsonl warnings.rankN.jsonl warnings.nodeM.rankN.jsonl: >-
+      the warnings of rlzoo and of your code, each once, which a [study](report.md#read-the-warnings)
+      shows
+    question_keys.npy: >-
+      hashes of the training questions, by which an evaluation [finds
+      them](evaluation.md#find-questions-that-were-trained-on)
     log.txt log.rankN.txt log.nodeM.rankN.txt: >-
       log messages of rlzoo and its libraries, from rank 0 and from the other ranks
     vllm.log vllm.serverN.log: messages of vLLM, and of each of the run's own servers
@@ -133,6 +139,7 @@ Evaluation:
   note: "[`rlzoo evaluate`](evaluation.md) writes into its `run_dir`."
   files:
     figures.json figures.txt: the scores, as JSON and as tables
+    warnings.jsonl: the warnings, as in a run directory
     responses/suite=NAME/: >-
       every response, in parquet files with the [columns of a run's
       rollouts](#columns-of-rollout-files). `pandas.read_parquet("responses")` reads all benchmarks
@@ -155,9 +162,10 @@ Study:
     table.tex: >-
       scores, costs and notes. `\input` it into a `table` with the package booktabs, or compile it
       alone
-    figure.pdf figure.png: the mean validation curves with their intervals
+    figure.pdf figure.png: the mean curves of validation, or of `--metric`, with their intervals
     results.csv curves.csv: >-
       a row for each run, and a row for each validation. Accuracies are in [0, 1]
+    warnings.json: the warnings of each run and of its evaluation, if there are any
     study.json: >-
       the study's axes, reference variant and `against`, which `rlzoo report` and `rlzoo.compare`
       read

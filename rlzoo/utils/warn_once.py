@@ -21,10 +21,12 @@ class WarnOnce:
         Args:
             kind: what messages with different details have in common; by default the message.
         """
+        # A study uses the kind to recognize the same warning in its other runs.
+        extra = {"kind": kind}
         kind = message if kind is None else kind
         if kind not in self.kinds:
             self.kinds[kind] = message
-            self.log.warning(message, stacklevel=2)
+            self.log.warning(message, stacklevel=2, extra=extra)
 
     def __contains__(self, kind: Hashable) -> bool:
         """Whether a warning of this kind has been logged, so that a costly check can be skipped."""

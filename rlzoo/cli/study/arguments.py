@@ -21,7 +21,8 @@
 Finished runs are not repeated, interrupted ones are resumed, and failed ones are retried. Runs that
 were made with other settings, data or code are named and refused (`--changed`). The table
 (Markdown, LaTeX, CSV) and the figure of all finished runs are written after each run, and an HTML
-page (`rlzoo report`) at the end. On a cluster, each run can be a job:
+page (`rlzoo report`) at the end. The warnings of runs and evaluations are under the table. On a
+cluster, each run can be a job:
 
     rlzoo study experiments/NAME --jobs 16 \\
         --through 'srun --ntasks=1 --exact --gpus=1 --cpus-per-task=8'

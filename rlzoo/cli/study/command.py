@@ -26,7 +26,9 @@ from rlzoo.cli.study.changes import (
     record_start,
 )
 from rlzoo.cli.study.evaluation import Evaluation, plan_evaluation
+from rlzoo.cli.study.metric import check_metric
 from rlzoo.cli.study.output import StudyOutput, check_folders, has_ended
+from rlzoo.cli.study.overlap import compare_with_training_data
 from rlzoo.cli.study.settings import process_overrides, variant_devices
 from rlzoo.cli.study.variants import Job, Variant, read_study
 from rlzoo.config import texts
@@ -204,12 +206,24 @@ def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
     return jobs
 
 
+def describe_work(missing: Sequence[Job], num_jobs: int, max_parallel: int) -> str:
+    """Returns the line with which a study begins."""
+    if not missing:
+        return "Nothing is left to run."
+    seeds = ", ".join(map(str, sorted({job.seed for job in missing})))
+    runs = "1 run" if len(missing) == 1 else f"{len(missing)} runs"
+    text = f"Starting {runs}, {min(max_parallel, len(missing))} at a time. Seeds: {seeds}."
+    return f"{text} The study has {num_jobs} runs in all." if num_jobs > len(missing) else text
+
+
 def run_study(args: argparse.Namespace) -> None:
     """Runs the missing jobs of the study that the arguments of `rlzoo study` name."""
     study = read_study(args.folder)
     if args.against:
         study = study._replace(design=replace(study.design, against=args.against))
     selected = study.only(args.only).variants
+    if args.metric is not None:
+        check_metric(args.metric, study)
     runs = args.runs or Path("outputs") / args.folder.resolve().name
     evaluation = plan_evaluation(study.evaluation).continued_in(runs) if study.evaluation else None
     requested = [Job(variant, seed) for seed in parse_seeds(args.seeds) for variant in selected]
@@ -218,17 +232,16 @@ def run_study(args: argparse.Namespace) -> None:
     beside_runs = [job.name + ending for job in jobs for ending in (".out", FINGERPRINT)]
     require_own(runs, beside_runs, "--runs")
     changed = handle_changes(jobs, runs, args.changed)
-    figure = FigureOptions(args.columns, args.xlabel, args.ylabel)
+    figure = FigureOptions(args.columns, args.xlabel, args.ylabel, args.metric)
     output = StudyOutput(study, jobs, args.folder, runs, evaluation, figure)
     if args.keep or args.only:
         output.read_stored(without=[*changed, *([] if args.keep else requested)])
     output.read_runs()
     missing = [job for job in jobs if job.variant in selected and output.lacks(job)]
     max_parallel = args.jobs or default_parallel(selected)
-    seeds = ", ".join(map(str, sorted({job.seed for job in missing})))
-    print(
-        f"{len(missing)} of {len(jobs)} runs, seeds {seeds or 'none'}; {max_parallel} in parallel"
-    )
+    print(describe_work(missing, len(jobs), max_parallel), flush=True)
+    compared = [job for job in jobs if job in missing or has_ended(runs / job.name)]
+    output.print_new_warnings(compare_with_training_data(compared, runs, evaluation, changed))
     prefix = shlex.split(args.through)
     failed = run_all(missing, runs, max_parallel, args.retries, output.add, prefix, evaluation)
     output.finish()
@@ -239,3 +252,5 @@ def run_study(args: argparse.Namespace) -> None:
         )
     if failed:
         sys.exit(f"{len(failed)} runs failed: fix them, and run the same command again.")
+    if args.metric is not None and output.results and not output.has_figure:
+        sys.exit(f"There is no figure of {args.metric}. Another --metric repeats no run.")

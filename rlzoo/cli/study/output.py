@@ -16,12 +16,14 @@ from rlzoo.evaluation.report.comparison.formats import format_comparison
 from rlzoo.evaluation.report.comparison.results import Labels, Result
 from rlzoo.evaluation.report.comparison.study_files import (
     INDEX,
+    STORED_WARNINGS,
     StudyIndex,
     read_index,
     read_results,
     write_results,
 )
 from rlzoo.evaluation.report.comparison.table import Comparison, compare_results
+from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.report.plots import save_figure
 from rlzoo.evaluation.tables import SUFFIXES, latex_document
 from rlzoo.loop.launch.summary import report_may_fail
@@ -33,7 +35,7 @@ FIGURES = ("figure.png", "figure.pdf")
 def check_folders(folder: Path, runs: Path) -> None:
     """Raises a UserError if the results of a study would overwrite files of the user."""
     tables = [f"table.{suffix}" for suffix in SUFFIXES.values()]
-    require_own(folder, [INDEX, "results.csv", "curves.csv", *tables, *FIGURES])
+    require_own(folder, [INDEX, "results.csv", "curves.csv", STORED_WARNINGS, *tables, *FIGURES])
     require_own(runs, [INDEX, "report.html"], "--runs")
 
 
@@ -51,6 +53,8 @@ class StudyOutput:
     figure: FigureOptions
     results: dict[tuple[Labels, int | None], Result] = field(default_factory=dict)
     lock: Lock = field(default_factory=Lock)  # threads share the settings of transformers
+    printed_warnings: set[str] = field(default_factory=set)  # their keys
+    has_figure: bool = False
 
     def position(self, key: tuple[Labels, int | None]) -> tuple[int, int]:
         """Sorts by variant as in variants.yaml, then by seed."""
@@ -72,6 +76,7 @@ class StudyOutput:
         for result in read_results(self.folder, self.study.axes):
             if len(evaluations) > 1:
                 result.benchmarks = {}
+                result.evaluation_warnings = []
             self.results[result.labels, result.seed] = result
         for job in without:
             self.results.pop(job.key, None)
@@ -101,6 +106,16 @@ class StudyOutput:
                     read_drift(run_dir)
             self.results[job.key] = read_result(run_dir, job.variant.values)
             self.write()
+            # After the last run, the table follows at once with all warnings.
+            if any(map(self.lacks, self.jobs)):
+                self.print_new_warnings([self.results[job.key]])
+
+    def print_new_warnings(self, results: Sequence[Result]) -> None:
+        """Prints those warnings of some results that this command has not printed yet."""
+        for key, note in warning_notes(results).items():
+            if key not in self.printed_warnings:
+                self.printed_warnings.add(key)
+                print(note, flush=True)
 
     def write(self) -> Comparison:
         results = [self.results[key] for key in sorted(self.results, key=self.position)]
@@ -116,6 +131,7 @@ class StudyOutput:
             figure = plot_comparison(comparison, self.figure)
             for name in FIGURES:
                 save_figure(figure, self.folder / name, DPI)
+            self.has_figure = True
         return comparison
 
     def finish(self) -> None:
@@ -125,7 +141,8 @@ class StudyOutput:
             return
         comparison = self.write()
         print(f"\n{format_comparison(comparison, 'markdown')}")
-        print(f"Table (table.md, table.tex, table.csv) and figure are in {self.folder}.")
+        files = "Table (table.md, table.tex, table.csv)"
+        print(f"{files} {'and figure are' if self.has_figure else 'is'} in {self.folder}.")
         if ended := [*filter(has_ended, (self.runs / name for name in self.index().runs))]:
             with report_may_fail("report.html"):
                 page = html.write(ended, self.runs / "report.html", comparison=comparison)

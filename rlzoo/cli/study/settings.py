@@ -1,8 +1,11 @@
 """The settings that the overrides of a variant stand for, and the processes of its runs."""
 
+from collections.abc import Iterable
+from contextlib import suppress
 from threading import Lock
 from typing import Any
 
+from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.cli.study.variants import Variant
@@ -26,12 +29,28 @@ def variant_settings(variant: Variant, resolve: bool = True) -> dict[str, Any]:
     Raises:
         UserError: its overrides are invalid.
     """
+    try:
+        return to_container(compose_variant(variant), resolve=resolve)
+    except OmegaConfBaseException as error:
+        raise UserError(first_line(error)) from error
+
+
+def compose_variant(variant: Variant) -> DictConfig:
     with composing:
         arguments = expand_arguments([*variant.overrides, f"run_dir={RUN_DIR}", "seed=0"])
-        try:
-            return to_container(compose_in_program(arguments, "train"), resolve=resolve)
-        except OmegaConfBaseException as error:
-            raise UserError(first_line(error)) from error
+        return compose_in_program(arguments, "train")
+
+
+def valid_configs(variants: Iterable[Variant]) -> dict[Variant, DictConfig]:
+    """Composes the settings of each variant. Invalid ones are left out: their runs report them."""
+    configs = {}
+    for variant in dict.fromkeys(variants):
+        with suppress(UserError, OmegaConfBaseException):
+            cfg = compose_variant(variant)
+            # A reference to a missing key shows only when it is resolved.
+            to_container(cfg, resolve=True)
+            configs[variant] = cfg
+    return configs
 
 
 def variant_devices(variant: Variant) -> int:

@@ -38,7 +38,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--watch", action="store_true", help="serve the page during the runs")
     add("--port", type=int, default=8321, help="for --watch")
     args = parser.parse_args(argv)
-    args.figure = FigureOptions(args.columns, args.xlabel, args.ylabel)
+    args.figure = FigureOptions(args.columns, args.xlabel, args.ylabel, args.metric)
     if (args.panels or any(args.figure)) and args.format not in IMAGES:
         raise UserError(f"--format {args.format} is no figure. Choose png, svg or pdf.")
     if args.panels and any(args.figure):

@@ -121,6 +121,7 @@ def comparison_data(comparison: Comparison, runs: Sequence[Run]) -> dict[str, An
     return {
         "parts": [part._asdict() for part in formats.parts(comparison)],
         "notes": formats.notes(comparison),
+        "warnings": comparison.warnings,
         "score": comparison.validation and comparison.validation.title,
         "interval": interval_name(len(row.results) for row in comparison.rows),
         "curves": {column: curve_data(comparison, cost) for cost, column in COST_COLUMNS.items()},

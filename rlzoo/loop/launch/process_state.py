@@ -17,6 +17,7 @@ from omegaconf import DictConfig
 
 from rlzoo.errors import is_user_code
 from rlzoo.logs.details import details
+from rlzoo.logs.warning_files import WarningRecorder
 from rlzoo.models.cpu import limit_kernel_caches
 from rlzoo.models.malloc import keep_freed_memory, restored_malloc
 from rlzoo.utils.cluster import cluster_plugins, is_first, log_name
@@ -106,7 +107,8 @@ def redirect_library_logs(run_dir: Path) -> None:
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     root = logging.getLogger()
     for console in root.handlers:
-        if not is_first():  # rank 0 speaks for all
+        # Rank 0 prints for all ranks, but each rank records its own warnings.
+        if not is_first() and not isinstance(console, WarningRecorder):
             console.setLevel(logging.ERROR)
         # The compiler's commands, which setuptools logs under no name when DeepSpeed starts
         console.addFilter(lambda record: "distutils" not in record.pathname)

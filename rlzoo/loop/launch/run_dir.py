@@ -47,6 +47,8 @@ FILES = (
     "ranks.csv",
     "status.json",
     "summary.json",
+    "warnings.jsonl",
+    "question_keys.npy",
     "learning.png",
     "objective.png",
     "report.html",

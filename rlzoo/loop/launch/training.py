@@ -46,6 +46,7 @@ from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.records import Record
 from rlzoo.config.schema import check_settings
 from rlzoo.config.stored import resumed_settings
+from rlzoo.data.question_keys import write_keys
 from rlzoo.data.templates import PromptSource, has_answers
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError, refuse_remote_run_dir
@@ -54,6 +55,7 @@ from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import Ledger, Limits, Peaks
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.status import RunStatus, write_status
+from rlzoo.logs.warning_files import read_warnings, recording_warnings, save_warnings
 from rlzoo.loop.engine_checks import NoLogprobCheck
 from rlzoo.loop.launch.nodes import same_checkpoint_on_all_nodes
 from rlzoo.loop.launch.overview import describe_run, log_memory
@@ -71,7 +73,15 @@ from rlzoo.loop.launch.resume import (
     reached_limits,
     saved_record,
 )
-from rlzoo.loop.launch.run_dir import claim, describe, find_checkpoint, is_within, make, run_inputs
+from rlzoo.loop.launch.run_dir import (
+    claim,
+    describe,
+    find_checkpoint,
+    has_checkpoints,
+    is_within,
+    make,
+    run_inputs,
+)
 from rlzoo.loop.launch.summary import has_ended, summarize, write_report_page
 from rlzoo.memory.forecast import forecast_line, measured_line, write_forecast
 from rlzoo.memory.workload import on_gpu
@@ -129,7 +139,7 @@ def train_checked(
             set_up_process(cfg)
             use_own_gpu(cfg)
             try:
-                with same_checkpoint_on_all_nodes(cfg):
+                with recording_warnings(), same_checkpoint_on_all_nodes(cfg):
                     train_in(run_dir, cfg, callbacks, prepare)
             finally:
                 if is_first() and cfg.report:
@@ -280,6 +290,9 @@ class RunDirectory(Callback):
 
     def on_train_start(self, trainer: lightning.Trainer, pl_module: Any) -> None:
         """All checks have passed."""
+        # Without a checkpoint, the run starts anew, and what an earlier attempt wrote is void.
+        is_resumed = has_checkpoints(self.run_dir)
+        save_warnings(self.run_dir, read_warnings(self.run_dir) if is_resumed else ())
         if trainer.is_global_zero:
             data = vars(trainer)["datamodule"]
             final = final_config(self.config, data.source)
@@ -287,6 +300,9 @@ class RunDirectory(Callback):
             obstacle = None if is_supervised(self.cfg) else staleness_obstacle(pl_module, data)
             describe(self.run_dir, final, self.before, fork if self.fork else None, obstacle)
             write_forecast(self.forecast, self.run_dir)
+            if (keys := data.training_keys()) is not None:
+                trunk = self.fork.parent.parent if self.fork else None
+                write_keys(self.run_dir, keys, self.run_dir if is_resumed else trunk)
             log.info(f"\n{describe_run(self.config, trainer)}")
 
     def on_boundary(self, run: Run, algo: Any) -> None:

@@ -24,10 +24,13 @@ from rlzoo.data.lazy import (
     drop_overlap,
     has_images,
     hash_prompts,
+    index_prompts,
 )
 from rlzoo.data.long_rows import apply_on_too_long, at_least, row_prefix
 from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
+from rlzoo.data.prompts import MAX_EAGER
+from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.targets import AssistantTurns, EndOfTurn, TargetEncoder
@@ -149,6 +152,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self.corpus: Sequence[Pair] = () if corpus is None else corpus
         if rollouts is not None:
             self.corpus = correct_responses(rollouts, "datamodule.rollouts", tokenizer)
+        self._given_corpus = corpus
+        self._rollouts = rollouts
         self.uses_train_split = corpus is None and rollouts is None
         # Only some sources, such as `FilePrompts`, have this method.
         if hasattr(source, "require"):
@@ -234,6 +239,15 @@ class SFTDataModule(lightning.LightningDataModule):
                 f"{len(shared)} of {len(val_hashes)} validation prompts are also trained on:"
                 " val/loss is too low. Remove them from one of the files."
             )
+
+    def training_keys(self) -> Array | None:
+        """Returns the keys by which test questions are found in the training data, or None if the
+        corpus does not reveal its questions."""
+        if self._rollouts is not None:
+            return keys_of_rollouts(rollout_files(self._rollouts, "datamodule.rollouts"))
+        if self._given_corpus is not None:
+            return keys_of_corpus(self._given_corpus)
+        return keys_of_prompts(index_train_split(self.source, self.on_overlap))
 
     def mix_sources(self, val: Sequence[Prompt]) -> None:
         """Sets up weighted sampling if the corpus has several sources, and logs their shares."""
@@ -591,6 +605,17 @@ def end_tokens(row: BatchRow) -> list[int]:
     """Returns the last token of each span of a sequence that is trained on."""
     spans = target_spans(row)
     return [int(row.response_ids[stop - 1]) for _, stop in spans]
+
+
+def keys_of_corpus(corpus: Sequence[Pair]) -> Array | None:
+    """Returns the keys of its questions; None for token ids, and for a large corpus whose examples
+    are made on access."""
+    if not isinstance(corpus, list) and len(corpus) > MAX_EAGER:
+        return None
+    pairs = [corpus[i] for i in range(len(corpus))]
+    if any(map(has_token_ids, pairs)):
+        return None
+    return keys_of_prompts(index_prompts([to_prompt(pair) for pair in pairs]))
 
 
 def sampling_step(corpus: Sequence[Pair]) -> int:

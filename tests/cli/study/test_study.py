@@ -7,6 +7,7 @@ import os
 import signal
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -23,6 +24,7 @@ from rlzoo.config.composition import compose_in_program
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.folders import Folder, compare_folders, read_result
 from rlzoo.evaluation.report.comparison.formats import format_comparison
+from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.study_files import read_index, read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
@@ -30,6 +32,7 @@ from rlzoo.logs import machine
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.evaluation import evaluations
+from tests.evaluation.report.generated import page_data
 from tests.helpers import number_run, warm
 from tests.helpers.forked import Program
 
@@ -40,7 +43,7 @@ common: [val_every=1, limits.max_responses=32]
 grid:
   algo:
     grpo: [algo=grpo]
-    raft: [algo=raft]
+    raft: [algo=raft, lr=1e-10]
   sampler:
     uniform: []
     none: [sampler=nonsense]
@@ -99,6 +102,14 @@ def test_study_tables_have_all_runs_that_succeeded(tmp_path, calls, capsys):
     assert len(curve) == 6 and curve[2]["kl"] and {"tokens", "updates", "seconds"} < set(curve[0])
     said = (folder / "table.md").read_text()
     assert "validation avg@2, %" in said and said in capsys.readouterr().out
+    (warning,) = (line for line in said.splitlines() if "far below" in line)
+    assert warning.startswith("- Warning (raft, uniform): algo.optimizer.lr=1e-10")
+    assert warning[2:] in page_data(runs / "report.html")["compare"]["warnings"]
+    # Both algorithms sample the same first step, though their logged entropies differ.
+    first, second = plotted_metric(compare_folders([Folder(runs)]), "entropy").curves.values()
+    assert first[0].scores[0] == second[0].scores[0] > 0
+    # The drift has the same estimate, in the row of the validation before that step.
+    assert first[0].scores[1] == pytest.approx(float(curve[1]["entropy"]), rel=1e-4)
     assert (folder / "figure.png").stat().st_size > 5000
     assert (runs / "report.html").stat().st_size > 10**6  # of both that ended
 
@@ -112,7 +123,8 @@ def test_study_tables_have_all_runs_that_succeeded(tmp_path, calls, capsys):
         "--runs",
         str(tmp_path / "new"),
     ]
-    study_main([*arguments, *options, "--against", "tokens"])
+    study_main([*arguments, *options, "--against", "tokens", "--metric", "pass@2"])
+    assert warning in capsys.readouterr().out
     assert len(calls) == 1 and "seed=1" in calls[0]
     assert [row["seed"] for row in rows(folder / "results.csv")] == ["0", "1", "0"]
 
@@ -308,6 +320,61 @@ def test_study_evaluates_each_run_once_on_its_file(tmp_path, calls, monkeypatch)
         for name in ("avg_at_4", "pass_at_4"):
             expected = pytest.approx(100 * figures[name]["value"])
             assert rlzoo.compare(".")[f"heldout/{name}"][1] == expected != 0
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatch, capsys):
+    """The run reaches only a few of its prompts. Later it becomes a run of an earlier version."""
+    monkeypatch.chdir(tmp_path)
+    for name, numbers in (("train", range(8, 60)), ("val", range(70, 74)), ("test", range(12))):
+        lines = [json.dumps({"question": f"What is {i} + 7?", "answer": i + 7}) for i in numbers]
+        Path(f"{name}.jsonl").write_text("\n".join(lines))
+    toy = [setting for setting in warm.TOY if not setting.startswith("data.")]
+    node = {"common": [*toy, "data=train.jsonl", "data.val_path=val.jsonl"], "drift": False}
+    node |= {"variants": {"A": []}, "eval": ["test.jsonl", "k=1", "max_response_tokens=4"]}
+    Path("variants.yaml").write_text(yaml.safe_dump(node))
+    arguments = [".", "--runs", "runs", "--jobs", "1", "--seeds", "1"]
+    count = "Warning (A): eval.file: 4 of 12 questions"
+    with monkeypatch.context() as patch:
+        patch.setattr(warm, "SMALL", ())
+        study_main(arguments)
+    before, _, after = capsys.readouterr().out.partition("A_0 done")
+    assert before.count(count) == after.count(count) == after.count("also training") == 1
+    evaluation = Path("runs/A_0", read_index(Path()).evaluation)
+    for path in (*Path("runs").rglob("warnings.jsonl"), Path("runs/A_0/question_keys.npy")):
+        path.unlink()
+    log = evaluation / "log.txt"
+    log.write_text(log.read_text().replace("4 of 12", "1 of 12"))
+    assert "1 of 12" in rlzoo.compare("runs").notes[0]
+    study_main(arguments)
+    assert len(calls) == 2
+    assert count in capsys.readouterr().out
+    assert rlzoo.compare("runs").notes[0].count("also training") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("entropi", "mine")
+@pytest.mark.parametrize(
+    ("metric", "overrides", "message"),
+    [
+        ("entropi", [], "no metric of rlzoo. Did you mean entropy"),
+        ("pass@3", ["val_responses=6"], "have pass@1, pass@2, pass@4, pass@6"),
+        ("val/heldout/avg_at_4", [], "do not validate on heldout"),
+        ("kl", [], "needs `drift: true`"),
+        ("pass@k", [], None),
+        ("mine", ["reward=tests.helpers.toy_runs.varied"], None),
+    ],
+)
+def test_impossible_metric_is_refused_before_training(metric, overrides, message, tmp_path):
+    node = {"variants": {"A": overrides}, "drift": False}
+    (tmp_path / "variants.yaml").write_text(yaml.safe_dump(node))
+    arguments = [str(tmp_path), "--runs", str(tmp_path / "runs"), "--metric", metric]
+    with (
+        mock.patch.object(study, "run_all", side_effect=UserError("It trains.")),
+        pytest.raises(UserError, match=message or "It trains."),
+    ):
+        study_main(arguments)
 
 
 def test_seeds_are_a_number_a_range_or_a_list():

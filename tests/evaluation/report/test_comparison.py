@@ -17,11 +17,12 @@ from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report import __main__ as report
 from rlzoo.evaluation.report.command import parse_folder
-from rlzoo.evaluation.report.comparison.folders import path_names
+from rlzoo.evaluation.report.comparison.folders import path_names, read_result
 from rlzoo.evaluation.report.comparison.formats import data_frame, format_comparison
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.study_files import read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
+from rlzoo.logs.warning_files import LoggedWarning, write_warnings
 from rlzoo_bench.runs.comparison import measure
 from tests.evaluation import evaluations
 from tests.evaluation.report.generated import make_results, page_data, write_evaluation, write_run
@@ -94,6 +95,28 @@ def test_small_p_among_many_tests_is_not_bold():
     assert "**+2.6 ± 1.5** (p = 0.017)" in compare(reference, better)[1]
     _, text = compare(reference, better, *(make_results(name, *SPO) for name in "cde"))
     assert "p = 0.017" in text and "**" not in text and "has 4 tests" in text
+
+
+def test_equal_differences_are_named_by_their_column():
+    _, text = compare(make_results("a", [0, 25], [0, 50]), make_results("b", [0, 50], [0, 75]))
+    assert "No test of validation avg@4: the difference is the same in all seeds (b)." in text
+
+
+def test_each_warning_is_shown_once_with_its_variants(tmp_path):
+    for (variant, numbers), seed in itertools.product({"a": [3, 1], "b": [7]}.items(), range(2)):
+        run = write_run(tmp_path / f"{variant}_{seed}", seed, [0.1, 0.5])
+        messages = [f"See {run}/log.txt.", *(f"{x} rows dropped." for x in numbers[seed:][:1])]
+        write_warnings(run, map(LoggedWarning, messages))
+    results = [read_result(run, (run.name[0],)) for run in sorted(tmp_path.iterdir())]
+    (_, row), text = compare(results)
+    assert [line for line in text.splitlines() if "Warning" in line] == [
+        f"- Warning (a; b): See {tmp_path}/RUN/log.txt.",
+        "- Warning (a; b in 1 of 2 runs): 3 rows dropped."
+        " (The details are those of a with seed 0.)",
+    ]
+    assert "7 rows dropped" in row.notes
+    write_results(tmp_path, results, Design(["algo"]))
+    assert compare(read_results(tmp_path, ["algo"]))[1] == text
 
 
 def test_rewards_are_compared_if_a_run_has_no_accuracy():

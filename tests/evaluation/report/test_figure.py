@@ -7,12 +7,15 @@ import pytest
 from matplotlib.colors import to_rgb
 from matplotlib.text import Text
 
+from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.figure import COLORS, line_style, plot_comparison
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
+from rlzoo.evaluation.report.comparison.folders import read_result
+from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.table import compare_results
 from rlzoo.evaluation.statistics import seed_interval
-from tests.evaluation.report.generated import make_results
+from tests.evaluation.report.generated import make_results, write_run
 
 LONG = "Our method with $ a long name, a WIDE BASELINE and an entropy bonus of 0.01"
 
@@ -60,3 +63,23 @@ def test_figure_shades_the_interval_that_it_names():
     (area,) = figure.axes[0].collections
     heights = area.get_paths()[0].vertices[:, 1]
     assert (heights.min(), heights.max()) == pytest.approx(seed_interval([10, 20, 30]))
+
+
+def test_any_column_is_plotted_in_its_unit(tmp_path):
+    run = write_run(tmp_path / "a", 0, [0.1])
+    header = "rollout_step,responses,val/avg_at_4,val/pass_at_2,val/pass_at_4,entropy,truncated,own"
+    rows = ["0,0,0.1,0.2,0.25,,,", "1,8,,,,2,0.5,7", "2,16,0.3,0.5,0.75,1,0.25,9"]
+    (run / "metrics.csv").write_text("\n".join([header, *rows, ""]))
+    comparison = compare_results([read_result(run, ("a",))], Design(["algo"]))
+    for name, label, costs, values in (
+        ("pass@2", "validation pass@2, %", [0, 16], [20, 50]),
+        ("pass@k", "validation pass@4, %", [0, 16], [25, 75]),
+        ("truncated", "truncated, %", [8, 16], [50, 25]),
+        ("entropy", "entropy, nats (partly estimated)", [8, 16], [2, 1]),
+        ("own", "own", [8, 16], [7, 9]),
+    ):
+        metric = plotted_metric(comparison, name)
+        (curve,) = metric.curves["a",]
+        assert (metric.label, [*curve.costs], [*curve.scores]) == (label, costs, values)
+    with pytest.raises(UserError, match="--metric owm: no run has .* Did you mean own"):
+        plotted_metric(comparison, "owm")

@@ -14,9 +14,9 @@ from matplotlib.lines import Line2D
 from matplotlib.textpath import text_to_path
 from matplotlib.ticker import EngFormatter, MaxNLocator
 
-from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, mean_curve
 from rlzoo.evaluation.report.comparison.figure_options import WIDTHS, FigureOptions
+from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels
 from rlzoo.evaluation.report.comparison.table import Comparison
 from rlzoo.evaluation.statistics import interval_name
@@ -39,41 +39,33 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
     Raises:
         UserError: there are no curves.
     """
-    cells = curves_by_cell(comparison)
-    if not cells or comparison.validation is None:
-        raise UserError(
-            "There is no figure: no run has a validation after training and a count of its"
-            f" {COST_NAMES[comparison.against]}."
-        )
+    metric = plotted_metric(comparison, options.metric)
+    cells = dict[Labels, dict[str, list[Curve]]]()
+    for labels, curves in metric.curves.items():
+        cells.setdefault(labels[:-1], {})[labels[-1]] = curves
     names = list(dict.fromkeys(name for cell in cells.values() for name in cell))
     names.sort(key=lambda name: name != comparison.reference)
     columns = options.columns or (1 if len(cells) == 1 and len(names) <= len(COLORS) else 2)
     figure = Figure(figsize=(WIDTHS[columns], 1), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)  # measures text
     xlabel = options.xlabel or COST_NAMES[comparison.against]
-    ylabel = options.ylabel or f"validation {comparison.validation.title}"
+    ylabel = options.ylabel or metric.label
     panels = add_panels(figure, [", ".join(cell) for cell in cells], 2 * columns, xlabel, ylabel)
     for axes, cell in zip(panels, cells.values(), strict=True):
         for name, curves in cell.items():
             plot_variant(axes, curves, line_style(names.index(name)), min(0.13, 0.5 / len(cell)))
-    if comparison.validation.kind != "reward":
+    if metric.is_percent:
         low, high = panels[0].get_ylim()
         panels[0].set_ylim(max(low, -1), min(high, 101))
     shaded = interval_name(len(curves) for cell in cells.values() for curves in cell.values())
-    add_legend(figure, names, shaded and f"shaded: {shaded}")
+    remarks = [f"shaded: {shaded}"] if shaded else []
+    if absent := [row.name for row in comparison.rows if row.labels not in metric.curves]:
+        remarks.append(f"no values: {'; '.join(absent)}")
+    add_legend(figure, names, "; ".join(remarks))
     if title := comparison.design.title:
         text = figure.suptitle(wrap(title, figure.get_figwidth() - 0.2), fontsize=POINTS)
         add_height(figure, text_height(text.get_text()))
     return figure
-
-
-def curves_by_cell(comparison: Comparison) -> dict[Labels, dict[str, list[Curve]]]:
-    cells = dict[Labels, dict[str, list[Curve]]]()
-    metric = comparison.validation
-    for row in comparison.rows:
-        if metric and (curves := row.curves(metric, comparison.against)):
-            cells.setdefault(row.labels[:-1], {})[row.labels[-1]] = [*curves.values()]
-    return cells
 
 
 def add_panels(

@@ -20,6 +20,7 @@ from rlzoo.evaluation.report.comparison.study_files import (
     read_results,
 )
 from rlzoo.evaluation.report.comparison.table import Comparison, compare_results
+from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 
@@ -179,6 +180,8 @@ def read_result(path: Path, labels: Labels) -> Result:
     from rlzoo.evaluation.report.runs import read_run  # imports PyTorch, which takes seconds
 
     result = read_run(path).result(labels)
+    result.run_dir = path
+    result.warnings = read_run_warnings(path, owner(path).name)
     if (path / DRIFT).exists():
         add_drift(result, json.loads((path / DRIFT).read_bytes()))
     evaluation = index.evaluation if index else DEFAULT_EVALUATION
@@ -199,6 +202,7 @@ def add_drift(result: Result, drift: Mapping[str, Any]) -> None:
 
 def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -> None:
     """Adds all responses of an evaluation; of a study's, the suites and the k that it asks for."""
+    result.evaluation_warnings = read_run_warnings(evaluation, owner(evaluation).name)
     ks: dict[str, int | None] = dict.fromkeys(evaluated_suites(evaluation))
     if index and (evaluation / FIGURES).exists():
         figures = json.loads((evaluation / FIGURES).read_bytes())
@@ -251,5 +255,6 @@ def merge(results: Sequence[Result]) -> list[Result]:
             benchmarks=other.benchmarks | result.benchmarks,
             conditions=other.conditions | result.conditions,
             questions=other.questions | result.questions,
+            evaluation_warnings=other.evaluation_warnings + result.evaluation_warnings,
         )
     return [*merged.values()]

@@ -16,6 +16,7 @@ from rlzoo.evaluation.report.comparison.table import (
     add_differences,
     is_significant,
 )
+from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.tables import latex_table, latex_text, markdown_table
 
 MISSING = "–"
@@ -41,7 +42,8 @@ def data_frame(comparison: Comparison) -> pd.DataFrame:
         if comparison.validation:
             values |= {"final_metric": comparison.validation.title, "against": comparison.against}
             values |= cost_values(row) | row.details
-        values["notes"] = " ".join(dict.fromkeys([*row.notes, *comparison.notes]))
+        warnings = warning_notes(row.results).values()
+        values["notes"] = " ".join(dict.fromkeys([*warnings, *row.notes, *comparison.notes]))
         labels = dict(zip(design.axes, row.labels, strict=True))
         records.append(labels | {design.column(name): value for name, value in values.items()})
     return pd.DataFrame(records)
@@ -116,9 +118,12 @@ def format_comparison(comparison: Comparison, kind: str) -> str:
         tables = [latex_table(part.rows, num_axes) for part in parts(comparison, details=False)]
         text = "\n".join(map(latex_text, notes(comparison)))
         paragraph = f"\\parbox{{\\linewidth}}{{\\footnotesize\\raggedright\n{text}}}\n"
-        return "\\par\\medskip\\noindent\n".join([*tables, paragraph])
+        # Warnings are comments, since they are for the author and may have any character.
+        comments = "".join(f"% {warning}\n" for warning in comparison.warnings)
+        return "\\par\\medskip\\noindent\n".join([*tables, paragraph]) + comments
     tables = [markdown_table(part.rows, num_axes) for part in parts(comparison)]
-    return "\n\n".join([*tables, "".join(f"- {note}\n" for note in notes(comparison))])
+    lines = [*notes(comparison), *comparison.warnings]
+    return "\n\n".join([*tables, "".join(f"- {line}\n" for line in lines)])
 
 
 def parts(comparison: Comparison, details: bool = True) -> Iterator[Subtable]:

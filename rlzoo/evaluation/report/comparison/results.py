@@ -2,9 +2,11 @@
 
 import math
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlzoo.logs.scores import ScoreHistory, score_history
+from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1
 
@@ -73,6 +75,11 @@ class Result:
     # What the responses of each benchmark depend on besides the model, as far as that is stored
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
     questions: dict[str, dict[str, int]] = field(default_factory=dict)  # see `read_questions`
+    # These are what the training has logged, and what the evaluation of its policy has.
+    warnings: list[LoggedWarning] = field(default_factory=list)
+    evaluation_warnings: list[LoggedWarning] = field(default_factory=list)
+    # A result that was read from a study's CSV files has no run directory.
+    run_dir: Path | None = None
 
     @property
     def k(self) -> int | None:

@@ -1,4 +1,4 @@
-"""The stored results of a study: `results.csv`, `curves.csv` and `study.json`."""
+"""The stored results of a study: `results.csv`, `curves.csv`, `warnings.json` and `study.json`."""
 
 import csv
 import io
@@ -18,11 +18,13 @@ from rlzoo.evaluation.report.comparison.results import (
     Result,
     score_column,
 )
-from rlzoo.utils.own_files import reserve
+from rlzoo.logs.warning_files import parse_warning
+from rlzoo.utils.own_files import remove_own, reserve
 
 log = logging.getLogger(__name__)
 
 INDEX = "study.json"
+STORED_WARNINGS = "warnings.json"
 
 
 class StudyIndex(NamedTuple):
@@ -68,6 +70,39 @@ def write_results(folder: Path, results: Sequence[Result], design: Design) -> No
             writer = csv.DictWriter(file, [*columns], lineterminator="\n")
             writer.writeheader()
             writer.writerows(rows)
+    write_stored_warnings(folder, results)
+
+
+def write_stored_warnings(folder: Path, results: Sequence[Result]) -> None:
+    """Writes the warnings of the runs that have any, so that they outlast the run directories."""
+    entries = [
+        {
+            "variant": result.labels,
+            "seed": result.seed,
+            "training": [warning._asdict() for warning in result.warnings],
+            "evaluation": [warning._asdict() for warning in result.evaluation_warnings],
+        }
+        for result in results
+        if result.warnings or result.evaluation_warnings
+    ]
+    if entries:
+        write_json(reserve(folder, STORED_WARNINGS), entries)
+    else:
+        remove_own(folder, STORED_WARNINGS)
+
+
+def add_stored_warnings(folder: Path, results: Mapping[tuple[Labels, int], Result]) -> None:
+    path = folder / STORED_WARNINGS
+    if not path.is_file():
+        return
+    try:
+        for entry in json.loads(path.read_bytes()):
+            if result := results.get((tuple(entry["variant"]), entry["seed"])):
+                result.warnings = [*map(parse_warning, entry["training"])]
+                result.evaluation_warnings = [*map(parse_warning, entry["evaluation"])]
+    except (ValueError, KeyError, TypeError) as error:
+        message = f"{path} is damaged ({error!r}). Remove it: rlzoo study writes it again."
+        raise UserError(message) from error
 
 
 def cells(values: Mapping[str, float], design: Design) -> dict[str, str]:
@@ -104,6 +139,7 @@ def read_results(folder: Path, axes: Sequence[str]) -> list[Result]:
         curve = {name: [row.get(name, math.nan) for row in rows] for name in columns}
         totals = {name: value for name, value in values.items() if not name.startswith("eval/")}
         results[labels, seed] = Result(labels, seed, curve, totals, stored_benchmarks(values))
+    add_stored_warnings(folder, results)
     for labels, seed in sorted(points.keys() - results.keys()):
         log.warning(
             f"{folder / 'curves.csv'}: {', '.join(labels)} with seed {seed} is left out, since"

@@ -18,6 +18,7 @@ from rlzoo.evaluation.report.comparison.metrics import (
     validation_metric,
 )
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Design, Labels, Result
+from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.statistics import CONFIDENCE, holm
 
 EQUAL_COST = 0.05  # share by which the costs of two variants may differ and count as equal
@@ -72,6 +73,7 @@ class Comparison(NamedTuple):
     is_over_questions: bool  # else intervals and tests are over seeds
     rows: list[Row]
     notes: list[str]  # of the whole table
+    warnings: list[str]  # see `warning_notes`
 
 
 def compare_results(results: Sequence[Result], design: Design) -> Comparison:
@@ -101,6 +103,7 @@ def compare_results(results: Sequence[Result], design: Design) -> Comparison:
         is_over_questions=validation is None and len(results) == len(rows),
         rows=[*rows.values()],
         notes=notes,
+        warnings=[*warning_notes(results).values()],
     )
     for row in comparison.rows:
         add_scores(row, comparison)
@@ -172,7 +175,8 @@ def add_differences(row: Row, reference: Row, comparison: Comparison) -> None:
         if len(pairs) == 1:
             row.notes.append("No interval and no test with one seed.")
         elif math.isnan(row.differences[metric].p):
-            row.notes.append("No test of a difference that is the same in all seeds.")
+            column = f"{metric.source} {metric.name}"
+            row.notes.append(f"No test of {column}: the difference is the same in all seeds.")
 
 
 def add_details(row: Row, metric: Metric) -> None:

@@ -316,9 +316,10 @@ function rankChart(run) {
 const markedCell = (text) => element("span", {}, visible(text).split("**").map((piece, i) => (i % 2 ? element("strong", {}, piece) : piece)));
 
 function compare() {
-  const { parts, notes, score, differences, interval } = data.compare, settings = Object.entries(differences);
+  const { parts, notes, warnings, score, differences, interval } = data.compare, settings = Object.entries(differences);
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : value);
   return element("div", { class: "grid" },
+    warnings.length ? [element("article", { class: "card wide finding watch" }, element("h2", {}, "Warnings"), warnings.map((warning) => element("p", {}, visible(warning))))] : [],
     chart(interval ? `Validation: mean over seeds (shaded: ${interval})` : "Validation", () => ({ traces: seedCurves(), x: chosenCost(), y: score, ...forkLines() }), { wide: true }),
     parts.map(({ title, rows: [columns, ...rows] }) => card(title, table(columns, rows.map((row) => row.map(markedCell)), { stacked: true }))),
     card("Notes", notes.map((note) => element("p", { class: "soft" }, visible(note)))),

@@ -1,0 +1,74 @@
+"""Checks `--metric` against the settings of the variants, before anything trains."""
+
+import re
+from collections.abc import Sequence
+
+from omegaconf import DictConfig, OmegaConf
+
+from rlzoo.cli.study.settings import valid_configs
+from rlzoo.cli.study.variants import Study
+from rlzoo.config.names import to_container
+from rlzoo.config.placeholders import is_supervised
+from rlzoo.errors import UserError
+from rlzoo.evaluation.report.comparison.plotted_metric import DRIFT_KL, SCORE, column_of, suggestion
+from rlzoo.logs.metric_table import is_built_in, metric_table, name_pattern
+from rlzoo.utils.values import leaves
+
+# The classes of these packages log only the metrics of metrics.yaml.
+KNOWN_PACKAGES = ("rlzoo.", "torch.", "transformers.", "lightning.Trainer")
+# In a column `val/NAME/...`, any other name is that of a suite.
+NO_SUITES = ("reward", "task", "source")
+
+
+def check_metric(name: str, study: Study) -> None:
+    """Raises a UserError if no variant can have a metric, or says that their code must log it."""
+    configs = [*valid_configs(study.variants).values()]
+    column = column_of(name)
+    if column == DRIFT_KL:
+        if not study.drift:
+            raise UserError(f"--metric {name} needs `drift: true` in variants.yaml.")
+    elif not is_built_in(column_of(name, k=1)):
+        check_own_metric(name, configs)
+    elif column.startswith("val/"):
+        problems = [why_not_validated(column, cfg) for cfg in configs]
+        if problems and all(problems):
+            raise UserError(f"--metric {name}: {problems[0]}")
+
+
+def check_own_metric(name: str, configs: Sequence[DictConfig]) -> None:
+    sections = metric_table().sections.values()
+    names = [x for section in sections for metric in section for x in metric.names]
+    advice = suggestion(name, [x for x in names if name_pattern(x) == x])
+    if not any(map(has_other_code, configs)):
+        raise UserError(f"--metric {name} is no metric of rlzoo. {advice}")
+    print(f"--metric {name} is no metric of rlzoo, so your code must log it. {advice}")
+
+
+def has_other_code(cfg: DictConfig) -> bool:
+    """Tells whether a run has a class or a function that may log metrics of its own."""
+    settings = leaves(to_container(cfg, resolve=False))
+    targets = [x for key, x in settings if key.endswith(("._target_", "environment.target")) and x]
+    return any(not str(target).startswith(KNOWN_PACKAGES) for target in targets)
+
+
+def why_not_validated(column: str, cfg: DictConfig) -> str | None:
+    """Returns why the validations of a run cannot have a column; None if they may."""
+    if is_supervised(cfg):
+        is_possible = column == "val/loss" or has_other_code(cfg)
+        return None if is_possible else "algo=sft validates only val/loss."
+    _, suite, *rest = column.split("/")
+    is_of_suite = bool(rest) and (bool(SCORE.fullmatch(rest[-1])) or not has_other_code(cfg))
+    if is_of_suite and suite not in (*NO_SUITES, *(cfg.get("eval") or ())):
+        return (
+            f"the runs do not validate on {suite}. The study's `eval` scores only the final policy;"
+            " for a curve, add eval=SUITE to `common`."
+        )
+    k = OmegaConf.select(cfg, "datamodule.val_responses")
+    match = re.fullmatch(r"val/(avg|pass)_at_(\d+)", column)
+    if match is None or not isinstance(k, int):
+        return None
+    ks = [k] if match[1] == "avg" else sorted({k, *(2**i for i in range(k.bit_length()))})
+    if int(match[2]) in ks:
+        return None
+    names = ", ".join(f"{match[1]}@{x}" for x in ks)
+    return f"with val_responses={k}, the runs have {names}. Choose one, or change val_responses."

@@ -1,0 +1,211 @@
+"""The curves that the figure of a comparison shows: the validation score, or any other metric."""
+
+import difflib
+import functools
+import math
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow.compute as pc
+
+from rlzoo.data.rollout_files import GENERATED
+from rlzoo.errors import UserError
+from rlzoo.evaluation.report.comparison.curves import Curve
+from rlzoo.evaluation.report.comparison.metrics import common_k
+from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
+from rlzoo.evaluation.report.comparison.table import Comparison
+from rlzoo.evaluation.report.runs import numbered_files
+from rlzoo.evaluation.report.steps import read_own
+from rlzoo.logs.loggers import first_comparable_row, read_metrics
+from rlzoo.logs.metric_table import metric_table
+from rlzoo.logs.panels import COST_COLUMNS
+
+# This is the column of curves.csv with the KL divergence to the initial policy.
+DRIFT_KL = "kl"
+SCORE = re.compile(r"(?:val/)?(avg|pass)(?:@|_at_)(\d+|k)", re.IGNORECASE)
+SAMPLED_ENTROPY = "entropy of sampled tokens, nats"
+LOGGED_ENTROPY = "entropy, nats (partly estimated)"
+
+Points = tuple[Iterable[float], Iterable[float]]  # costs and values
+NO_POINTS: Points = (), ()
+
+
+class PlottedMetric(NamedTuple):
+    label: str
+    is_percent: bool
+    curves: dict[Labels, list[Curve]]  # of the seeds of each variant that has any
+
+
+class Source(NamedTuple):
+    """A place where runs have the values of a metric."""
+
+    label: str
+    scale: float
+    read: Callable[[Result], Points]
+
+
+def plotted_metric(comparison: Comparison, name: str | None) -> PlottedMetric:
+    """Reads the curves of the metric that `--metric` names, or else of the validation score.
+
+    All curves are from one source, so that they are measured in the same way. It is the first of
+    those that the most runs have.
+
+    Raises:
+        UserError: no run has a curve.
+    """
+    if name is None:
+        return validation_score(comparison)
+    results = [result for row in comparison.rows for result in row.results]
+    best = PlottedMetric("", False, {})
+    for source in sources_of(name, common_k(x.k for x in results), comparison.against):
+        curves: dict[Labels, list[Curve]] = {}
+        for result in results:
+            if curve := make_curve(source.read(result), source.scale):
+                curves.setdefault(result.labels, []).append(curve)
+        if sum(map(len, curves.values())) > sum(map(len, best.curves.values())):
+            best = PlottedMetric(source.label, source.scale == 100, curves)
+    if not best.curves:
+        raise UserError(describe_missing(name, results, comparison.against))
+    return best
+
+
+def validation_score(comparison: Comparison) -> PlottedMetric:
+    metric = comparison.validation
+    rows = comparison.rows
+    curves = {x.labels: [*x.curves(metric, comparison.against).values()] for x in rows if metric}
+    if metric is None or not any(curves.values()):
+        raise UserError(
+            "There is no figure: no run has a validation after training and a count of its"
+            f" {COST_NAMES[comparison.against]}."
+        )
+    curves = {labels: seeds for labels, seeds in curves.items() if seeds}
+    return PlottedMetric(f"validation {metric.title}", metric.kind != "reward", curves)
+
+
+def column_of(name: str, k: int | None = None) -> str:
+    """Returns the column that a name stands for: `pass@4` is `val/pass_at_4`.
+
+    Args:
+        k: the responses to each validation question, which `avg@k` and `pass@k` stand for.
+    """
+    if (match := SCORE.fullmatch(name)) is None:
+        return name
+    return f"val/{match[1].lower()}_at_{match[2] if match[2].isdecimal() else k or 'k'}"
+
+
+def sources_of(name: str, k: int | None, cost: str) -> list[Source]:
+    """Lists the places that may have a metric, the best one first."""
+    logged = functools.partial(logged_points, name, cost)
+    stored = functools.partial(stored_points, name, cost)
+    if name == "entropy":
+        # The logged entropy is of the responses that train, and is estimated for those without a
+        # gradient, so it differs between algorithms even if their policies are equal.
+        return [
+            Source(SAMPLED_ENTROPY, 1, functools.partial(sampled_entropy_points, cost)),
+            Source(SAMPLED_ENTROPY, 1, functools.partial(drift_entropy_points, cost)),
+            Source(LOGGED_ENTROPY, 1, logged),
+        ]
+    label, scale = describe_column(column_of(name, k))
+    return [Source(label, scale, logged), Source(label, scale, stored)]
+
+
+def describe_column(column: str) -> tuple[str, float]:
+    """Returns the label of a column's axis, and the factor that gives its values that unit."""
+    if match := SCORE.fullmatch(column):
+        return f"validation {match[1]}@{match[2]}, %", 100
+    if match := re.fullmatch(r"val/(.+)/(avg|pass)_at_(\d+)", column):
+        return f"{match[1]} {match[2]}@{match[3]}, %", 100
+    if column == DRIFT_KL:
+        return "KL to start, nats", 1
+    for panel in metric_table().panels:
+        if panel.unit and any(re.fullmatch(pattern, column) for pattern in panel.columns):
+            return f"{column}, {panel.unit}", panel.scale
+    return column, 1
+
+
+def logged_points(name: str, cost: str, result: Result) -> Points:
+    """Reads a column of metrics.csv, since the last resume that changed what it means."""
+    metrics = read_metrics(result.run_dir) if result.run_dir else {}
+    column = column_of(name, result.k)
+    costs = metrics.get(COST_COLUMNS.get(cost, cost))
+    if costs is None or column not in metrics:
+        return NO_POINTS
+    is_score = column.startswith("val/") or "reward" in column.split("/")
+    first = first_comparable_row(metrics, column) if is_score else 0
+    return costs[first:], metrics[column][first:]
+
+
+def stored_points(name: str, cost: str, result: Result) -> Points:
+    """Reads a column of curves.csv, which is all that remains of a deleted run directory."""
+    column = column_of(name, result.k)
+    if not column.startswith("val/") and column != DRIFT_KL:
+        return NO_POINTS
+    return result.values(cost), result.values(column.removeprefix("val/"))
+
+
+def drift_entropy_points(cost: str, result: Result) -> Points:
+    """Reads the entropy of curves.csv. Its last value is left out, since it is of other prompts."""
+    return result.values(cost)[:-1], result.values("entropy")[:-1]
+
+
+def sampled_entropy_points(cost: str, result: Result) -> Points:
+    """Estimates the entropy from each rollout file of a run."""
+    if result.run_dir is None:
+        return NO_POINTS
+    metrics = read_metrics(result.run_dir)
+    costs = metrics.get(COST_COLUMNS.get(cost, cost), ())
+    cost_of_step = dict(zip(metrics["rollout_step"], costs, strict=False))
+    files = numbered_files(result.run_dir / "rollouts")
+    # The files count their steps from 0, and metrics.csv from 1.
+    return (
+        [cost_of_step.get(number + 1, math.nan) for number, _ in files],
+        [sampled_entropy(path, path.stat().st_mtime_ns) for _, path in files],
+    )
+
+
+@functools.cache
+def sampled_entropy(path: Path, modified: int) -> float:
+    """Returns the mean of -log p over all tokens that the policy generated in a rollout step.
+
+    Args:
+        modified: the time of the file, so that the cache notices a new one.
+    """
+    table = read_own(path, "sampler_logprobs", GENERATED)
+    logprobs = pc.list_flatten(table["sampler_logprobs"]).to_numpy()
+    if GENERATED in table.column_names:
+        logprobs = logprobs[pc.list_flatten(table[GENERATED]).to_numpy()]
+    return -float(logprobs.mean(dtype=np.float64)) if len(logprobs) else math.nan
+
+
+def make_curve(points: Points, scale: float) -> Curve | None:
+    """Returns the curve of the points that have a cost and a value; None if there is none."""
+    costs, values = (np.array([*numbers], float) for numbers in points)
+    is_known = np.isfinite(costs + values)
+    if not is_known.any() or (is_known.sum() > 1 and not costs[is_known].any()):
+        return None
+    values = scale * values[is_known]
+    return Curve(costs[is_known], values, float(values[-1]))
+
+
+def describe_missing(name: str, results: Iterable[Result], cost: str) -> str:
+    """Says that no run has a metric, and which ones they have."""
+    run_dirs = [result.run_dir for result in results if result.run_dir]
+    problem = f"--metric {name}: no run has values of it against its {COST_NAMES[cost]}."
+    if not run_dirs:
+        return (
+            f"{problem} A study's curves.csv has only avg@k, pass@k and val/reward, and with"
+            " `drift: true` entropy and kl. Other metrics need the run directories."
+        )
+    columns = {column for run_dir in run_dirs for column in read_metrics(run_dir)}
+    return f"{problem} {suggestion(name, sorted(columns - {name}))}"
+
+
+def suggestion(name: str, columns: Iterable[str]) -> str:
+    """Returns advice for a wrong name, with the most similar of some columns."""
+    names = [*columns, "avg@k", "pass@k"]
+    similar = difflib.get_close_matches(column_of(name), names, n=3)
+    question = f"Did you mean {' or '.join(similar)}? " if similar else ""
+    return f"{question}Choose pass@K, entropy, kl or a column of a run's metrics.csv."
