@@ -1,4 +1,4 @@
-"""What a run sets in its process (logging, threads, seeds), and how that is undone."""
+"""Sets the process-wide state of a run (logging, threads, seeds), and restores it later."""
 
 import logging
 import os
@@ -31,15 +31,19 @@ LIBRARIES = (
     "transformers",
     "py.warnings",
     "httpx",
-    "httpx2",  # a line for each request to the hub
+    # httpx logs a line for each request to the Hugging Face Hub.
+    "httpx2",
 )
 FILE_ONLY = (*LIBRARIES, details.name)
 
 
 @contextmanager
 def restored_process() -> Iterator[None]:
-    """Restores, at the end, what a run changes in the program that called `train`: environment
-    variables, signal handlers, logging, warnings, random states, malloc, and torch's settings."""
+    """Restores the process-wide state that a run changes, for a program that calls `train`.
+
+    This covers environment variables, signal handlers, logging, warnings, random states, malloc and
+    torch's settings.
+    """
     environment = dict(os.environ)
     loggers = [logging.getLogger(name) for name in (None, *FILE_ONLY)]
     logged = [(logger, list(logger.handlers), logger.propagate) for logger in loggers]
@@ -54,7 +58,8 @@ def restored_process() -> Iterator[None]:
     fill = getattr(torch.utils.deterministic, "fill_uninitialized_memory")  # noqa: B009 (untyped)
     progress_bars = transformers.utils.logging.is_progress_bar_enabled()
     try:
-        # With CUDA's states it would open every GPU here, before other processes are started.
+        # Saving CUDA's random states would initialize every GPU in this process, before the other
+        # ranks are started.
         with warnings.catch_warnings(), isolate_rng(include_cuda=False), restored_malloc():
             yield
     finally:
@@ -86,11 +91,14 @@ def set_up_process(cfg: DictConfig) -> None:
     if cfg.num_threads is not None:
         torch.set_num_threads(cfg.num_threads)
     if cfg.trainer.num_nodes > 1:
-        # The ranks of a program that has connected them exchange objects before `Trainer.fit`.
+        # If the program has created the process group itself, its ranks communicate over gloo
+        # before `Trainer.fit`.
         set_gloo_interface(cluster_plugins()[0].main_address)
     if not torch.cuda.is_available():
-        os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns wherever it is imported
-    # Or trainer.deterministic fills every new tensor with NaN, here and inside a vLLM engine.
+        # Without this variable, DeepSpeed prints a warning in every process that imports it.
+        os.environ.setdefault("DS_ACCELERATOR", "cpu")
+    # Otherwise `trainer.deterministic` fills every new tensor with NaN, in the trainer and in a
+    # vLLM engine.
     setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010 (untyped)
     if cfg.trainer.accelerator == "cpu":
         limit_kernel_caches()
@@ -99,10 +107,13 @@ def set_up_process(cfg: DictConfig) -> None:
 
 
 def redirect_library_logs(run_dir: Path) -> None:
-    """Libraries and `details` log to `log.txt` only. Ranks other than 0 print errors only."""
+    """Sends the logs of libraries and of the `details` logger to `log.txt`, not the terminal.
+
+    Ranks other than 0 print only errors.
+    """
     if is_first():
         reserve(run_dir, log_name())
-    # The other ranks only append to their files, which their first line creates.
+    # Other ranks only append to their log files, and create them when they first log a line.
     handler = logging.FileHandler(run_dir / log_name(), delay=not is_first())
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     root = logging.getLogger()
@@ -110,7 +121,8 @@ def redirect_library_logs(run_dir: Path) -> None:
         # Rank 0 prints for all ranks, but each rank records its own warnings.
         if not is_first() and not isinstance(console, WarningRecorder):
             console.setLevel(logging.ERROR)
-        # The compiler's commands, which setuptools logs under no name when DeepSpeed starts
+        # Hides the compiler commands that setuptools sends to the root logger when DeepSpeed
+        # starts.
         console.addFilter(lambda record: "distutils" not in record.pathname)
     root.addHandler(handler)
     logging.captureWarnings(True)
@@ -132,6 +144,9 @@ def log_warning(
     file: object = None,
     line: str | None = None,
 ) -> None:
-    """A warning about the user's own code, such as a missing `await`, reaches the terminal too."""
+    """Logs a Python warning, and shows it on the terminal if it is about the user's code.
+
+    A missing `await` is an example. Other warnings go only to `log.txt`.
+    """
     logger = logging.getLogger(__name__ if is_user_code(filename) else "py.warnings")
     logger.warning(warnings.formatwarning(message, category, filename, lineno, line).rstrip())

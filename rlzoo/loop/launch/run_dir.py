@@ -1,4 +1,4 @@
-"""The run directory: one run at a time, its checkpoints, and a description of the run."""
+"""Manages the run directory: locks it, finds its checkpoints, and writes the run's settings."""
 
 import fcntl
 import json
@@ -36,7 +36,7 @@ from rlzoo.utils.own_files import (
 
 log = logging.getLogger(__name__)
 
-# Files and folders of a run, besides logs and its lock.
+# These are the files and folders that a run writes, apart from its logs and its lock.
 FILES = (
     "config.yaml",
     "environment.json",
@@ -57,9 +57,11 @@ FOLDERS = ("checkpoints", "rollouts", "validation", "budgets", "policy", "adapte
 RESULTS = ("policy", "adapter", "summary.json")
 LOG = "log.txt"
 TRACKER_FILES = ("wandb.json", "mlflow.json")
-# A resume leaves `config.yaml` alone, and keeps an edited table under another name.
+# A resume destroys none of these: it leaves `config.yaml` alone, and keeps a CSV file that the user
+# has edited under another name.
 KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
-# A run only warns if it must not overwrite one of these, so they do not prevent a resume.
+# If one of these reports belongs to the user, the run only warns and does not overwrite it. So they
+# do not prevent a resume.
 REPORTS = ("learning.png", "objective.png", "report.html")
 RESUME_FILE = re.compile(r"config\.resume-\d+\.yaml|environment\.resume-\d+\.json")
 # These are the files that a run writes into its folders before its first checkpoint.
@@ -77,8 +79,9 @@ def claim(run_dir: Path, resuming: bool, inputs: Iterable[str | None] = ()) -> I
     A run that failed before its first checkpoint is removed, unless it is resumed.
 
     Raises:
-        UserError: it cannot be created or written to, another process runs there, it has an
-            earlier run that is not resumed, or it has other files under the names of a run's.
+        UserError: the directory cannot be created or written to, another process runs there, it
+            holds an earlier run that is not resumed, or it has files that rlzoo did not write under
+            the names of a run's files.
     """
     if resuming:
         check_resumable(run_dir)
@@ -93,7 +96,7 @@ def lock_folder(run_dir: Path) -> IO[str]:
     """Creates a directory and locks it for as long as the returned file is open.
 
     Raises:
-        UserError: it cannot be created or written to, or another process has the lock.
+        UserError: the directory cannot be created or written to, or another process has the lock.
     """
     make(run_dir)
     path = run_dir / ".lock"
@@ -117,7 +120,9 @@ def lock_folder(run_dir: Path) -> IO[str]:
 
 
 def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
-    """Raises a UserError if a new run would overwrite anything but a run that saved nothing.
+    """Raises a UserError if a new run would overwrite files in `run_dir`.
+
+    Only the files of a run that saved nothing may be overwritten.
 
     Args:
         inputs: files and folders that the new run reads.
@@ -131,9 +136,10 @@ def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
         raise holds_run(run_dir, results[0])
     require_own(run_dir, (*FILES, *FOLDERS, LOG, *TRACKER_FILES), "run_dir")
     is_read = any(run_dir.resolve() in Path(path).resolve().parents for path in inputs if path)
-    # A link may lead to the files of another run.
+    # A symbolic link may lead to the files of another run, which must not be removed.
     has_link = any((run_dir / name).is_symlink() for name in existing)
-    # If rlzoo wrote no `config.yaml`, the files are those of a Trainer, which may have finished.
+    # If rlzoo wrote no `config.yaml`, the files come from a plain Trainer, whose run may have
+    # finished.
     if existing and (is_read or has_link or "config.yaml" not in read_record(run_dir)):
         raise holds_run(run_dir, existing[0])
 
@@ -150,7 +156,7 @@ def check_resumable(run_dir: Path) -> None:
     refuse_evaluation(run_dir)
     names = [*FILES, *FOLDERS, LOG, *TRACKER_FILES]
     if has_checkpoints(run_dir):
-        # `find_checkpoint` tells by their content whether they are the run's.
+        # `find_checkpoint` checks by their content whether the checkpoints belong to this run.
         names.remove("checkpoints")
         names = [name for name in names if name not in (*KEPT_BY_RESUME, *REPORTS)]
     else:
@@ -159,7 +165,10 @@ def check_resumable(run_dir: Path) -> None:
 
 
 def forget_deleted_run(run_dir: Path) -> None:
-    """Removes the record of a run that the user has deleted: `rm -r DIR/*` spares hidden files."""
+    """Removes rlzoo's hidden list of the files it wrote, if the user has deleted the run.
+
+    `rm -r DIR/*` leaves hidden files behind.
+    """
     was_described = {"config.yaml", "environment.json"} <= read_record(run_dir).keys()
     if was_described and not (run_dir / "config.yaml").exists() and not is_run(run_dir):
         (run_dir / RECORD).unlink(missing_ok=True)
@@ -175,7 +184,7 @@ def has_checkpoints(run_dir: Path) -> bool:
 
 
 def run_inputs(cfg: DictConfig) -> list[str | None]:
-    """The rollouts of an earlier run that a configuration reads."""
+    """Returns the paths from which a configuration reads the rollouts of an earlier run."""
     return [cfg.replay, cfg.datamodule.get("rollouts")]
 
 
@@ -210,12 +219,12 @@ def make(run_dir: Path) -> None:
 
 
 def reason(error: OSError) -> str:
-    """The file and text of an operating system's error."""
+    """Formats the file name and the message of an OSError, in parentheses."""
     return f"({error.filename or ''}: {error.strerror or error})".replace("(: ", "(")
 
 
 def locate_checkpoint(ckpt_path: str, run_dir: Path) -> Path:
-    """Where `find_checkpoint` looks for the checkpoint, which may be missing."""
+    """Returns the path that `ckpt_path` stands for, whether or not a checkpoint exists there."""
     if ckpt_path not in ("last", "auto"):
         path = Path(ckpt_path).expanduser()
         return path / "checkpoints" / "last.ckpt" if (path / "checkpoints").is_dir() else path
@@ -227,19 +236,19 @@ def locate_checkpoint(ckpt_path: str, run_dir: Path) -> Path:
 def find_checkpoint(
     ckpt_path: str | None, run_dir: Path
 ) -> tuple[Path | None, dict[str, Any] | None]:
-    """The checkpoint to resume, and its state.
+    """Returns the path and the content of the checkpoint to resume from.
 
     Args:
-        ckpt_path: a checkpoint, or a run directory, which stands for its last one. "last" is the
-            last one of `run_dir`, or that of the latest step if last.ckpt is missing.
+        ckpt_path: a checkpoint, or a run directory, which stands for its last checkpoint. "last" is
+            last.ckpt of `run_dir`, or the checkpoint of the latest step if last.ckpt is missing.
 
     Returns:
-        None if the run has no checkpoint yet, so that it starts anew with the same result. "auto"
-        also returns None if there is no run.
+        (None, None) if the run has no checkpoint yet. It then starts from the beginning, with the
+        same result. With "auto", this is also returned if there is no run at all.
 
     Raises:
-        UserError: it does not exist, cannot be read, or is of another run than the one in
-            `run_dir`.
+        UserError: the checkpoint does not exist, cannot be read, or belongs to another run than the
+            one in `run_dir`.
     """
     if ckpt_path is None:
         return None, None
@@ -271,7 +280,8 @@ def find_checkpoint(
             " checkpoint in its checkpoints/. (init_from= starts a new run from a model directory.)"
         )
     state = resumable_state(path)
-    path = path.resolve()  # last.ckpt is a link that changes
+    # last.ckpt is a symbolic link that later saves will move, so keep its target.
+    path = path.resolve()
     if not is_within(run_dir, path) and saved_checkpoints(run_dir / "checkpoints"):
         raise UserError(
             f"ckpt_path={ckpt_path} is of another run than the one in run_dir={run_dir}, which"
@@ -284,14 +294,17 @@ def find_checkpoint(
 
 
 def is_within(run_dir: Path, checkpoint: Path) -> bool:
-    """Tells whether a checkpoint is of the run in this directory, and not of its trunk."""
+    """Returns whether a checkpoint belongs to the run in `run_dir`.
+
+    It does not if the run branches off from another run's checkpoint.
+    """
     # `checkpoints/` may be a link to another disk.
     folders = run_dir, run_dir / "checkpoints"
     return any(folder.resolve() in checkpoint.parents for folder in folders)
 
 
 def resumable_state(path: Path) -> dict[str, Any]:
-    """The state in a checkpoint, or a UserError if it cannot be read."""
+    """Reads a checkpoint. Raises a UserError if it is unreadable or cannot be resumed."""
     from rlzoo.models.checkpoints import WEIGHTS_ALONE, read_state
 
     try:
@@ -300,7 +313,8 @@ def resumable_state(path: Path) -> dict[str, Any]:
         others = [other for other in saved_checkpoints(path.parent) if other != path.resolve()]
         fix = f"Resume another one: ckpt_path={others[-1]}." if others else "There is no other one."
         raise UserError(f"{error} {fix}") from error
-    # `resume=weights` also takes the best weights, which have no state of Lightning's loops.
+    # `resume=weights` also accepts a weights-only file such as best.ckpt, which has no state of
+    # Lightning's loops.
     required = ("callbacks",) if WEIGHTS_ALONE in state else ("loops", "callbacks")
     if missing := [key for key in required if key not in state]:
         raise UserError(
@@ -311,7 +325,7 @@ def resumable_state(path: Path) -> dict[str, Any]:
 
 
 def saved_checkpoints(folder: Path) -> list[Path]:
-    """The checkpoints step_N.ckpt of a folder, by step."""
+    """Returns the checkpoints step_N.ckpt in a folder, sorted by step."""
     from rlzoo.models.checkpoints import SAVED, is_checkpoint
 
     paths = [p for p in folder.glob("step_*.ckpt") if SAVED.fullmatch(p.name) and is_checkpoint(p)]
@@ -332,16 +346,17 @@ def describe(
 
     Args:
         resumed: the configuration in the checkpoint that the run resumes.
-        fork: `checkpoint` and `rollout_step` of another run, from which this one branches.
-        staleness_obstacle: why the run cannot have `max_staleness`, so that its report, which
-            builds none of its parts, does not advise it.
+        fork: the `checkpoint` and `rollout_step` of another run, from which this run branches off.
+        staleness_obstacle: why the run cannot use `max_staleness`. It is saved so that the report,
+            which does not build the run's components, does not recommend that setting.
     """
     import torch
 
     first = run_dir / "config.yaml"
     suffix = ""
     if resumed is not None:
-        if not first.exists():  # exports read it
+        # Exports read `config.yaml`, so a missing one is restored from the checkpoint.
+        if not first.exists():
             write_text(run_dir, first.name, OmegaConf.to_yaml(OmegaConf.create(resumed)))
         suffix = f".resume-{len(resume_files(run_dir)) + 1}"
     elif first.exists() and not is_unedited(run_dir, first.name):
@@ -371,7 +386,7 @@ def installed(package: str) -> str | None:
 
 
 def installed_commit() -> str | None:
-    """The commit that pip recorded, if it installed rlzoo from a git repository."""
+    """Returns the commit that pip recorded, if it installed rlzoo from a git repository."""
     try:
         origin = metadata.distribution("rlzoo-llm").read_text("direct_url.json")
     except metadata.PackageNotFoundError:
@@ -381,9 +396,11 @@ def installed_commit() -> str | None:
 
 
 def git(*arguments: str) -> str | None:
-    """Output of a git command in rlzoo's checkout; None outside one."""
+    """Runs a git command in rlzoo's checkout and returns its output; None without a checkout."""
     folder = Path(__file__).parents[3]
-    if not (folder / ".git").exists():  # git would find a project around the environment
+    # Without this check, git would find the repository of a project that contains the virtual
+    # environment.
+    if not (folder / ".git").exists():
         return None
     try:
         done = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, text=True)

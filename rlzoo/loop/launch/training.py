@@ -95,7 +95,9 @@ from rlzoo.utils.targets import is_kind, target_of
 
 log = logging.getLogger(__name__)
 
-MEMORY_REPORTS = 2  # Adam's states exist after the first rollout step only
+# Peak memory is measured in this many rollout steps. One is not enough, since Adam's states exist
+# only after the first.
+MEMORY_REPORTS = 2
 
 
 def train(
@@ -106,14 +108,16 @@ def train(
     """Trains a policy. Everything about the run is written to `cfg.run_dir`.
 
     Args:
-        callbacks: besides those of the configuration.
-        prepare: gets the run's settings and algorithm before its layout is chosen.
+        callbacks: added to the callbacks of the configuration.
+        prepare: called with the run's settings and algorithm before the strategy and memory
+            settings are chosen.
 
     Raises:
         UserError: an error that the user can fix.
         Preempted: the run received a signal to stop, and has saved.
     """
-    cfg = copy.deepcopy(cfg)  # a program may change its own for the next run
+    # Work on a copy, since the caller may change and reuse its configuration for another run.
+    cfg = copy.deepcopy(cfg)
     check_settings(cfg)
     adapt_to_rewards(cfg)
     train_checked(cfg, callbacks, prepare)
@@ -124,13 +128,15 @@ def train_checked(
     callbacks: Sequence[Callback] = (),
     prepare: Prepare | None = None,
 ) -> None:
-    """`train` for settings that have passed `check_start`. It may change them in place."""
+    """Runs `train` on settings that have passed `check_start`. It may change them in place."""
     refuse_remote_run_dir(cfg.run_dir)
     run_dir = Path(cfg.run_dir)
     check_launcher(cfg.trainer.devices, cfg.trainer.num_nodes, str(run_dir))
     with restored_process():
         if name := chosen_name(str(run_dir)):
-            os.environ["RLZOO_RUN_NAME"] = name  # for the processes that Lightning starts
+            # The ranks that Lightning starts read this variable, so that they use the same run
+            # name.
+            os.environ["RLZOO_RUN_NAME"] = name
         lock = claim(run_dir, cfg.ckpt_path is not None, run_inputs(cfg)) if is_first() else None
         try:
             make(run_dir)
@@ -161,7 +167,7 @@ def train_in(
     others: Sequence[Callback],
     prepare: Prepare | None,
 ) -> None:
-    """`train`, once this process has the run directory to itself."""
+    """Does the work of `train`, once this run has locked its directory."""
     checkpoint, state = find_checkpoint(cfg.ckpt_path, run_dir)
     exact = cfg.resume == "exact"
     bars = ProgressBars(enabled=is_first())
@@ -203,7 +209,9 @@ def train_in(
     if is_first():
         log_memory(forecast_line(resolved.forecast), resolved.forecast)
     trainer = build_trainer(cfg, [*callbacks, *others, loop], purge_step(cfg, state))
-    del state  # mapped from a file, which would take disk space until it is unmapped
+    # The state is memory-mapped from the checkpoint. That file would occupy disk space, even after
+    # its removal, until it is unmapped.
+    del state
     algo.ledger.start()
     resumed = checkpoint if exact else None
     trainer.fit(algo, datamodule=data, ckpt_path=resumed, weights_only=True)
@@ -218,9 +226,9 @@ def keep_first_defaults(
     """Gives a resumed run the defaults that it was started with.
 
     Args:
-        state: the content of its checkpoint.
-        saved: the record in it.
-        stored: its `resumed_settings`.
+        state: the content of the checkpoint.
+        saved: the record of settings in that checkpoint.
+        stored: the result of `resumed_settings` for that record.
     """
     if saved.config:
         keep_released_settings(cfg, stored, cfg.resume == "exact")
@@ -229,10 +237,10 @@ def keep_first_defaults(
 
 
 def build(cfg: DictConfig, algo: Algorithm | None = None) -> tuple[Any, Any, list[Callback]]:
-    """Algorithm, data module and callbacks of a checked configuration.
+    """Builds the algorithm, the data module and the callbacks from a checked configuration.
 
     Args:
-        algo: the one that `resolve` has constructed; None constructs it.
+        algo: the algorithm that `resolve` has already constructed; None constructs it here.
     """
     check_supervised_replay(cfg)
     tokenizer = build_tokenizer(cfg)
@@ -263,12 +271,13 @@ def build(cfg: DictConfig, algo: Algorithm | None = None) -> tuple[Any, Any, lis
 
 
 class RunDirectory(Callback):
-    """Writes the configuration and the memory forecast to the run directory when the run begins,
-    and compares the forecast with the memory that was used.
+    """Writes the configuration and the memory forecast to the run directory.
+
+    It does so when training starts, and later compares the forecast with the memory that was used.
 
     Args:
         before: the configuration of the run that is resumed.
-        fork: the checkpoint of another run, from which this one branches.
+        fork: the checkpoint of another run, from which this run branches off.
     """
 
     def __init__(
@@ -289,7 +298,7 @@ class RunDirectory(Callback):
                 callback.trunk_folder = self.fork.parent
 
     def on_train_start(self, trainer: lightning.Trainer, pl_module: Any) -> None:
-        """All checks have passed."""
+        """Writes the run's description only now, when all startup checks have passed."""
         # Without a checkpoint, the run starts anew, and what an earlier attempt wrote is void.
         is_resumed = has_checkpoints(self.run_dir)
         save_warnings(self.run_dir, read_warnings(self.run_dir) if is_resumed else ())
@@ -306,8 +315,10 @@ class RunDirectory(Callback):
             log.info(f"\n{describe_run(self.config, trainer)}")
 
     def on_boundary(self, run: Run, algo: Any) -> None:
-        """Reports the largest memory of each phase over all ranks, after the first rollout steps;
-        collective."""
+        """Reports each phase's peak memory over all ranks, after the first rollout steps.
+
+        All ranks must call it.
+        """
         if run.ledger.peaks is None:
             return
         peaks = all_gather(run.ledger.peaks.bytes)
@@ -323,8 +334,11 @@ class RunDirectory(Callback):
 
 
 def final_config(config: dict[str, Any], source: PromptSource) -> DictConfig:
-    """The configuration for `config.yaml`: a template with `only_with_answer` becomes what the
-    data's prompts have got, for `rlzoo ask` and for runs that start from this policy."""
+    """Returns the configuration to write to `config.yaml`.
+
+    A template with `only_with_answer` is replaced by the template that was actually applied to this
+    data. `rlzoo ask` and runs that start from this policy read it from there.
+    """
     final = OmegaConf.create(config)
     template = final.data.get("template")
     if not template or not template.get("only_with_answer"):
@@ -336,7 +350,7 @@ def final_config(config: dict[str, Any], source: PromptSource) -> DictConfig:
 
 
 def build_callbacks(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -> list[Callback]:
-    """The callbacks in the order of the configuration."""
+    """Builds the callbacks in the order in which the configuration lists them."""
     extra = {"export": {"tokenizer": tokenizer}}
     callbacks = []
     for name, node in cfg.callbacks.items():
@@ -353,7 +367,7 @@ def build_callbacks(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -> list
 
 
 def loop_callbacks(cfg: DictConfig) -> list[Callback]:
-    """The callbacks for what `conf/callbacks` does not list: limits and terminal output."""
+    """Returns the callbacks that `conf/callbacks` does not list: limits and terminal output."""
     callbacks = [StopAtLimits(Limits(**cfg.limits)), StepTable()]
     if not is_supervised(cfg) and not cfg.callbacks.get("logprob_check"):
         callbacks.append(NoLogprobCheck())
@@ -374,7 +388,8 @@ def build_trainer(
         "callbacks": callbacks,
         "logger": loggers,
         "plugins": cluster_plugins(),
-        # Otherwise Lightning adds its own, or refuses those of `callbacks`.
+        # Each flag is set only if `callbacks` has such a callback. If true, Lightning would add a
+        # default one; if false, it would refuse the configured one.
         "enable_checkpointing": any(isinstance(x, LightningCheckpoint) for x in callbacks),
         "enable_progress_bar": any(isinstance(x, ProgressBar) for x in callbacks),
         "enable_model_summary": any(isinstance(x, ModelSummary) for x in callbacks),
@@ -384,9 +399,11 @@ def build_trainer(
 
 
 def purge_step(cfg: DictConfig, state: dict[str, Any] | None) -> int | None:
-    """The first step that a resumed run writes to TensorBoard again; None for a new run."""
+    """Returns the first step that a resumed run logs to TensorBoard again; None for a new run."""
     if state is None:
-        return None if cfg.ckpt_path is None else 0  # 0: the run stopped before it had saved
+        # A resumed run without a checkpoint stopped before its first save, so it logs again from
+        # step 0.
+        return None if cfg.ckpt_path is None else 0
     return int(data_state(state)["rollout_step"]) + 1
 
 
@@ -426,7 +443,7 @@ def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exceptio
 def report_ended_run(
     cfg: DictConfig, checkpoint: Path, state: dict[str, Any], limits: list[str], bars: ProgressBars
 ) -> None:
-    """Prints that a run has ended, and writes its summary and policy if they are missing."""
+    """Prints that a run has already ended, and writes its summary and policy if missing."""
     run_dir = Path(cfg.run_dir)
     steps = data_state(state)["rollout_step"]
     if is_within(run_dir, checkpoint) and not has_ended(run_dir, steps):
