@@ -43,7 +43,7 @@ class PromptCounts:
     Attributes:
         times: the counts by source and hashed prompt id, of the prompts that have trained.
         num_responses: the responses of the counted steps, whether they trained or not.
-        shape: describes the data; it is None until a step is counted.
+        shape: describes the data, with the mean shares of all steps. It is None before the first.
         is_complete: False if the run resumed from a checkpoint without counts.
     """
 
@@ -61,8 +61,10 @@ class PromptCounts:
             # Dropping a bit makes the hash fit into the int64 tensor of a checkpoint.
             self.times[source][text_hash(prompt_id) >> 1] += 1
         self.num_responses += num_responses
-        was_restricted = self.shape is not None and self.shape.shares is None
-        self.shape = shape._replace(shares=None) if was_restricted else shape
+        if self.shape is not None:
+            weight = num_responses / max(1, self.num_responses)
+            shape = shape._replace(shares=mean_shares(self.shape.shares, shape.shares, weight))
+        self.shape = shape
 
     def figures(self) -> dict[str, Any] | None:
         """Returns the entry `prompts` of summary.json, or None if the counts are not known."""
@@ -106,6 +108,15 @@ class PromptCounts:
             self.times[name] = Counter(dict(zip(*table.tolist(), strict=True)))
         self.num_responses = state["num_responses"]
         self.shape = None if state["shape"] is None else DataShape(**state["shape"])
+
+
+def mean_shares(
+    earlier: dict[str, float] | None, latest: dict[str, float] | None, weight: float
+) -> dict[str, float] | None:
+    """Averages the shares of the sources, which a resume may change; `weight` is the latest's."""
+    if earlier is None or latest is None:
+        return None
+    return {name: share + weight * (latest[name] - share) for name, share in earlier.items()}
 
 
 def count_histogram(times: Mapping[int, int], num_prompts: int) -> Histogram:
@@ -172,10 +183,10 @@ def uniform_histogram(num_prompts: int, num_groups: float, at_once: float) -> Hi
 
 def binomial_probabilities(num_trials: int, chance: float) -> Histogram:
     """Returns the probabilities of 0 to `num_trials` successes."""
-    successes = torch.arange(num_trials + 1, dtype=torch.float64, device="cpu")
-    failures = num_trials - successes
-    log_ways = math.lgamma(num_trials + 1) - (successes + 1).lgamma() - (failures + 1).lgamma()
-    log_chances = torch.xlogy(successes, chance) + torch.xlogy(failures, 1 - chance)
+    hits = torch.arange(num_trials + 1, dtype=torch.float64, device="cpu")
+    misses = num_trials - hits
+    log_ways = math.lgamma(num_trials + 1) - (hits + 1).lgamma() - (misses + 1).lgamma()
+    log_chances = torch.xlogy(hits, chance) + torch.xlogy(misses, 1 - chance)
     return np.asarray((log_ways + log_chances).exp().numpy(), np.float64)
 
 

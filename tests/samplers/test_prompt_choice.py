@@ -193,6 +193,14 @@ def test_curriculum_leaves_no_uniform_figures():
     assert len(describe_prompts(counts.figures())) == 1
 
 
+def test_uniform_figures_follow_changed_source_weights():
+    counts = PromptCounts()
+    for share in (0.9, 0.9, 0.3):
+        shape = DataShape({"a": 100, "b": 100}, {"a": share, "b": 1 - share}, 10, 2)
+        counts.add_step([], 20, shape)
+    assert counts.figures()["sources"]["a"]["uniform"]["trained_share"] == pytest.approx(0.21)
+
+
 def counts_of(times, num_prompts):
     counts = PromptCounts()
     shape = DataShape({"": num_prompts}, {"": 1.0}, 1, 2)
