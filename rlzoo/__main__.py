@@ -1,4 +1,4 @@
-"""`rlzoo COMMAND ...`: all commands under one name, from a checkout `python -m rlzoo COMMAND`."""
+"""The entry point of all commands: `rlzoo COMMAND ...`, or `python -m rlzoo COMMAND ...`."""
 
 import io
 import os
@@ -26,7 +26,8 @@ COMMANDS = {
     "doctor": "checks whether this machine can train",
 }
 
-MODULES = {  # of commands that are not in rlzoo/cli
+# The modules of those commands that are not in rlzoo/cli.
+MODULES = {
     "run": "rlzoo.run",
     "ask": "rlzoo.api.ask",
     "report": "rlzoo.evaluation.report",
@@ -36,13 +37,15 @@ MODULES = {  # of commands that are not in rlzoo/cli
 
 
 class Output(io.FileIO):
-    """Standard output that ends the command once its reader has ended, as `head` does."""
+    """Standard output that exits quietly when the pipe is closed, as by `rlzoo ... | head`."""
 
     def write(self, data: Any, /) -> int:
         try:
             return super().write(data)
         except BrokenPipeError:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())  # for what is still buffered
+            # Sends output that is still buffered to /dev/null, so that flushing it cannot fail
+            # again.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
             sys.exit(128 + signal.SIGPIPE)
 
 

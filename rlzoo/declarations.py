@@ -1,4 +1,4 @@
-"""What a signature declares of a setting besides its type, its bounds and its default.
+"""Annotations that say more about a setting than its type, bounds and default.
 
 def __init__(self, timeout: Annotated[Positive, Effect.NOTHING] = 120.0)
 """
@@ -9,25 +9,38 @@ from typing import Annotated, Any
 
 
 class Declaration:
-    """Base of the metadata of an annotation that does not restrict the value."""
+    """The base class of `Annotated` metadata that describes a setting without limiting its
+    value.
+    """
 
 
 class Effect(Declaration, Enum):
-    """What a change of a setting means. `rlzoo.config.comparison` has the consequences.
+    """How changing a setting affects a run. `rlzoo.config.comparison` acts on this.
 
-    An argument without one has that of the node around it; see `rlzoo.config.effects`.
+    An argument that declares no effect inherits that of the enclosing configuration node; see
+    `rlzoo.config.effects`.
     """
 
-    NOTHING = "nothing"  # no result depends on it
-    EXECUTION = "execution"  # how long a run lasts, what it reports, and how it uses the machine
-    CONTENT = "content"  # it chooses prompts or weights, which a resume compares themselves
-    ROUNDING = "rounding"  # results are equal up to rounding
-    TRAINING = "training"  # other training from here on
-    OPTIMIZER = "optimizer"  # the same, and the state of the optimizer holds the old value
-    REWARDS = "rewards"  # other training, and earlier rewards mean something else
-    SCORES = "scores"  # other training, and earlier accuracies and rewards mean something else
-    RUN = "run"  # another run, which no checkpoint of this one can continue
-    CODE = "code"  # of no setting: the user's code, or a file that a setting names, is another
+    # No result depends on the setting.
+    NOTHING = "nothing"
+    # The setting changes only how long a run lasts, what it reports or how it uses the machine.
+    EXECUTION = "execution"
+    # The setting chooses prompts or weights. A resume compares those, and not the setting.
+    CONTENT = "content"
+    # The results stay the same up to rounding.
+    ROUNDING = "rounding"
+    # Training is different from the change on.
+    TRAINING = "training"
+    # Training is different, and the optimizer's saved state still holds the old value.
+    OPTIMIZER = "optimizer"
+    # Training is different, and earlier rewards are no longer comparable.
+    REWARDS = "rewards"
+    # Training is different, and earlier accuracies and rewards are no longer comparable.
+    SCORES = "scores"
+    # The result is a different run, which cannot continue from this run's checkpoints.
+    RUN = "run"
+    # Not declared by any setting: the user's code, or a file that a setting names, has changed.
+    CODE = "code"
 
 
 def declarations_in(annotation: Any) -> list[Declaration]:
@@ -37,7 +50,7 @@ def declarations_in(annotation: Any) -> list[Declaration]:
 
 
 def without_declarations(annotation: Any) -> Any:
-    """The type of an annotation with its bounds."""
+    """Removes the `Declaration` metadata from an annotation, and keeps its type and bounds."""
     if not declarations_in(annotation):
         return annotation
     kind, *metadata = typing.get_args(annotation)

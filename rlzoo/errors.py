@@ -1,4 +1,4 @@
-"""The exception for mistakes that users can fix, and files that are written whole or not at all."""
+"""`UserError`, helpers for error messages, and atomic writes of files."""
 
 import errno
 import json
@@ -14,31 +14,33 @@ from typing import Any
 
 from packaging.requirements import Requirement
 
-FULL = (errno.ENOSPC, errno.EDQUOT)  # what writing to a full disk raises, as OSError.errno
-# How the messages of CUDA, cuBLAS, cuDNN, NCCL, Triton and vLLM's allocator begin. torch.compile
-# puts the class of the error before them.
+# The values of OSError.errno that mean a full disk or quota.
+FULL = (errno.ENOSPC, errno.EDQUOT)
+# Matches the start of an error message of CUDA, cuBLAS, cuDNN, NCCL, Triton or vLLM's allocator.
+# torch.compile puts the error's class name in front.
 GPU_LIBRARY = re.compile(r"(\w+Error: )?(CUDA|cuBLAS|cuDNN|cuSOLVER|HIP|NCCL|Triton)", re.I)
 ALLOCATION_FAILED = re.compile(r"out.of.memory|_ALLOC_FAILED|_DEVICE_ALLOCATION_FAILED", re.I)
 
 
 class UserError(ValueError):
-    """Something the user can fix; the message names what was found and what to change.
+    """An error that the user can fix. Its message says what is wrong and what to change.
 
     `rlzoo.run` prints the message alone, without a stack trace, unless `debug=true`.
     """
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an error means that the GPU of this process is full.
+    """Returns whether an error means that the GPU of this process is out of memory.
 
-    Only PyTorch's own allocator raises `torch.OutOfMemoryError`. Libraries that allocate past it
-    raise other RuntimeErrors, which only their text identifies. A lack of host memory does not
-    count, since what relieves a GPU may need more of it. Neither does an error that only quotes
-    such a text, since that may be about the GPU of a server.
+    Only PyTorch's own allocator raises `torch.OutOfMemoryError`. Libraries that bypass it raise
+    other RuntimeErrors, which only their text identifies. A lack of host memory does not count,
+    since the remedies for a full GPU may need more host memory. Neither does an error that only
+    quotes such a text, since it may be about the GPU of a server.
     """
     if not isinstance(error, RuntimeError):
         return False
-    if type(error).__name__ == "OutOfMemoryError":  # by name, since torch is slow to import
+    # The class is compared by name, since torch is slow to import.
+    if type(error).__name__ == "OutOfMemoryError":
         return True
     return bool(GPU_LIBRARY.match(str(error)) and ALLOCATION_FAILED.search(str(error)))
 
@@ -46,23 +48,25 @@ def is_out_of_memory(error: BaseException) -> bool:
 def write_error(
     error: BaseException, path: Path, next_step: str = ""
 ) -> OSError | UserError | None:
-    """The error to raise if a file could not be written because the disk is full or the file is
-    larger than allowed; None if `error` has another cause, or comes from a UserError, which already
-    says what to do.
+    """Returns a clear error if a write failed on a full disk or a limit on the file size.
 
-    Libraries written in C++ or Rust do not raise an OSError themselves: torch's has one as its
-    context, and safetensors quotes the number in its message.
+    Returns None if `error` has another cause, or comes from a UserError, which already says what to
+    do.
+
+    Libraries written in C++ or Rust do not raise an OSError themselves. torch's error has one as
+    its context, and safetensors quotes the error number in its message.
 
     Args:
-        path: the file, or the folder that it is in; named if the error does not name the file.
-        next_step: what to do once a larger file is allowed.
+        path: the file or its folder, for the message if the error does not name the file.
+        next_step: advice that is appended to the message about the size limit.
     """
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, UserError):
         quoted = re.search(r"\(os error (\d+)\)", str(cause))
         code = cause.errno if isinstance(cause, OSError) else quoted and int(quoted[1])
         if isinstance(cause, OSError):
-            path = cause.filename2 or cause.filename or path  # the second is what a copy writes
+            # When a copy fails, `filename2` is its destination.
+            path = cause.filename2 or cause.filename or path
         if code in FULL:
             return OSError(code, os.strerror(code), str(path))
         if code == errno.EFBIG:
@@ -80,10 +84,10 @@ def atomic_write(path: Path, rank: int = 0) -> Iterator[Path]:
     """Yields a temporary path beside `path`, and renames that file to `path` when the block ends.
 
     So `path` is never half written. After an error the temporary file is removed, since on a full
-    disk it would take the last room.
+    disk it would use up the remaining space.
 
     Args:
-        rank: of this process, if several may write the file at once.
+        rank: this process's rank, if several processes may write the file at once.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.{rank}.partial" if rank else f"{path.name}.partial")
@@ -103,25 +107,25 @@ def write_json(path: Path, content: Any, rank: int = 0) -> None:
 
 
 def install_command(extra: str) -> str:
-    """The command that installs the packages of an optional feature.
+    """Returns the pip command that installs the packages of an optional feature.
 
-    It names the packages themselves, because pip cannot find rlzoo by name: a checkout or a git URL
-    is where it comes from.
+    The command lists the packages themselves. pip cannot find rlzoo by name, since it is installed
+    from a checkout or a git URL.
 
     Args:
-        extra: of `options.extras_require` in setup.cfg, such as "peft".
+        extra: a key of `options.extras_require` in setup.cfg, such as "peft".
     """
     packages = extra_packages(extra)
-    # Or DeepSpeed's setup.py stops on a machine with a GPU and without nvcc.
+    # Without this variable, DeepSpeed's setup.py fails on a machine with a GPU but no nvcc.
     variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra in ("deepspeed", "train") else ""
-    if not packages:  # a checkout that is not installed, or is newer than its installation
+    # The extra is unknown if rlzoo's checkout is not installed, or is newer than its installation.
+    if not packages:
         return f"{variable}pip install -e '.[{extra}]'"
     return f"{variable}pip install {' '.join(packages)}"
 
 
 def extra_packages(extra: str) -> list[str]:
-    """The quoted requirements that an extra of the installed rlzoo adds, with those of the extras
-    that it includes."""
+    """Returns the quoted requirements of an extra, including those of nested extras."""
     try:
         requirements = metadata.requires("rlzoo-llm") or []
     except metadata.PackageNotFoundError:
@@ -159,17 +163,17 @@ def import_optional(module: str, extra: str, purpose: str) -> Any:
 
 
 def convert_text(file: object) -> str:
-    """What to do with a text file whose encoding is unknown."""
+    """Returns advice for the user on converting a text file of unknown encoding to UTF-8."""
     command = f"iconv -f WINDOWS-1252 -t UTF-8 {file} > NEW_FILE"
     return f"Save it as UTF-8, or convert it from the encoding that it has: {command}"
 
 
 class UnreadableCheckpoint(UserError):
-    """The message names the file and the cause, but not the setting that has led to it."""
+    """A checkpoint cannot be read. The message names the file and the cause, but no setting."""
 
 
 def refuse_remote_run_dir(run_dir: object) -> None:
-    """Raises a UserError for a URL, which a path would turn into the name of a local folder."""
+    """Raises a UserError if `run_dir` is a URL, which `Path` would treat as a local folder."""
     if "://" in str(run_dir):
         raise UserError(
             f"run_dir={run_dir} is a URL, but a run needs a folder with renames and links. Name"
@@ -182,7 +186,7 @@ def first_line(error: BaseException) -> str:
 
 
 def is_user_code(file: str) -> bool:
-    """Whether a source file belongs neither to Python, nor to an installed package or rlzoo."""
+    """Returns whether a source file is outside Python's library, installed packages and rlzoo."""
     path = Path(file)
     is_installed = {"site-packages", "dist-packages"} & set(path.parts)
     is_built_in = path.is_relative_to(sysconfig.get_path("stdlib")) or file.startswith("<")
@@ -190,8 +194,10 @@ def is_user_code(file: str) -> bool:
 
 
 def describe_raised(error: BaseException) -> str:
-    """Type and message of an error, and the last line of the user's code that led to it, or else
-    the line that raised it."""
+    """Describes an error by its type, its message and the line of code that caused it.
+
+    That is the innermost line of the user's code, or else the line that raised the error.
+    """
     frames = traceback.extract_tb(error.__traceback__)
     frame = next((x for x in reversed(frames) if is_user_code(x.filename)), frames[-1])
     text = one_line(error)
@@ -205,12 +211,14 @@ def describe_raised(error: BaseException) -> str:
 
 
 def one_line(error: BaseException) -> str:
-    if isinstance(error, BaseExceptionGroup):  # its own text only counts its members
+    # The text of an exception group gives only the number of its members.
+    if isinstance(error, BaseExceptionGroup):
         members = (f"{type(member).__name__}: {one_line(member)}" for member in error.exceptions)
         return "; ".join(dict.fromkeys(members))
     return " ".join(str(error).split())
 
 
 def check_at_least(key: str, value: float, low: float) -> None:
-    if not value >= low:  # NaN is not either
+    # The negated comparison also rejects NaN.
+    if not value >= low:
         raise UserError(f"{key} must be at least {low}, got {value}.")
