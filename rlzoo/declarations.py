@@ -9,9 +9,7 @@ from typing import Annotated, Any
 
 
 class Declaration:
-    """The base class of `Annotated` metadata that describes a setting without limiting its
-    value.
-    """
+    """The base of `Annotated` metadata that describes a setting without limiting its value."""
 
 
 class Effect(Declaration, Enum):
