@@ -19,7 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.learning.losses import LossOutput, as_loss_output
-from rlzoo.learning.microbatching import Assignment, microbatch, token_weights
+from rlzoo.learning.microbatching import Assignment, TokenWeights, microbatch, token_weights
 from rlzoo.loop import updates
 from rlzoo.loop.extension import seeded_random
 from rlzoo.samplers import Sampler
@@ -143,16 +143,25 @@ class Step:
     def has_finite_advantages(self) -> bool:
         return all(self.advantages(i).isfinite().all() for i in self.rows)
 
-    def batch(self, rows: Sequence[int]) -> RolloutBatch:
+    def token_weights(self) -> TokenWeights:
+        """Returns the weights of the responses in `rows`, and the divisor of the update."""
         algo = self.algo
         lengths = self.rollouts.lengths[self.rows]
         factors = self.rollouts.weights
         factors = torch.ones(len(lengths)) if factors is None else factors[self.rows]
-        weights = token_weights(lengths, factors, algo.aggregation, algo.max_response_tokens)
+        return token_weights(lengths, factors, algo.aggregation, algo.max_response_tokens)
+
+    def batch(self, rows: Sequence[int]) -> RolloutBatch:
+        algo = self.algo
+        weights = self.token_weights()
         per_token = weights.per_token[[self.rows.index(i) for i in rows]]
         scored = algo.logprob_passes.with_update_scores(self.rollouts, 0)
         assignment = Assignment([*rows], per_token, weights.divisor)
         return microbatch(scored, assignment, self.credit, algo.pad_token_id)
+
+    def policy_scores(self, batch: RolloutBatch) -> Scores:
+        """Runs the training pass of a microbatch."""
+        return self.algo.policy_scores(batch)
 
     def with_old_logprobs(self, batch: RolloutBatch, scores: Scores) -> RolloutBatch:
         """As in the first update of a rollout step, they are those of the training pass."""
@@ -199,7 +208,7 @@ class Step:
         self, losses: Losses, rows: Sequence[int], batch: RolloutBatch, shift: Shift
     ) -> None:
         algo = self.algo
-        computed = algo.policy_scores(batch)
+        computed = self.policy_scores(batch)
         pinned = self._pin(computed, rows, batch, losses)
         batch = self.with_old_logprobs(batch, pinned)
         leaves = {

@@ -1,0 +1,222 @@
+"""`explain_algorithm` and its result."""
+
+import io
+import os
+import tempfile
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from rlzoo.algos import GRPO, PolicyAlgorithm
+from rlzoo.errors import UserError
+from rlzoo.loop.supervised import SFT
+from rlzoo.testing.explanation.examples import LENGTH_LIMIT, ExampleRunner
+from rlzoo.testing.explanation.measurements import Measurements, Values
+from rlzoo.testing.explanation.table import Behavior, differing_rows, format_table
+from rlzoo.testing.runs import CheckedLoop, Probed, Subject, quiet_process
+from rlzoo.types import Rollouts, Update
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+Algorithm = type[PolicyAlgorithm] | partial[PolicyAlgorithm]
+FORMATS = (".pdf", ".png", ".svg")
+NOTEBOOK_DPI = 150
+
+
+class Explanation:
+    """The result of `explain_algorithm`. It prints as a table, and a notebook shows its figure."""
+
+    def __init__(self, behavior: Behavior, beside: Behavior | None) -> None:
+        self.behavior = behavior
+        self.beside = beside
+
+    @property
+    def pushes(self) -> dict[str, dict[str, Values]]:
+        """The numbers of the table, by the title of a block and the label of a row. A dash is None.
+        It is empty if the class cannot be measured."""
+        return {block.title: block.rows for block in self.behavior.blocks}
+
+    @property
+    def differences(self) -> list[tuple[str, str]]:
+        """The title of the block and the label of each row that the table marks."""
+        pairs = zip(self.behavior.blocks, self.beside.blocks if self.beside else (), strict=False)
+        return [(one.title, label) for one, other in pairs for label in differing_rows(one, other)]
+
+    def figure(self) -> "Figure":
+        """Returns the matplotlib figure: the push against pass rate, length, ratio and reference.
+
+        Raises:
+            UserError: the class cannot be measured.
+        """
+        # Imported here, since matplotlib takes long to load and a table does not need it.
+        from rlzoo.testing.explanation.figure import plot_explanation
+
+        if self.behavior.curves is None:
+            raise UserError(" ".join(self.behavior.notes))
+        return plot_explanation(self.behavior, self.beside)
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Writes the figure to a .pdf, .png or .svg file, as wide as the page of a paper."""
+        from matplotlib import rc_context
+
+        file = Path(path).expanduser()
+        if file.suffix.lower() not in FORMATS:
+            raise UserError(f"Cannot save the figure as {file}. End it in {', '.join(FORMATS)}.")
+        figure = self.figure()
+        file.parent.mkdir(parents=True, exist_ok=True)
+        # Conferences refuse the fonts of type 3 that matplotlib embeds by default.
+        with rc_context({"pdf.fonttype": 42}):
+            figure.savefig(file, dpi="figure")
+
+    def __repr__(self) -> str:
+        return format_table(self.behavior, self.beside)
+
+    def _repr_png_(self) -> bytes | None:
+        if self.behavior.curves is None:
+            return None
+        image = io.BytesIO()
+        self.figure().savefig(image, format="png", dpi=NOTEBOOK_DPI)
+        return image.getvalue()
+
+
+def explain_algorithm(
+    cls: Algorithm,
+    beside: Algorithm | None = GRPO,
+    *,
+    datamodule: Mapping[str, Any] | None = None,
+    **arguments: Any,
+) -> Explanation:
+    """Measures how strongly an algorithm's update pushes a token, to compare with its paper.
+
+    It calls the hooks on made-up rollout steps, on a CPU and without training. The push is the
+    negative gradient of the loss with respect to a token's log-prob, times the tokens of the step.
+    So GRPO's is ratio times advantage.
+
+    Args:
+        cls: a subclass of `PolicyAlgorithm`.
+        beside: the class to compare with, or None. To give it arguments, pass
+            `functools.partial(GRPO, kl_coef=0.04)`.
+        datamodule: arguments of `RolloutDataModule`, as for `check_algorithm`.
+        arguments: of the constructor of `cls`. The default of `policy` is "tiny".
+
+    Returns:
+        An object that prints as a table, in which a * marks what differs. For a class that cannot
+        be measured, such as one whose loss compares whole distributions, it prints the reason.
+    """
+    subject = as_subject("cls", cls, arguments, datamodule or {})
+    other = None if beside is None else as_subject("beside", beside, {}, datamodule or {})
+    behavior = measure(subject)
+    if other is None:
+        return Explanation(behavior, None)
+    is_default = beside is GRPO and not datamodule
+    return Explanation(behavior, measure_grpo() if is_default else measure(other))
+
+
+def as_subject(
+    argument: str, cls: object, arguments: Mapping[str, Any], datamodule: Mapping[str, Any]
+) -> Subject:
+    if isinstance(cls, partial) and not cls.args:
+        return as_subject(argument, cls.func, {**cls.keywords, **arguments}, datamodule)
+    if not (isinstance(cls, type) and issubclass(cls, PolicyAlgorithm)):
+        raise UserError(
+            f"explain_algorithm got {argument}={cls!r:.60}, but needs a subclass of"
+            " PolicyAlgorithm. Pass the class and its arguments, as in explain_algorithm(GRPO,"
+            " beside=partial(GRPO, kl_coef=0.04), clip_high=0.28)."
+        )
+    return Subject(cls, arguments, datamodule)
+
+
+class MeasuringLoop(CheckedLoop):
+    """A loop that measures its algorithm when the first responses are there, and then ends."""
+
+    behavior: Behavior
+
+    def __init__(self, subject: Subject) -> None:
+        super().__init__()
+        self.subject = subject
+
+    def prepare(self, rollouts: Rollouts) -> list[Update]:
+        reason = self.find_obstacle(rollouts)
+        self.behavior = unmeasured(self.subject, reason) if reason else self.run_examples(rollouts)
+        raise Probed
+
+    def run_examples(self, rollouts: Rollouts) -> Behavior:
+        runner = ExampleRunner(self.algo, rollouts, self.data.tokenizer.eos_token_id)
+        measurements = Measurements(runner)
+        name = self.subject.cls.__name__
+        return Behavior(
+            name,
+            describe_call(self.subject),
+            length_limit=self.algo.max_response_tokens,
+            blocks=measurements.blocks(),
+            curves=measurements.curves(),
+            notes=[f"{name}: {note}" for note in list_notes(measurements)],
+        )
+
+    def find_obstacle(self, rollouts: Rollouts) -> str | None:
+        """Returns why examples cannot show what the algorithm does; None if they can."""
+        if self.algo.traits.compares_distributions and not self.algo.uses_advantages:
+            return (
+                "its loss compares whole distributions, and the table shows only the push on the"
+                ' sampled token. With divergence="sampled" it has one.'
+            )
+        attached = [f"rollouts.scores[{name!r}]" for name in sorted(rollouts.attached)]
+        if names := ", ".join([*attached, *self.set_by_extension]):
+            return f"`extend_rollouts` sets {names} for real responses, and examples lack that."
+        return None
+
+
+def measure(subject: Subject) -> Behavior:
+    if issubclass(subject.cls, SFT):
+        return unmeasured(subject, "it trains on written solutions, without rewards or ratios.")
+    loop = MeasuringLoop(subject)
+    with quiet_process(), tempfile.TemporaryDirectory() as folder:
+        algo = subject.build()
+        if "max_response_tokens" in algo.from_data:
+            settings = {"max_response_tokens": LENGTH_LIMIT, **subject.datamodule}
+            subject = replace(subject, datamodule=settings)
+        loop.fit(subject, algo, Path(folder))
+    return loop.behavior
+
+
+def unmeasured(subject: Subject, reason: str) -> Behavior:
+    title = describe_call(subject)
+    return Behavior(subject.cls.__name__, title, 0, [], None, [f"{title} has no table: {reason}"])
+
+
+@cache
+def measure_grpo() -> Behavior:
+    return measure(Subject(GRPO, {}, {}))
+
+
+def list_notes(measurements: Measurements) -> list[str]:
+    """Returns a sentence for each thing that a reader would miss or misread in the table."""
+    runner = measurements.runner
+    notes = []
+    if not runner.algo.uses_advantages:
+        notes.append("its loss reads no advantage, so A only says whether a response is correct.")
+    if runner.algo.extends_rollouts:
+        notes.append("the examples lack the responses that `extend_rollouts` adds or removes.")
+    if measurements.depends_on_tokens():
+        notes.append(
+            "its pushes also depend on something that the examples do not set, such as the text, a"
+            " score of its own or random numbers."
+        )
+    if runner.other_gradients:
+        names = ", ".join(sorted(runner.other_gradients))
+        notes.append(f"the table leaves out the gradient through {names}.")
+    if runner.errors:
+        notes.append(f"the first error was: {runner.errors[0]}")
+    return notes
+
+
+def describe_call(subject: Subject) -> str:
+    """Returns the name of the class with its arguments, such as GRPO(kl_coef=0.04)."""
+    arguments = [
+        f"{name}={getattr(value, '__name__', None) or repr(value)[:40]}"
+        for name, value in subject.arguments.items()
+    ]
+    return subject.cls.__name__ + (f"({', '.join(arguments)})" if arguments else "")

@@ -1,0 +1,369 @@
+"""The examples that an explanation runs, and the rows and curves that it reads from them."""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from rlzoo.testing.explanation.examples import (
+    LENGTH,
+    LENGTH_LIMIT,
+    PROBABILITY,
+    TEACHER_SCORES,
+    Example,
+    ExampleRunner,
+    Group,
+    Response,
+)
+
+CORRECT = Response(1)
+WRONG = Response(0)
+RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
+ENGINE_RATIOS = (0.25, 0.8, 1, 1.5, 4, 8)
+DISTANCES = (-20, -1, 0, 1, 5, 20)  # nats
+PLOTTED_RATIOS = (0.05, *(2 ** (x / 4) for x in range(-10, 13)))
+PLOTTED_DISTANCES = tuple(x / 2 for x in range(-4, 5))  # nats
+# The search for a clip divides an interval into so many parts, so many times.
+SEARCH_PARTS = 7
+SEARCH_ROUNDS = 5
+MAX_CLIPS = 3
+SCORES_OF_MODELS = {"reference": ("ref_logprobs",), "teacher": TEACHER_SCORES}
+
+# None stands for a response that does not exist or does not train. A hook's error leaves no values.
+Values = tuple[float | None, ...]
+Curve = dict[float, float | None]
+FAILED: Values = ()
+
+
+class Block(NamedTuple):
+    """A part of the table.
+
+    Attributes:
+        title: names the input that varies from column to column.
+        columns: the values of this input.
+        rows: the pushes by the label of their row.
+        has_effect: False if the input changes no push, so that the table may leave the block out.
+    """
+
+    title: str
+    columns: Sequence[float]
+    rows: dict[str, Values]
+    has_effect: bool = True
+
+
+class Curves(NamedTuple):
+    """The lines of each panel of the figure: for a correct response, and then for a wrong one."""
+
+    pass_rate: Sequence[Curve]
+    length: Sequence[Curve]
+    ratio: Sequence[Curve]
+    reference: Sequence[Curve]
+
+
+def group(*rewards: float, **columns: Sequence[Any]) -> Group:
+    """Returns responses with these rewards, and with a value of each column for each."""
+    return tuple(
+        Response(reward, **{name: values[i] for name, values in columns.items()})
+        for i, reward in enumerate(rewards)
+    )
+
+
+def on_middle_token(value: float, others: float) -> tuple[float, ...]:
+    return tuple(value if i == LENGTH // 2 else others for i in range(LENGTH))
+
+
+def mean(values: Iterable[float | None]) -> float | None:
+    present = [x for x in values if x is not None]
+    return sum(present) / len(present) if present else None
+
+
+def are_close(first: Values, second: Values) -> bool:
+    """Returns whether two rows are equal but for rounding errors."""
+    if len(first) != len(second) or [x is None for x in first] != [x is None for x in second]:
+        return False
+    one, other = ([x or 0.0 for x in row] for row in (first, second))
+    return bool(np.allclose(one, other, rtol=2e-5, atol=2e-6, equal_nan=True))
+
+
+class Measurements:
+    """Measures the blocks of the table and the curves of the figure for one algorithm."""
+
+    def __init__(self, runner: ExampleRunner) -> None:
+        self.runner = runner
+
+    def blocks(self) -> list[Block]:
+        return [
+            self.pass_rate_block(),
+            self.groups_block(),
+            self.length_block(),
+            self.ratio_block(),
+            self.clip_block(),
+            self.engine_block(),
+            self.reference_block(),
+            self.teacher_block(),
+            self.position_block(),
+            self.token_block("probability", (0.001, 0.01, 0.1, 0.5, 0.9)),
+            self.token_block("entropy", (0.1, 0.5, 1, 2, 4)),
+            self.critic_block(),
+        ]
+
+    def curves(self) -> Curves:
+        changes = self.changes_by("reference", PLOTTED_DISTANCES, group(1, 1, 0, 0))
+        return Curves(
+            pass_rate=self.pass_rate_curves(8),
+            length=self.length_curves(range(1, LENGTH_LIMIT)),
+            ratio=[self.ratio_curve(1)[0], self.ratio_curve(-1)[0]],
+            reference=[dict(zip(PLOTTED_DISTANCES, changes, strict=False))],
+        )
+
+    def depends_on_tokens(self) -> bool:
+        """Returns whether pushes change with something that the examples do not set."""
+        groups = (group(1, 1, 0, 0, ratio=(1.1, 1, 0.9, 1)),)
+        first, second = (self.by_response(Example(groups, variant=x)) for x in (0, 1))
+        return not are_close(first, second)
+
+    # --- reading an example -----------------------------------------------------------------
+
+    def by_response(self, example: Example) -> Values:
+        """Returns the mean push on the tokens of each response."""
+        return tuple(float(push.logprobs.mean()) for push in self.runner.run(example) or ())
+
+    def by_token(self, responses: Group, index: int = 0, score: str = "logprobs") -> Values:
+        """Returns the push on a score at each token of one response of a group."""
+        pushes = self.runner.run(Example((responses,)))
+        return FAILED if pushes is None else tuple(getattr(pushes[index], score).tolist())
+
+    def change(self, responses: Group, **changes: Any) -> Values:
+        """Returns how the push on each token of the first response changes with its fields."""
+        changed = (replace(responses[0], **changes), *responses[1:])
+        pairs = zip(self.by_token(changed), self.by_token(responses), strict=False)
+        return tuple((after or 0.0) - (before or 0.0) for after, before in pairs)
+
+    def by_loss(
+        self,
+        responses: Sequence[Response],
+        read: Callable[[Tensor], Tensor] = torch.mean,
+        half_precision: bool = False,
+    ) -> Values:
+        """Returns the push on responses that have their advantage set. Each is in a group of its
+        own with correct and wrong responses, so that a filter or a choice of pairs keeps it."""
+        size = max(2, self.runner.algo.smallest_group)
+        groups = []
+        for response in responses:
+            partners = (WRONG, CORRECT) if response.reward else (CORRECT, WRONG)
+            groups.append((response, *(partners[i % 2] for i in range(size - 1))))
+        pushes = self.runner.run(Example(tuple(groups), half_precision=half_precision)) or []
+        return tuple(float(read(x.logprobs)) if x.is_selected else None for x in pushes[::size])
+
+    def by_factor(
+        self, field: str, factors: Sequence[float], sign: int, one_token: bool = False
+    ) -> Values:
+        """Returns the push with an advantage of +1 or -1 for each value of a ratio, which all
+        tokens of the response have, or only the one whose push it is."""
+        plain = Response(max(sign, 0), advantage=float(sign))
+        changes: list[dict[str, Any]] = [
+            {field: on_middle_token(x, 1) if one_token else x} for x in factors
+        ]
+        read = partial(torch.select, dim=0, index=LENGTH // 2) if one_token else torch.mean
+        responses = [replace(plain, **change) for change in changes]
+        return self.by_loss(responses, read, half_precision=field == "engine_ratio")
+
+    # --- advantages and averaging -----------------------------------------------------------
+
+    def pass_rate_curves(self, size: int) -> list[Curve]:
+        """Measures one step that has a group for each number of correct responses."""
+        counts = range(size + 1)
+        groups = tuple((CORRECT,) * count + (WRONG,) * (size - count) for count in counts)
+        if not (pushes := self.by_response(Example(groups))):
+            return [{}, {}]
+        by_count = {count: pushes[count * size : (count + 1) * size] for count in counts}
+        return [
+            {count / size: mean(x[:count]) for count, x in by_count.items()},
+            {count / size: mean(x[count:]) for count, x in by_count.items()},
+        ]
+
+    def pass_rate_block(self) -> Block:
+        rows = correct_and_wrong(self.pass_rate_curves(4))
+        return Block("pass rate, in a step of 5 groups of 4", (0, 0.25, 0.5, 0.75, 1), rows)
+
+    def groups_block(self) -> Block:
+        steps = {
+            "rewards 1": [group(1)],
+            "rewards 1 0": [group(1, 0)],
+            "rewards 10 2 0.5 0": [group(10, 2, 0.5, 0)],
+            "rewards 1 -1 -3": [group(1, -1, -3)],
+            "rewards 0.0001 0": [group(0.0001, 0)],
+            "groups 1 0 and 1 0 0 0": [group(1, 0), group(1, 0, 0, 0)],
+            "rewards 1 0, lengths 2 8": [group(1, 0, length=(2, 8))],
+            "groups 1 0 of lengths 2 and 8": [group(1, 0, length=(x, x)) for x in (2, 8)],
+            "rewards 1 0 1 0, last two truncated": [
+                group(1, 0) + group(1, 0, length=[LENGTH_LIMIT] * 2, truncated=[True] * 2)
+            ],
+            "rewards 1 0, sampler weights 3 1": [group(1, 0, weight=(3, 1))],
+            "parts 1 1 0 0 + 0.5 * (4 0 1 None)": [
+                group(1, 1, 0, 0, second_part=(4, 0, 1, math.nan))
+            ],
+        }
+        rows = {label: self.by_response(Example(tuple(groups))) for label, groups in steps.items()}
+        second_step = Example((group(1, 0),), after=(group(1, 1, 1, 0),))
+        rows["rewards 1 0, a step after 1 1 1 0"] = self.by_response(second_step)
+        return Block("response, in a step of its own", range(1, 7), rows)
+
+    def length_curves(self, lengths: Sequence[int]) -> list[Curve]:
+        """Measures one group that has a correct and a wrong response of each length."""
+        responses = tuple(Response(reward, length) for length in lengths for reward in (1, 0))
+        pushes = self.by_response(Example((responses,)))
+        return [dict(zip(lengths, pushes[i::2], strict=False)) for i in (0, 1)]
+
+    def length_block(self) -> Block:
+        lengths = (1, 3, 5, 7, 9)
+        rows = correct_and_wrong(self.length_curves(lengths))
+        return Block("length, in one group of 10", lengths, rows)
+
+    # --- ratios -----------------------------------------------------------------------------
+
+    def ratio_block(self) -> Block:
+        rows = {
+            "A = +1": self.by_factor("ratio", RATIOS, 1),
+            "A = -1": self.by_factor("ratio", RATIOS, -1),
+            "A = +1, only this token has it": self.by_factor("ratio", RATIOS, 1, one_token=True),
+            "A = -1, only this token has it": self.by_factor("ratio", RATIOS, -1, one_token=True),
+        }
+        return Block("ratio, policy / old policy", RATIOS, rows)
+
+    def ratio_curve(self, sign: int) -> tuple[Curve, Values]:
+        """Returns the push against the ratio, and the ratios at which it becomes 0 or ceases to be.
+        The curve has further points close to these."""
+
+        def measure(ratios: Sequence[float]) -> Curve:
+            return dict(zip(ratios, self.by_factor("ratio", ratios, sign), strict=False))
+
+        curve = measure(PLOTTED_RATIOS)
+        if not curve:
+            return curve, FAILED
+        for _ in range(SEARCH_ROUNDS):
+            inner = [np.linspace(*ends, SEARCH_PARTS + 1)[1:-1] for ends in clip_intervals(curve)]
+            if inner:
+                curve = dict(sorted((curve | measure(np.concatenate(inner).tolist())).items()))
+        middles = [(low + high) / 2 for low, high in clip_intervals(curve)]
+        # Only the digits that the search has determined are kept.
+        clips = tuple(round(x, 4 if x < 2 else 3) for x in middles)
+        return curve, clips or (None,)
+
+    def clip_block(self) -> Block:
+        rows = {"A = +1": self.ratio_curve(1)[1], "A = -1": self.ratio_curve(-1)[1]}
+        return Block("ratios at which a push of 0 begins or ends", (), rows)
+
+    def engine_block(self) -> Block:
+        measure = partial(self.by_factor, "engine_ratio", ENGINE_RATIOS)
+        rows = {
+            "A = +1": measure(1),
+            "A = -1": measure(-1),
+            "A = +1, only this token has it": measure(1, one_token=True),
+        }
+        return Block("old policy / engine in half precision", ENGINE_RATIOS, rows)
+
+    # --- other models -----------------------------------------------------------------------
+
+    def changes_by(self, model: str, distances: Sequence[float], others: Group) -> Values:
+        """Returns how the push on the first response of a group changes with its distance from the
+        "reference" or the "teacher", in nats."""
+        if self.runner.score_names.isdisjoint(SCORES_OF_MODELS[model]):
+            return (0.0,) * len(distances)
+        changes = []
+        for distance in distances:
+            first = replace(others[0], probability=probability_at(distance))
+            changes.append(mean(self.change((first, *others[1:]), **{model: distance})))
+        return tuple(changes)
+
+    def reference_block(self) -> Block:
+        off_policy = [
+            Response(1, advantage=0.0, ratio=2, reference=x, probability=probability_at(x) / 2)
+            for x in DISTANCES
+        ]
+        rows = {
+            "change for the first of 1 1 0 0": self.changes_by(
+                "reference", DISTANCES, group(1, 1, 0, 0)
+            ),
+            "A = 0, ratio 2": self.by_loss(off_policy),
+        }
+        return Block("log(reference / policy)", DISTANCES, rows)
+
+    def teacher_block(self) -> Block:
+        distances = (-1, 1, 20)
+        measure = partial(self.changes_by, "teacher", distances)
+        rows = {
+            "change for the first of 1 1 0 0": measure(group(1, 1, 0, 0)),
+            "change for the first of 0 0": measure(group(0, 0)),
+        }
+        has_effect = not all(is_constant(row, 0) for row in rows.values())
+        return Block("log(teacher / policy)", distances, rows, has_effect)
+
+    def critic_block(self) -> Block:
+        values = (0.2, 0.9, 0.4, 0.5, 0.7)
+        responses = (replace(CORRECT, value=values), WRONG)
+        rows = {"correct response of 1 0": self.by_token(responses)}
+        rows["push on its value"] = self.by_token(responses, score="values")
+        for change in (0.25, 1):
+            moved = (replace(responses[0], value_change=change), WRONG)
+            rows[f"the same after it rose by {change}"] = self.by_token(moved, score="values")
+        has_effect = not is_constant(rows["push on its value"], 0)
+        return Block("critic's value, token by token", values, rows, has_effect)
+
+    # --- the tokens of a response -----------------------------------------------------------
+
+    def position_block(self) -> Block:
+        with_reply = (replace(CORRECT, reply_after=2), WRONG)
+        rows = {
+            "correct response of 1 0": self.by_token(group(1, 0)),
+            "wrong response of 1 0": self.by_token(group(1, 0), 1),
+            "correct, tool reply after token 2": self.by_token(with_reply),
+        }
+        correct, wrong, replied = rows.values()
+        has_effect = not (is_constant(correct + replied) and is_constant(wrong))
+        change = self.change(group(1, 1, 0, 0), reference=on_middle_token(1, 0))
+        rows["change if reference +1 at token 3"] = change
+        # A KL term in the loss changes only the push on that token, as the reference's block shows.
+        has_effect |= not is_constant(change[:2] + change[3:], 0)
+        return Block("position of a token", range(1, LENGTH + 1), rows, has_effect)
+
+    def token_block(self, field: str, values: tuple[float, ...]) -> Block:
+        """Measures responses whose tokens differ in their "probability" or their "entropy"."""
+        responses = group(1, 0, **{field: (values, values)})
+        rows = {}
+        has_effect = False
+        for i, name in enumerate(("correct", "wrong")):
+            row = rows[f"{name} response of 1 0"] = self.by_token(responses, i)
+            has_effect |= not are_close(row, self.by_token(group(1, 0), i))
+        if field == "entropy":
+            rows["push on the entropy"] = self.by_token(responses, score="entropy")
+            has_effect |= not is_constant(rows["push on the entropy"], 0)
+        return Block(f"{field} of a token", values, rows, has_effect)
+
+
+def correct_and_wrong(curves: Sequence[Curve]) -> dict[str, Values]:
+    correct, wrong = (tuple(curve.values()) for curve in curves)
+    return {"correct response": correct, "wrong response": wrong}
+
+
+def clip_intervals(curve: Curve) -> list[tuple[float, float]]:
+    """Returns the first neighbouring ratios of which exactly one has a push of 0."""
+    measured = [(ratio, push == 0) for ratio, push in curve.items() if push is not None]
+    neighbours = pairwise(measured)
+    return [(low, high) for (low, one), (high, other) in neighbours if one != other][:MAX_CLIPS]
+
+
+def probability_at(distance: float) -> float:
+    """Returns a token's probability that leaves room for a model this many nats above it."""
+    return min(PROBABILITY, math.exp(-distance))
+
+
+def is_constant(row: Values, value: float | None = None) -> bool:
+    """Returns whether all values of a row equal `value`, or else the first of them."""
+    return are_close(row, (row[:1] if value is None else (value,)) * len(row))
