@@ -222,16 +222,19 @@ def as_credit(result: Any, count: int, source: str) -> Credit:
     credit = result if isinstance(result, Credit) else Credit(result)
     advantages = of_each_response(credit.advantages, count, source, "the advantage")
     targets = {
-        name: of_each_response(values, count, source, f"the target {name}")
+        name: of_each_response(values, count, source, f"the target {name}", keeps_discrete=True)
         for name, values in credit.targets.items()
     }
     return Credit(advantages, targets)
 
 
-def of_each_response(values: Any, count: int, source: str, what: str) -> Tensor | Sequence[Tensor]:
+def of_each_response(
+    values: Any, count: int, source: str, what: str, keeps_discrete: bool = False
+) -> Tensor | Sequence[Tensor]:
     """Checks that there is one value or tensor per response, and returns [N] or N x [L] values.
 
-    A list of numbers becomes a tensor.
+    A list of numbers becomes a float32 tensor. With `keeps_discrete`, booleans and integers keep
+    their type.
     """
     size = len(values) if isinstance(values, Sequence) or getattr(values, "ndim", False) else None
     if size != count:
@@ -241,7 +244,9 @@ def of_each_response(values: Any, count: int, source: str, what: str) -> Tensor 
             f" a tensor with {what} of each response, or a list with a tensor for each."
         )
     if count and not isinstance(values[0], Tensor):
-        return torch.tensor(values, dtype=torch.float32)
+        numbers = torch.tensor(values)
+        is_discrete = keeps_discrete and not numbers.is_floating_point()
+        return numbers if is_discrete else numbers.float()
     return cast(Tensor | Sequence[Tensor], values)
 
 

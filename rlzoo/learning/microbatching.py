@@ -10,6 +10,7 @@ from torch import Tensor
 
 from rlzoo.learning.pieces import NO_CUTS, Cuts, Entry, cut_row, rollout_of
 from rlzoo.types import Credit, EmptyStepBatch, RolloutBatch, Rollouts, collate
+from rlzoo.types.discrete import mark_discrete
 from rlzoo.utils.rng import derive_seed
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
@@ -327,6 +328,8 @@ def microbatch(
         tokens = {**row.tokens, **row_scores, "weights": weight, "advantages": credit.advantages[i]}
         rows.append(cut_row(row._replace(tokens=tokens), entry))
     batch = collate(rows, pad_token_id, assignment.divisor, [*scores, *rollouts.batch_values()])
+    for name, target in credit.targets.items():
+        setattr(batch, name, mark_discrete(getattr(batch, name), target))
     if not len(rollouts):
         batch = EmptyStepBatch(batch.tensors(), batch.divisor)
     return batch if "correct" in credit.targets else batch.replaced(correct=batch.correct.bool())

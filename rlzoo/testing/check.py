@@ -1,5 +1,6 @@
 """The order of a check: one run, the probes of its last step, a resume, and two ranks."""
 
+import re
 import sys
 import tempfile
 import warnings
@@ -33,6 +34,7 @@ from rlzoo.testing.findings import (
     UncheckedWarning,
     describe_error,
     describe_laws,
+    trim_traceback,
 )
 from rlzoo.testing.probes import Probe
 from rlzoo.testing.runs import CheckedLoop, Subject, quiet_process
@@ -64,6 +66,7 @@ PROBES: list[tuple[str, Callable[[Probe], None]]] = [
     ("temperature", advisory_laws.check_temperature),
     ("masked_tokens", advisory_laws.check_masked_tokens),
 ]
+ABOUT_SIZES = re.compile(r"shape|size|dimension|length|longer|shorter|empty|numel|range|unpack")
 ON_PURPOSE = "If the method breaks a law on purpose, list it in the argument `skip`."
 
 
@@ -111,7 +114,7 @@ def check_algorithm(
     if findings.broken:
         broken = describe_laws(findings.broken | findings.warnings)
         lines = [f"{cls.__name__} breaks these laws:", *broken, *unchecked, ON_PURPOSE]
-        raise AssertionError("\n".join(lines)) from findings.first_error
+        raise AssertionError("\n".join(lines)) from trim_traceback(findings.first_error)
     if findings.warnings:
         doubtful = describe_laws(findings.warnings)
         lines = [f"{cls.__name__} may have a mistake:", *doubtful, ON_PURPOSE]
@@ -163,7 +166,8 @@ def train_and_probe(
     except Exception as error:  # the class may raise anything
         findings.first_error = error
         law, advice = explain_failure(error)
-        findings.broken[law] = [f"{describe_error(error)} {advice} No other law was checked."]
+        sentences = (describe_error(error), advice, "No other law was checked.")
+        findings.broken[law] = [" ".join(filter(None, sentences))]
         return None
     finally:
         for mistake, message in logged_mistakes(algo).items():
@@ -178,6 +182,8 @@ def explain_failure(error: Exception) -> tuple[str, str]:
             "The loss must depend on the argument `logprobs` of `policy_loss`, without detach() or"
             " item(), also in a microbatch without responses."
         )
+    if not (isinstance(error, IndexError | ZeroDivisionError) or ABOUT_SIZES.search(str(error))):
+        return "hooks", ""
     return "hooks", (
         "As in any run, groups may differ in size or have equal rewards, and a microbatch may hold"
         " a part of a group, or only one row of weight 0."

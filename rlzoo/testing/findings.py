@@ -3,6 +3,7 @@
 import traceback
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from types import FrameType
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import describe_raised
@@ -94,8 +95,22 @@ def describe_laws(messages: Mapping[str, list[str]]) -> list[str]:
 def describe_error(error: Exception) -> str:
     """An error with its notes, and with the innermost hook that it has left."""
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
-    names = [
-        x.f_code.co_name for x in frames if isinstance(x.f_locals.get("self"), PolicyAlgorithm)
-    ]
-    hook = next((f"`{name}`" for name in reversed(names) if name in HOOKS), "The run")
+    names = [frame.f_code.co_name for frame in frames if is_hook(frame)]
+    hook = f"`{names[-1]}`" if names else "The run"
     return " ".join([f"{hook} raised {describe_raised(error)}.", *getattr(error, "__notes__", ())])
+
+
+def trim_traceback(error: Exception | None) -> Exception | None:
+    """Removes the frames of Lightning and of the loop that lead to the hook that has raised."""
+    if error is None:
+        return None
+    entry = error.__traceback__
+    while entry is not None:
+        if is_hook(entry.tb_frame):
+            error.with_traceback(entry)
+        entry = entry.tb_next
+    return error
+
+
+def is_hook(frame: FrameType) -> bool:
+    return frame.f_code.co_name in HOOKS and isinstance(frame.f_locals.get("self"), PolicyAlgorithm)

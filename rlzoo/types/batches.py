@@ -78,7 +78,12 @@ class Sequences(NamedTuple):
 
 
 class Credit(NamedTuple):
-    """A result of `compute_advantages` with extra values, which the loss reads as `batch.NAME`."""
+    """A result of `compute_advantages` with extra values, which the loss reads as `batch.NAME`.
+
+    There they are [B, T] float32, and 0 off `batch.response_mask`. Booleans and integers also work
+    where PyTorch needs their own type, as in `batch.NAME & mask` or as an index. Integers are exact
+    up to 2**24.
+    """
 
     advantages: Tensor | Sequence[Tensor]  # [N], one per rollout, or N x [L], one per token
     # Extra values by name, each [N] or N x [L], such as the critic's returns.
@@ -229,7 +234,11 @@ class RolloutBatch:
 
     def replaced(self, **tensors: Tensor) -> RolloutBatch:
         """Returns a copy of the microbatch with some tensors replaced."""
-        batch = type(self)(self.tensors() | tensors, self.divisor)
+        from rlzoo.types.discrete import keep_mark
+
+        old = self.tensors()
+        new = {name: keep_mark(old.get(name), tensor) for name, tensor in tensors.items()}
+        batch = type(self)(old | new, self.divisor)
         if self.prompt_images:
             batch.prompt_images = self.prompt_images
         return batch
@@ -245,7 +254,9 @@ class EmptyStepBatch(RolloutBatch):
     def __getattr__(self, name: str) -> Tensor:
         if name.startswith("_"):
             raise AttributeError(name)
-        return self.weights.new_zeros(self.weights.shape)
+        from rlzoo.types.discrete import DiscreteFloats
+
+        return self.weights.new_zeros(self.weights.shape).as_subclass(DiscreteFloats)
 
 
 class Update:

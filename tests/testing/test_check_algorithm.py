@@ -4,6 +4,7 @@ import logging
 import os
 import pkgutil
 import re
+import traceback
 from functools import partial
 from typing import Annotated
 
@@ -147,6 +148,25 @@ def test_argument_that_acts_elsewhere_gets_no_warning():
             return rollouts.rewards - self.coef * rollouts.lengths**self.power
 
     assert check_algorithm(Elsewhere, skip=LAWS.keys() - {"arguments"}) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_error_gets_no_hint_at_sizes_unless_it_is_about_them():
+    class Masked(GRPO):
+        def auxiliary_loss(self, scores, batch):
+            return (batch.weights & batch.correct).sum()
+
+    class Grouped(GRPO):
+        def compute_advantages(self, rollouts):
+            return rollouts.rewards.view(-1, 5).flatten()
+
+    with pytest.raises(AssertionError, match="`auxiliary_loss` raised") as raised:
+        check_algorithm(Masked)
+    assert "differ in size" not in str(raised.value)
+    frames = traceback.extract_tb(raised.value.__cause__.__traceback__)
+    assert frames[0].name == "auxiliary_loss"
+    assert "differ in size" in failure(Grouped, "hooks")
 
 
 @pytest.mark.slow

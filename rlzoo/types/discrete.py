@@ -1,0 +1,94 @@
+"""Booleans and integers of `Credit.targets` in a microbatch.
+
+A microbatch holds every target as float32, and losses rely on that in expressions such as
+`1 - batch.flag` or `batch.count.mean()`. The classes here stay float32 in every operation that
+accepts floats, and take their original type in those that do not, such as `&` or indexing.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+# These operations only move or pick values, so their results are still booleans or integers.
+REARRANGING = frozenset(
+    {
+        *("__getitem__", "amax", "amin", "clone", "contiguous", "cpu", "detach", "expand"),
+        *("expand_as", "flatten", "flip", "gather", "repeat", "reshape", "roll", "squeeze"),
+        *("transpose", "unsqueeze", "view"),
+    }
+)
+# PyTorch raises these for a type that an operation does not take, before it changes any tensor.
+REFUSALS = (RuntimeError, TypeError, IndexError)
+
+
+class DiscreteFloats(Tensor):
+    """A float32 tensor that stands for booleans or for integers.
+
+    Attributes:
+        original_dtypes: the types to try, in this order, if an operation refuses floats.
+    """
+
+    original_dtypes: ClassVar[tuple[torch.dtype, ...]] = (torch.bool, torch.int64)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
+        # PyTorch would remember the copy by the id of a temporary tensor, which another one reuses.
+        return self.clone()
+
+    @classmethod
+    def __torch_function__(
+        cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        def call(choice: int | None) -> Any:
+            named = {name: unwrap(value, choice) for name, value in (kwargs or {}).items()}
+            return func(*unwrap(args, choice), **named)
+
+        with suppress(*REFUSALS):
+            result = call(None)
+            is_rearranged = args and getattr(func, "__name__", "") in REARRANGING
+            is_discrete = is_rearranged and isinstance(args[0], DiscreteFloats)
+            return result.as_subclass(type(args[0])) if is_discrete else result
+        with suppress(*REFUSALS):
+            return call(0)
+        return call(-1)
+
+
+class BooleanFloats(DiscreteFloats):
+    original_dtypes = (torch.bool,)
+
+
+class IntegerFloats(DiscreteFloats):
+    original_dtypes = (torch.int64,)
+
+
+def unwrap(value: Any, choice: int | None) -> Any:
+    """Replaces each `DiscreteFloats` in an argument by a plain tensor.
+
+    Args:
+        choice: an index into its `original_dtypes`. None keeps float32, and shares the memory.
+    """
+    if isinstance(value, DiscreteFloats):
+        floats = value.as_subclass(Tensor)
+        return floats if choice is None else floats.to(value.original_dtypes[choice])
+    if isinstance(value, list | tuple) and not isinstance(value, torch.Size):
+        items = [unwrap(item, choice) for item in value]
+        return items if isinstance(value, list) else tuple(items)
+    return value
+
+
+def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
+    """Returns floats that replace a tensor of a microbatch, with the mark that this one has."""
+    if isinstance(old, DiscreteFloats) and new.is_floating_point():
+        return new.as_subclass(type(old))
+    return new
+
+
+def mark_discrete(padded: Tensor, values: Tensor | Sequence[Tensor]) -> Tensor:
+    """Returns the [B, T] floats of a target, marked if its values are booleans or integers."""
+    rows = [values] if isinstance(values, Tensor) else values
+    if any(row.is_floating_point() for row in rows):
+        return padded
+    is_boolean = all(row.dtype == torch.bool for row in rows)
+    return padded.as_subclass(BooleanFloats if is_boolean else IntegerFloats)

@@ -1,0 +1,73 @@
+"""Booleans and integers of `Credit.targets` work as such in a loss, and as floats."""
+
+import copy
+
+import pytest
+import torch
+
+from rlzoo.learning.advantages import as_credit
+from rlzoo.learning.microbatching import Assignment, microbatch
+from rlzoo.types import Credit
+from tests.helpers.recorded import recorded_rollouts
+
+TABLE = torch.tensor([0.5, 1.5, 2.5])
+AS_ORIGINAL = [
+    lambda flag, index: ~flag | (flag & (index > 0)),
+    lambda flag, index: torch.where(flag, TABLE[index], 0.0),
+    lambda flag, index: TABLE[index][flag],
+    lambda flag, index: TABLE[index].masked_fill(mask=flag, value=7.0),
+    lambda flag, index: TABLE.expand(*index.shape, 3).gather(-1, index[..., None]),
+    lambda flag, index: TABLE[index.amax(1)] * ~flag[:, 0],
+    lambda flag, index: torch.nn.functional.one_hot(index, 3),
+]
+AS_FLOATS = [
+    lambda flag, index: 1 - flag,
+    lambda flag, index: flag + flag,
+    lambda flag, index: -flag[:, 0].mean() * (index - 1).std(),
+    lambda flag, index: torch.full_like(flag, 0.5) + torch.cat([index, flag]).sum(0),
+    lambda flag, index: flag.clone().mul_(0.5),
+]
+
+
+def make_batch(kind, rows=(0, 1, 2)):
+    rollouts = recorded_rollouts((3,))
+    flags = [True, False, True]
+    indices = [2, 0, 1]
+    if kind == "tensors":
+        flags, indices = torch.tensor(flags), torch.tensor(indices, dtype=torch.int32)
+    elif kind == "tokens":
+        flags = [torch.arange(size) % 2 == 0 for size in rollouts.sizes]
+        indices = [torch.arange(size) % 3 for size in rollouts.sizes]
+    credit = as_credit(Credit(torch.ones(3), {"flag": flags, "index": indices}), 3, "hook")
+    return microbatch(rollouts, Assignment([*rows], torch.ones(len(rows)), 1.0), credit, 0)
+
+
+def check_uses(batch):
+    flag, index = (torch.tensor(x.tolist()) for x in (batch.flag, batch.index))
+    for uses, plain in ((AS_ORIGINAL, (flag.bool(), index.long())), (AS_FLOATS, (flag, index))):
+        for use in uses:
+            result = use(batch.flag, batch.index)
+            assert type(result) is torch.Tensor
+            torch.testing.assert_close(result, use(*plain), equal_nan=True)
+
+
+@pytest.mark.filterwarnings("ignore:std")
+@pytest.mark.parametrize("kind", ["lists", "tensors", "tokens"])
+def test_targets_work_in_their_own_type_and_as_floats(kind):
+    batch = make_batch(kind)
+    assert batch.flag[0, 0] == 1 and batch.index.max() == 2
+    check_uses(batch)
+    check_uses(copy.deepcopy(batch))
+    check_uses(make_batch(kind, rows=()))
+    assert copy.deepcopy(batch).index.equal(batch.index)
+
+
+def test_targets_keep_their_type_on_another_device():
+    batch = make_batch("tokens").to("meta")
+    assert (~batch.flag).dtype == torch.bool
+
+
+@pytest.mark.filterwarnings("ignore:std")
+def test_targets_of_a_step_without_responses_fit_both_types():
+    empty = recorded_rollouts((3,)).at([])
+    check_uses(microbatch(empty, Assignment([], torch.ones(0), 0.0), Credit(torch.zeros(0)), 0))
