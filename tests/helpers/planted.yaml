@@ -55,7 +55,7 @@
 - [distributions are ranked by the teacher, divergence.token_divergence, "top_k_of == 'teacher'", "True", tests/oracles/test_oracles.py -k divergences_from]
 - [distributions of a teacher are in the order of its passes, teacher_hidden, "[by_row[i] for i in range(len(rows))]", "[*by_row.values()]", tests/algos/distillation/test_distributions.py]
 - [the averaged teacher copies the policy, updates.begin_step, rate if has_begun else 1.0, "1.0", tests/algos/distillation/test_distributions.py]
-- [the blocks of a divergence are summed in bfloat16, divergence.move_gradient, gradient.float(), gradient, tests/algos/distillation/test_distributions.py]
+- [the blocks of a divergence are summed in bfloat16, distributions.move_gradient, gradient.float(), gradient, tests/algos/distillation/test_distributions.py]
 - [GiGPO compares the states of all groups, turn_advantages, "(group, turn.state)", "(0, turn.state)", tests/algos/test_gigpo.py]
 - [DPO by mean log-probs, IterativeDPO.policy_loss, "torch.where(batch.response_mask, logprobs - anchor, 0.0).sum", "torch.where(batch.response_mask, logprobs - anchor, 0.0).mean", tests/algos/test_iterative_dpo.py]
 - [DPO anchored to the iteration, IterativeDPO.policy_loss, "batch.ref_logprobs if self.reference == 'initial' else batch.old_logprobs", batch.old_logprobs, tests/algos/test_iterative_dpo.py]
@@ -419,6 +419,8 @@
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layout_choice.py]
 
 # rlzoo/models
+- [the top k are at a temperature of 1, _response_top_k, "reduce_distributions(policy, hidden, temperature, split, shape=(2, k))", "reduce_distributions(policy, hidden, 1.0, split, shape=(2, k))", tests/models/test_top_k.py]
+- [all logits of the top k exist at once, distributions.block_slices, "max(1, tile_elements(head.weight.device) // vocabulary)", "10**9", tests/models/test_top_k.py]
 - [the float32 head rounds its logits, Head.output, "self.float32_output and self.dtype in HALF", "False", tests/models/test_float32_head.py]
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
@@ -608,7 +610,13 @@
 - [DeepSpeed adds microbatches up in bfloat16, DeepSpeed.__init__, "{'grad_accum_dtype': 'fp32'}", "{}", "tests/strategies/test_steps.py::test_microbatches_are_added_up_in_float32_except_by_zero1"]
 - [an empty update is called an overflow, GroupUpdates.report_overflow, 'module.update_watch.skipped != "empty"', "True", tests/strategies/test_skipped_updates.py]
 
+# rlzoo/testing
+- [an advisory law fails the check, Findings.add, "self.warnings if law in ADVISORY else self.broken", self.broken, tests/testing/test_check_algorithm.py -k advisory_laws_warn]
+- [the law of the temperature compares a step with itself, check_temperature, "update_with_scaled_logits(probe, 2)", "update_with_scaled_logits(probe, 1)", tests/testing/test_check_algorithm.py -k advisory_laws_warn]
+- [an argument that only acts in a run is called unused, ArgumentCheck.changes_run, "repeated.checksums != run.checksums", "False", tests/testing/test_check_algorithm.py -k acts_elsewhere]
+
 # rlzoo/types
+- [boolean targets are plain floats on another device, discrete.keep_mark, "new.as_subclass(type(old))", new, tests/learning/test_discrete_targets.py]
 - [prompts with other media share their states in a pass, BatchRow.input_key, "InputKey(tuple(self.prompt_ids), self.media_hash)", "InputKey(tuple(self.prompt_ids))", tests/data/test_prompt_keys.py]
 - [a field that one part lacks is lost in a join, Tensors.join, "all(value is None for value in values)", "any(value is None for value in values)", tests/rollouts/test_fields.py]
 - [a stored response keeps the tokens of its step alive, PerToken.item, "value[i].to(self.saved_dtype, copy=True)", "value[i].to(self.saved_dtype)", tests/rollouts/test_fields.py]

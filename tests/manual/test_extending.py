@@ -8,8 +8,9 @@ import pytest
 import torch
 
 import rlzoo
-from rlzoo.testing import check_algorithm
+from rlzoo.testing import LAWS, check_algorithm
 from tests.helpers import warm
+from tests.helpers.forked import forks_for_spawn
 from tests.helpers.manual import Reader, follow_page, read_blocks
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import Call, with_calls
@@ -54,6 +55,18 @@ def test_subclass_keeps_the_laws(name, tmp_path):
                 {"direction"} if name == "AnswerProbability" else set()
             )  # has its own reward
             assert check_algorithm(pkgutil.resolve_name(f"mine.{name}")).keys() == undecided
+
+
+@pytest.mark.heavy
+@pytest.mark.deepspeed
+def test_top_k_loss_works_with_sharded_weights(tmp_path):
+    reader = Reader(tmp_path)
+    with reader.in_folder(), forks_for_spawn():
+        for block in FILES:
+            reader.follow(block)
+        cls = pkgutil.resolve_name("mine.TopKSmoothing")
+        others = LAWS.keys() - {"ranks"}
+        assert check_algorithm(cls, skip=others, strategies=["fsdp", "deepspeed_zero3"]) == {}
 
 
 def test_advantage_is_the_reward_minus_a_quantile(reader):

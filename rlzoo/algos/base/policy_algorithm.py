@@ -120,6 +120,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         entropy_gradient: whether the `entropy` of `policy_scores` has a gradient. The constructor
             sets it if `entropy_coef` is above 0.
         smallest_group: the fewest responses to a prompt that the algorithm can learn from.
+        temperature: the run's sampling temperature, by which a hook divides any logits.
         traits: facts for the loop and the memory estimate, such as a separate critic.
     """
 
@@ -216,7 +217,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             overlong_filter: excludes truncated responses, as `reward.truncated=drop` does.
             right_reward: what "plus_minus_one" subtracts from the reward of a wrong answer. A data
                 module replaces it by the weight of the reward part that gives the verdict.
-            temperature: divides the logits. Leave it None, and set it in the data module.
+            temperature: divides the logits. Leave it None and set it in the data module, whose
+                value `self.temperature` then has.
             max_response_tokens: the length limit. Leave it None, and set it in the data module.
             tokens_per_microbatch: tokens per forward and backward pass, prompts included; "auto"
                 follows the memory forecast. Without dropout, it changes the gradient only by
@@ -454,7 +456,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         """Runs the policy on a microbatch, and returns `logprobs` and `entropy`, each [B, T].
 
         Called with gradient for training, and without gradient to compute `old_logprobs` and other
-        declared scores. An override may add [B, T] tensors, as PPO adds `values`.
+        declared scores. An override may add tensors for `total_loss` and `auxiliary_loss`, as PPO
+        adds `values`. Only those of the shape [B, T] can be declared as scores.
         """
         scores = response_scores(
             self.policy, batch, self.temperature, entropy_gradient=self.entropy_gradient

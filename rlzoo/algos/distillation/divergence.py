@@ -1,23 +1,21 @@
 """Divergence between the token distributions of a student and a teacher, over the vocabulary."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal, NamedTuple
+from functools import partial
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.function import once_differentiable
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
-from rlzoo.models.gather import as_forward, gather_parameters
+from rlzoo.models.distributions import Block, block_slices, head_logprobs, reduce_distributions
+from rlzoo.models.gather import gather_parameters
 from rlzoo.models.vocabulary import (
     Head,
-    HeadSettings,
     full_precision,
     has_float32_output,
     product_dtype,
-    slices,
-    tile_elements,
     transform_of,
 )
 
@@ -105,88 +103,20 @@ def vocabulary_divergence(
         hidden: [M, D] last hidden states of the policy.
         divergence: takes [m, V] log-probs of the policy and of each model of a comparison.
     """
-    module = policy.get_output_embeddings()
-
-    def compare_all(states: Tensor) -> Tensor:
-        head = Head.of(module, temperature, transform_of(policy))
-        blocks = [*split_comparisons(comparisons, head)]
-        values: Tensor = BlockDivergence.apply(  # type: ignore[no-untyped-call]
-            states, head.weight, head.bias, head[2:], blocks, divergence
-        )
-        return values
-
-    return as_forward(module, compare_all, hidden)
+    split = partial(split_comparisons, comparisons, divergence)
+    return reduce_distributions(policy, hidden, temperature, split)
 
 
-def split_comparisons(comparisons: Sequence[Comparison], head: Head) -> Iterator[Comparison]:
-    """Blocks of positions whose logits have the size of a tile."""
+def split_comparisons(
+    comparisons: Sequence[Comparison], divergence: Callable[..., Tensor], head: Head
+) -> Iterator[Block]:
+    """Yields blocks of positions whose logits have the size of a tile."""
     for positions, models in comparisons:
         size = len((models[0].head or head).weight)
-        width = max(1, tile_elements(head.weight.device) // size)
-        for rows in slices(len(positions), width):
-            yield Comparison(positions[rows], [x._replace(hidden=x.hidden[rows]) for x in models])
-
-
-class BlockDivergence(torch.autograd.Function):
-    """`compare_block` of each block, which the backward pass computes again.
-
-    No allocation outlasts its block. With `torch.utils.checkpoint` the small nodes of each graph
-    would, and keep glibc from reusing the tiles between them: gigabytes for 1,000 tokens on a CPU.
-    """
-
-    @staticmethod
-    def forward(
-        ctx: Any,
-        hidden: Tensor,
-        weight: Tensor,
-        bias: Tensor | None,
-        settings: HeadSettings,
-        blocks: Sequence[Comparison],
-        divergence: Callable[..., Tensor],
-    ) -> Tensor:
-        ctx.arguments = settings, blocks, divergence
-        ctx.save_for_backward(hidden, weight, bias)
-        head = Head(weight, bias, *settings).part(slice(None))
-        values = hidden.new_zeros(len(hidden), dtype=torch.float32)
-        for positions, models in blocks:
-            values[positions] = compare_block(hidden[positions], head, models, divergence)
-        return values
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, grad_values: Tensor) -> tuple[Tensor | None, ...]:
-        hidden, weight, bias = ctx.saved_tensors
-        settings, blocks, divergence = ctx.arguments
-        if not torch._C._autograd._get_current_graph_task_keep_graph():
-            del ctx.arguments  # the graph lives on during the next pass, and would hold the heads
-        weight = weight.detach().requires_grad_(ctx.needs_input_grad[1])
-        bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])
-        head = Head(weight, bias, *settings)
-        grad_hidden = torch.zeros_like(hidden)
-        grad_weight: Tensor | None = None
-        grad_bias: Tensor | None = None
-        for positions, models in reversed(blocks):
-            states = hidden[positions].requires_grad_()
-            with torch.enable_grad():
-                values = compare_block(states, head, models, divergence)
-            torch.autograd.backward(values, grad_values[positions])
-            assert states.grad is not None
-            grad_hidden[positions] = states.grad
-            grad_weight = move_gradient(weight, grad_weight)
-            grad_bias = move_gradient(bias, grad_bias)
-        return grad_hidden, grad_weight, grad_bias, None, None, None
-
-
-def move_gradient(parameter: Tensor | None, total: Tensor | None) -> Tensor | None:
-    """Moves a parameter's gradient into a float32 total, and returns that.
-
-    A total in bfloat16 would round away more of each block the larger it grows.
-    """
-    if parameter is None or parameter.grad is None:
-        return total
-    gradient = parameter.grad
-    parameter.grad = None
-    return gradient.float() if total is None else total.add_(gradient)
+        for rows in block_slices(len(positions), size, head):
+            teachers = [x._replace(hidden=x.hidden[rows]) for x in models]
+            compare = partial(compare_block, models=teachers, divergence=divergence)
+            yield Block(positions[rows], compare)
 
 
 def compare_block(
@@ -204,8 +134,3 @@ def compare_block(
             f" {[len(hidden), size]}. Return a value for each position, as sum(-1) does."
         )
     return values.float()
-
-
-def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
-    """[m, size] float32 log-probs over the first `size` tokens of a head."""
-    return head.part(slice(size)).logits(hidden.to(head.dtype)).log_softmax(-1)

@@ -1,0 +1,197 @@
+"""Functions of a model's whole next-token distributions, with gradient and in bounded memory.
+
+The logits exist for one block of positions at a time, and the backward pass computes them again.
+The top-k log-probs and the divergences of distillation are such functions.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from numbers import Integral
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+from transformers import PreTrainedModel
+
+from rlzoo.errors import UserError
+from rlzoo.models.gather import as_forward, run_as_forward
+from rlzoo.models.logprobs import response_hidden
+from rlzoo.models.vocabulary import (
+    Head,
+    HeadSettings,
+    full_precision,
+    slices,
+    tile_elements,
+    transform_of,
+    vocabulary_size,
+)
+from rlzoo.types import RolloutBatch
+
+
+class Block(NamedTuple):
+    """Some positions, and the function that reduces their distributions to a few values."""
+
+    positions: Tensor  # [m] int64
+    # The function takes the [m, D] hidden states and the head, and returns [m, ...] float32.
+    reduce: Callable[[Tensor, Head], Tensor]
+
+
+class TopK(NamedTuple):
+    """The k most likely tokens at each position, the most likely one first."""
+
+    logprobs: Tensor  # [B, T, k] float32, nats
+    ids: Tensor  # [B, T, k] int64
+
+
+def response_top_k(
+    policy: PreTrainedModel,
+    batch: RolloutBatch,
+    temperature: float,
+    k: int,
+    hidden: Tensor | None = None,
+) -> TopK:
+    """Returns the k most likely tokens at each position of a microbatch's responses.
+
+    The logits of all positions never exist at once, in the backward pass either. It works with
+    every strategy, and also for a frozen or a further trained model.
+
+    Args:
+        temperature: divides the logits. In an algorithm, pass `self.temperature`.
+        hidden: [M, D] result of `response_hidden`; None computes it.
+
+    Returns:
+        A named tuple with `logprobs`, which have a gradient, and `ids`. Each is [B, T, k], with the
+        most likely token first, and 0 off `batch.response_mask`. The log-probs are normalized over
+        the whole vocabulary.
+    """
+    size = vocabulary_size(policy.get_output_embeddings())
+    if not (isinstance(k, Integral) and 1 <= k <= size):
+        raise UserError(
+            f"response_top_k got k={k!r}. Pass a whole number from 1 to {size}, the size of the"
+            " vocabulary."
+        )
+    return run_as_forward(policy, _response_top_k, policy, batch, temperature, k, hidden)
+
+
+def _response_top_k(
+    policy: PreTrainedModel, batch: RolloutBatch, temperature: float, k: int, hidden: Tensor | None
+) -> TopK:
+    if hidden is None:
+        hidden = response_hidden(policy, batch)
+    positions = torch.arange(len(hidden), device=hidden.device)
+
+    def split(head: Head) -> Iterator[Block]:
+        # A rank without responses gets an empty block, so that its head has a gradient too.
+        for rows in block_slices(len(positions), len(head.weight), head) or [slice(0, 0)]:
+            yield Block(positions[rows], partial(top_of_block, k=k))
+
+    values = reduce_distributions(policy, hidden, temperature, split, shape=(2, k))  # [M, 2, k]
+    padded = values.new_zeros(*batch.response_mask.shape, 2, k)
+    padded[batch.response_mask] = values
+    logprobs, ids = padded.unbind(-2)
+    return TopK(logprobs, ids.long())
+
+
+def top_of_block(hidden: Tensor, head: Head, k: int) -> Tensor:
+    """Returns [m, 2, k]: the largest log-probs and their ids, which float32 holds exactly."""
+    with full_precision(hidden):
+        logprobs, ids = head_logprobs(head, hidden, len(head.weight)).topk(k)
+    return torch.stack([logprobs, ids.float()], dim=1)
+
+
+def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
+    """Returns [m, size] float32 log-probs over the first `size` tokens of a head."""
+    return head.part(slice(size)).logits(hidden.to(head.dtype)).log_softmax(-1)
+
+
+def block_slices(num_positions: int, vocabulary: int, head: Head) -> list[slice]:
+    """Cuts the positions into blocks whose logits have the size of a tile."""
+    return slices(num_positions, max(1, tile_elements(head.weight.device) // vocabulary))
+
+
+def reduce_distributions(
+    model: PreTrainedModel,
+    hidden: Tensor,
+    temperature: float,
+    split: Callable[[Head], Iterable[Block]],
+    shape: tuple[int, ...] = (),
+) -> Tensor:
+    """Returns [M, *shape] float32 results of all blocks, with gradient; 0 outside of the blocks.
+
+    Args:
+        hidden: [M, D] last hidden states of the model.
+        split: returns the blocks. It gets the model's head, which the strategy has gathered.
+    """
+    module = model.get_output_embeddings()
+
+    def reduce_all(states: Tensor) -> Tensor:
+        head = Head.of(module, temperature, transform_of(model))
+        values: Tensor = Blockwise.apply(  # type: ignore[no-untyped-call]
+            states, head.weight, head.bias, head[2:], [*split(head)], shape
+        )
+        return values
+
+    return as_forward(module, reduce_all, hidden)
+
+
+class Blockwise(torch.autograd.Function):
+    """Reduces each block, and does so again in the backward pass.
+
+    No allocation outlasts its block. With `torch.utils.checkpoint` the small nodes of each graph
+    would, and keep glibc from reusing the tiles between them: gigabytes for 1,000 tokens on a CPU.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        settings: HeadSettings,
+        blocks: Sequence[Block],
+        shape: tuple[int, ...],
+    ) -> Tensor:
+        ctx.arguments = settings, blocks
+        ctx.save_for_backward(hidden, weight, bias)
+        head = Head(weight, bias, *settings).part(slice(None))
+        values = hidden.new_zeros((len(hidden), *shape), dtype=torch.float32)
+        for positions, reduce in blocks:
+            values[positions] = reduce(hidden[positions], head)
+        return values
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, grad_values: Tensor) -> tuple[Tensor | None, ...]:
+        hidden, weight, bias = ctx.saved_tensors
+        settings, blocks = ctx.arguments
+        if not torch._C._autograd._get_current_graph_task_keep_graph():
+            del ctx.arguments  # the graph lives on during the next pass, and would hold the heads
+        weight = weight.detach().requires_grad_(ctx.needs_input_grad[1])
+        bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])
+        head = Head(weight, bias, *settings)
+        grad_hidden = torch.zeros_like(hidden)
+        grad_weight: Tensor | None = None
+        grad_bias: Tensor | None = None
+        for positions, reduce in reversed(blocks):
+            states = hidden[positions].requires_grad_()
+            with torch.enable_grad():
+                values = reduce(states, head)
+            torch.autograd.backward(values, grad_values[positions])
+            assert states.grad is not None
+            grad_hidden[positions] = states.grad
+            grad_weight = move_gradient(weight, grad_weight)
+            grad_bias = move_gradient(bias, grad_bias)
+        return grad_hidden, grad_weight, grad_bias, None, None, None
+
+
+def move_gradient(parameter: Tensor | None, total: Tensor | None) -> Tensor | None:
+    """Moves a parameter's gradient into a float32 total, and returns that.
+
+    A total in bfloat16 would round away more of each block the larger it grows.
+    """
+    if parameter is None or parameter.grad is None:
+        return total
+    gradient = parameter.grad
+    parameter.grad = None
+    return gradient.float() if total is None else total.add_(gradient)
