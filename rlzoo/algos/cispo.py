@@ -20,19 +20,19 @@ from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate
 
 @checks_arguments
 class CISPO(GRPO):
-    """CISPO (MiniMax-M1, arXiv:2506.13585): the ratio is a bounded weight, not a gate.
+    """CISPO (MiniMax-M1, arXiv:2506.13585): uses the clipped importance ratio as a weight.
 
     The advantage of a response is its reward, standardized within its group. The loss is -log pi
-    times the advantage and the clipped ratio, without gradient through the ratio: a token beyond
-    the clip keeps a gradient. The paper only bounds the ratio from above. The default bound,
-    5, is TRL's.
+    times the advantage and the clipped ratio, with no gradient through the ratio. So a clipped
+    token keeps a gradient, unlike in PPO. The paper only bounds the ratio from above. The default
+    bound, 5, is TRL's.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
-        clip_low: the ratio, as a weight, is at least 1 - clip_low; the paper has no such limit.
-        clip_high: the ratio, as a weight, is at most 1 + clip_high.
+        clip_low: the ratio is clipped at 1 - clip_low from below. The paper has no such limit.
+        clip_high: the ratio is clipped at 1 + clip_high from above.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """

@@ -17,9 +17,10 @@ from rlzoo.types import Overridable, Rollouts
 class GDPO(GRPO):
     """Group reward-Decoupled Normalization Policy Optimization (arXiv:2601.05242).
 
-    Each part of the reward is standardized within its group by itself. The weighted sum is then
-    standardized over the rollout step. So a part with small differences is not drowned by one with
-    large ones. The loss is the clipped surrogate, with a dual clip of 3 from official code.
+    Each part of the reward is standardized separately within its group. The weighted sum is then
+    standardized over the rollout step. So a part with small differences is not drowned out by one
+    with large differences. The loss is the clipped surrogate, with a dual clip of 3 from the code
+    of Minimalist and GVM.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
@@ -32,8 +33,10 @@ class GDPO(GRPO):
     _has_checked_settings = False
 
     def shape_rewards(self, rollouts: Rollouts) -> Tensor:
-        """As in GRPO. A reward of several parts stays as it is, and a warning names the settings
-        that it does not use."""
+        """Shapes the rewards as GRPO does, but leaves a reward of several parts unchanged.
+
+        In that case, a warning names the settings that have no effect.
+        """
         if not counted_parts(rollouts, self.part_weights):
             return super().shape_rewards(rollouts)
         if not self._has_checked_settings:
@@ -50,7 +53,7 @@ class GDPO(GRPO):
         return decoupled_advantages(parts, rollouts.group_ids, self.part_weights)
 
     def _warn_of_ignored_settings(self) -> None:
-        """Names the settings that apply only to a reward of one part."""
+        """Warns of settings that only have an effect if the reward has a single part."""
         names = (*SHAPING_SETTINGS, "scale_by_std", "group_size", "singleton")
         values = {name: getattr(self, name) for name in names}
         problem = f"{type(self).__name__} and a reward of several parts. Remove it, or use GRPO."
@@ -58,17 +61,21 @@ class GDPO(GRPO):
 
 
 def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
-    """The [N] unweighted scores of each part whose weight is not 0; none for a single part.
+    """Returns the unweighted [N] scores of each reward part whose weight is not 0.
 
-    Other columns of `rollouts.parts` are values that a part only logs, such as a judge's tokens.
-    A part of a mixture counts even if its source has no responses in these rollouts. The
-    rewards that an agent gives are a further part.
+    The result is empty if the reward has only one such part.
+
+    Other columns of `rollouts.parts` hold values that a part only logs, such as a judge's token
+    count. In a mixture of data sets, a part counts even if its data set has no responses in these
+    rollouts. The rewards that an agent gives count as a further part.
 
     Args:
-        part_weights: empty without a data module; then all columns count equally.
+        part_weights: the weight of each part by name. It is empty without a data module, and all
+            columns then count equally.
     """
     columns = dict(rollouts.parts)
-    if UNNAMED in part_weights and AGENT in columns:  # a single function has no column
+    # A single, unnamed reward function has no column, so its scores are recovered here.
+    if UNNAMED in part_weights and AGENT in columns:
         columns[UNNAMED] = reward_without_agent(rollouts)
     scores = {}
     for name in columns:
@@ -85,12 +92,13 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
 def decoupled_advantages(
     parts: Mapping[str, Tensor], group_ids: Tensor, weights: Mapping[str, float]
 ) -> Tensor:
-    """[N] advantages of N responses (arXiv:2601.05242 Eq. 4 to 6).
+    """Returns GDPO's advantages for N responses, [N] (arXiv:2601.05242 Eq. 4 to 6).
 
     Args:
-        parts: [N] rewards of each part; NaN where it does not apply, which adds nothing.
-        group_ids: [N] int64.
-        weights: of the parts; 1 if missing.
+        parts: the [N] rewards of each part. NaN means that the part does not apply, and adds
+            nothing.
+        group_ids: [N] int64, the index of each response's prompt.
+        weights: the weight of each part; a missing weight is 1.
     """
     total = torch.zeros(len(group_ids))
     for name, rewards in parts.items():

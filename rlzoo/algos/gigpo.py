@@ -13,26 +13,29 @@ from rlzoo.types.kwargs import GiGPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
-ROUNDING = 2 * torch.finfo(torch.float32).eps  # of returns, relative to their episodes' rewards
+# The rounding error that is tolerated in returns, relative to the rewards of their episodes.
+ROUNDING = 2 * torch.finfo(torch.float32).eps
 
 
 @checks_arguments
 class GiGPO(GRPO):
     """Group-in-Group Policy Optimization (arXiv:2505.10978): GRPO with credit for each turn.
 
-    A turn has the advantage of its episode, as in GRPO, plus one of its own: its discounted return,
-    standardized among all turns of the group that began in the same state. A turn without a state
-    has only the first, so responses without states train as in GRPO.
+    A turn's advantage is the sum of two terms. The first is the advantage of its episode, as in
+    GRPO. The second is its discounted return, standardized among all turns of the group that began
+    in the same state. A turn without a state gets only the first term, so responses without states
+    train as in GRPO.
 
-    Mean and standard deviation of the rewards count each episode once, as in the paper; official
-    code counts it once for each of its turns. The defaults depart from the paper as GRPO's do.
+    The mean and standard deviation of the rewards count each episode once, as in the paper. The
+    authors' code counts an episode once for each of its turns. The defaults depart from the paper
+    as GRPO's do.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
-        gamma: discount of a reward for each turn that it comes later.
-        turn_coef: weight of a turn's own advantage, the paper's omega.
+        gamma: the discount factor per turn.
+        turn_coef: weight of the turn-level advantage, the paper's omega.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """

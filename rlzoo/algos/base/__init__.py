@@ -1,7 +1,7 @@
-"""What all algorithms share: hooks, models, the optimizer and forward passes.
+"""The code that all algorithms share: hooks, models, the optimizer and forward passes.
 
-Begin with `policy_algorithm.py`, which has the hooks that a new algorithm overrides. `module.py` is
-the LightningModule below it.
+Begin with `policy_algorithm.py`, which has the hooks that a new algorithm overrides. `module.py`
+has its base class, a LightningModule.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""Arguments of an algorithm's constructor: errors for unknown ones, and what checkpoints keep."""
+"""Checks the constructor arguments of an algorithm, and converts them for checkpoints."""
 
 import difflib
 import inspect
@@ -21,8 +21,10 @@ from rlzoo.utils.introspection import (
 )
 from rlzoo.utils.values import FACTORY_ARGUMENTS, described, plain_value
 
-NOT_SAVED = "<not saved>"  # stands for a function or an object in hyperparameters
-NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")  # a checkpoint loads without them
+# In saved hyperparameters, this placeholder replaces a function or an object.
+NOT_SAVED = "<not saved>"
+# Only training needs these arguments, so a checkpoint can be loaded without their values.
+NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")
 
 
 class UnknownArgument(UserError, TypeError):
@@ -30,7 +32,7 @@ class UnknownArgument(UserError, TypeError):
 
 
 def refuse_unknown(algorithm: type, names: Iterable[str]) -> None:
-    """Raises an UnknownArgument that says what to use instead of each name, if there is any."""
+    """Raises an UnknownArgument with advice for each of `names`, unless `names` is empty."""
     problems = [
         f"{algorithm.__name__} has no argument {name}. {advice(algorithm, name)}" for name in names
     ]
@@ -39,7 +41,7 @@ def refuse_unknown(algorithm: type, names: Iterable[str]) -> None:
 
 
 def advice(algorithm: type, name: str) -> str:
-    # Not above, since both import Hydra.
+    # Imported lazily: both modules load Hydra.
     from rlzoo.config.other_libraries import advice_for_program
     from rlzoo.rollouts.datamodule import RolloutDataModule
 
@@ -60,10 +62,10 @@ def advice(algorithm: type, name: str) -> str:
 def given_arguments(
     algorithm: type, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> dict[str, Any]:
-    """The arguments of a call of a class by name.
+    """Checks the arguments of a constructor call, and returns all of them by name.
 
     Raises:
-        UserError: the constructor cannot take an argument, or a checkpoint lacks its value.
+        UserError: the constructor does not accept an argument, or a value is `NOT_SAVED`.
     """
     own = next(constructors(algorithm))
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in own):
@@ -77,7 +79,10 @@ def given_arguments(
 
 
 def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Each argument as the first constructor that names it gets it, before any of them runs."""
+    """Checks and converts the arguments before any constructor runs.
+
+    The first constructor in the MRO that names an argument decides its type and bounds.
+    """
     left = dict(given)
     converted = dict(given)
     for ancestor in algorithm.__mro__[:-1]:
@@ -90,10 +95,10 @@ def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_factory(algorithm: type, name: str, factory: object) -> None:
-    """Raises a UserError for a number out of bounds in the `partial` of an optimizer or schedule.
+    """Raises a UserError if an optimizer's or schedule's `partial` has a number out of bounds.
 
-    Other libraries take more than torch: Adafactor None for `lr` and a pair for `eps`, and the
-    schedules of transformers any number for their steps.
+    Other libraries accept more than torch does. Adafactor accepts None for `lr` and a pair for
+    `eps`, and the schedules of transformers accept a float as their number of steps.
     """
     keywords = factory.keywords if isinstance(factory, partial) else {}
     for key in keywords.keys() & FACTORY_ARGUMENTS[name].keys():
@@ -107,7 +112,7 @@ def check_factory(algorithm: type, name: str, factory: object) -> None:
 
 
 def require_saved(arguments: Mapping[str, Any]) -> None:
-    """Raises a UserError for arguments whose values a checkpoint could not hold."""
+    """Raises a UserError for arguments whose values a checkpoint replaced with `NOT_SAVED`."""
     missing = [name for name, value in arguments.items() if is_unsaved(value)]
     if missing:
         raise UserError(
@@ -122,7 +127,7 @@ def is_unsaved(value: object) -> bool:
 
 
 def running_arguments(algorithm: object) -> dict[str, Any]:
-    """The arguments of a class, defaults included, in the constructors that are building it."""
+    """Returns the arguments, including defaults, of the constructors that are running now."""
     values = introspection.running_arguments(algorithm)
     introspection.record_arguments(algorithm, values)
     parameters = constructor_signature(type(algorithm)).parameters
@@ -131,20 +136,22 @@ def running_arguments(algorithm: object) -> dict[str, Any]:
 
 
 def own_defaults(algorithm: type) -> dict[str, Any]:
-    """The defaults of the arguments that the constructor of a class names itself."""
+    """Returns the default values in the class's own constructor, without inherited ones."""
     parameters = next(constructors(algorithm))
     return {p.name: p.default for p in parameters if p.default is not p.empty}
 
 
 def inherited_names(algorithm: type) -> set[str]:
-    """The arguments that a class takes only through `*args` or `**kwargs`."""
+    """Returns the names of the arguments that a class takes only via `*args` or `**kwargs`."""
     own = {parameter.name for parameter in next(constructors(algorithm))}
     return constructor_signature(algorithm).parameters.keys() - own
 
 
 def plain_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Arguments as values that loggers and `torch.load(weights_only=True)` read; NOT_SAVED for
-    functions and objects."""
+    """Converts arguments to values that loggers and `torch.load(weights_only=True)` can read.
+
+    Functions and other objects become `NOT_SAVED`.
+    """
     plain = {}
     for name, value in {**arguments, **policy_by_name(arguments)}.items():
         try:
@@ -155,7 +162,10 @@ def plain_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def policy_by_name(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """The plain arguments that describe a `partial(load_policy, ...)`, if they can."""
+    """Expresses `policy=partial(load_policy, ...)` as plain `policy`, `lora` and `quantization`.
+
+    Returns an empty dictionary if these arguments cannot describe the same model.
+    """
     options = loading_options(arguments["policy"]) if "policy" in arguments else {}
     if not options or options["init_from"] or options["trust_remote_code"]:
         return {}

@@ -1,4 +1,4 @@
-"""How a Trainer writes and reads checkpoints; `trainer_patches.py` puts these functions there."""
+"""Wrappers for how a Trainer writes and reads checkpoints; `trainer_patches.py` installs them."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -30,10 +30,12 @@ def read_checkpoint(
     checkpoint_path: Any = None,
     weights_only: bool | None = None,
 ) -> None:
-    """Reads with rlzoo's reader. Lightning calls it on all ranks, also without a checkpoint.
+    """Reads a checkpoint with rlzoo's safe loader in place of `torch.load`.
+
+    Lightning calls this function on all ranks, even if there is no checkpoint.
 
     Args:
-        run_weights_only: the argument of `fit`, `validate` or `test`.
+        run_weights_only: the `weights_only` that was passed to `fit`, `validate` or `test`.
     """
     if trainer.world_size > 1:
         require_same_checkpoint(lambda: checkpoint_path, all_gather)

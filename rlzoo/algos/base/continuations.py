@@ -1,4 +1,4 @@
-"""Log-probs of any tokens after any context, for `PolicyAlgorithm.logprobs`."""
+"""Computes the log-probs of arbitrary continuations, for `PolicyAlgorithm.logprobs`."""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -26,7 +26,7 @@ def continuation_logprobs(
     model: str,
     phase: str,
 ) -> list[Tensor]:
-    """See `PolicyAlgorithm.logprobs`; collective."""
+    """Implements `PolicyAlgorithm.logprobs`. All ranks must call it."""
     check_model(algo, model)
     pairs = as_rollouts(algo, contexts, continuations)
     arguments = chain([model], (prompt.input_key for prompt in pairs.prompts), pairs.responses)
@@ -67,7 +67,7 @@ def check_model(algo: TrainedAlgorithm, model: str) -> None:
 def as_rollouts(
     algo: TrainedAlgorithm, contexts: Sequence[Prompt | TokenIds], continuations: Sequence[TokenIds]
 ) -> Rollouts:
-    """Each continuation as the response to a prompt of its own, without a reward."""
+    """Wraps the inputs as `Rollouts`, with each context as a prompt and rewards of 0."""
     count = len(contexts)
     if len(continuations) != count:
         raise UserError(

@@ -1,4 +1,4 @@
-"""Decides what `tis_cap=auto` stands for, and notices a loss that leaves the weights out."""
+"""Resolves `tis_cap=auto`, and warns if a loss ignores the importance weights."""
 
 from collections.abc import Callable
 
@@ -14,8 +14,11 @@ HALF_PRECISION = ("bfloat16", "float16")
 
 
 def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
-    """Returns whether importance weights can act on a loss without a further forward pass: it
-    declares advantages and the trainer's old log-probs, and not that it ignores `tis_cap`."""
+    """Returns whether importance weights can correct the loss without an extra forward pass.
+
+    They can if the algorithm uses advantages and the trainer's old log-probs, and does not declare
+    that it ignores `tis_cap`.
+    """
     needs = declared_needs(type(algo))
     is_ignored = "tis_cap" in needs and needs["tis_cap"] is None
     reads_trainer = "old_logprobs" in algo.scores and algo.old_logprobs != "engine"
@@ -23,10 +26,12 @@ def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
 
 
 def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool) -> str | None:
-    """Sets `algo.tis_cap` if "auto" calls for importance weights, and returns a line that says so.
+    """Sets `algo.tis_cap` if it is "auto" and the run needs importance weights.
+
+    Returns a line for the log that gives the reason, or None if nothing changed.
 
     Args:
-        engine_dtype: what the engine computes in.
+        engine_dtype: the dtype in which the inference engine computes.
         prefetches: whether responses come from the weights of the previous rollout step.
     """
     if not algo.has_auto_tis_cap or algo.tis_cap is not None:
@@ -46,8 +51,11 @@ def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool
 def loss_with_correction_check(
     passes: LogprobPasses, compute_loss: Callable[[], LossOutput], batch: RolloutBatch
 ) -> LossOutput:
-    """Returns the loss of a microbatch. The first time that one has importance weights, it warns if
-    the loss does not depend on the engine's log-probs, of which any correction is made."""
+    """Computes the loss of a microbatch, and checks once that it uses the importance weights.
+
+    The check runs on the first microbatch that has such weights. Any correction is computed from
+    the engine's log-probs, so a loss that does not depend on them gets a warning.
+    """
     algo = passes.algo
     has_weights = passes.tis_cap is not None and algo.uses_advantages
     if passes.has_checked_correction or not has_weights or not batch.response_mask.any():

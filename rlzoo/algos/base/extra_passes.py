@@ -1,4 +1,4 @@
-"""Counts the passes that an algorithm's hooks make beyond those that rlzoo has planned."""
+"""Counts the forward and backward passes that an algorithm's hooks add to rlzoo's own."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -13,17 +13,26 @@ from rlzoo.utils.ranks import all_gather
 
 
 class ExtraPasses:
-    """Counts the tokens that enter the embeddings of language models, however a hook calls them."""
+    """Counts the tokens of extra model calls, with a forward hook on the input embeddings.
+
+    The count therefore does not depend on how an algorithm's hook calls the model.
+    """
 
     def __init__(self) -> None:
-        self.counts = Counter[str]()  # of this rank since `record`, by the ledger's names
-        self._num_planned: list[float] = []  # passes still to come, of each open `counting`
+        # This rank's token counts since the last `record`, keyed by their column of `ledger.csv`.
+        self.counts = Counter[str]()
+        # For each open `counting` block, the number of planned passes that have not run yet.
+        self._num_planned: list[float] = []
 
     @contextmanager
     def counting(self, modules: Iterable[nn.Module], num_planned: float) -> Iterator[None]:
-        """Counts the passes of the block after the first `num_planned`, which the ledger has."""
+        """Counts the forward passes in the `with` block, except the first `num_planned`.
+
+        The run's cost counters already include those planned passes.
+        """
         with ExitStack() as hooks:
-            if not self._num_planned:  # else an outer block has registered them
+            # In a nested block, the outer one has already registered the forward hooks.
+            if not self._num_planned:
                 for embedding in {*input_embeddings(modules)}:
                     hooks.enter_context(embedding.register_forward_hook(self._count))
             self._num_planned.append(num_planned)
@@ -40,14 +49,14 @@ class ExtraPasses:
             self.counts["backward/extra"] += tokens
 
     def record(self, ledger: Ledger) -> None:
-        """Moves the counts of all ranks to the ledger; collective."""
+        """Moves the counts of all ranks to the run's cost counters. All ranks must call it."""
         for counts in all_gather(self.counts):
             ledger.counts.update(counts)
         self.counts = Counter()
 
 
 def input_embeddings(modules: Iterable[nn.Module]) -> Iterator[nn.Module]:
-    """The token embeddings of the language models among and within some modules."""
+    """Yields the token embedding of each language model in `modules` or their submodules."""
     for module in modules:
         if not isinstance(module, PreTrainedModel):
             yield from input_embeddings(module.children())

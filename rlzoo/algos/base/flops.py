@@ -12,7 +12,7 @@ from rlzoo.types import Rollouts
 
 @honors_override("training_flops")
 def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
-    """FLOPs of a rollout step's updates over all ranks; None if unknown for this model."""
+    """Returns the FLOPs of a rollout step's updates on all ranks, or None for an unknown model."""
     lengths, responses = trained_lengths(rollouts.with_stored or rollouts)
     flops = pass_flops(algo, lengths, responses)
     if flops is None or not len(lengths):
@@ -22,7 +22,7 @@ def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
 
 @honors_override("pass_flops")
 def pass_flops(algo: PolicyAlgorithm, lengths: Tensor, responses: Tensor) -> float | None:
-    """FLOPs of one pass of the policy and of a separate critic; see `policy_flops`."""
+    """Returns the FLOPs of one pass of the policy and any separate critic; see `policy_flops`."""
     flops = policy_flops(algo.policy, lengths, responses)
     if flops is None or not algo.traits.has_separate_critic:
         return flops

@@ -13,17 +13,19 @@ from rlzoo.utils.values import LearningRate, described
 
 
 class HyperparameterRecord:
-    """Fills the `hparams` of an algorithm that is being constructed, whether or not its class calls
-    `save_hyperparameters`.
+    """Fills an algorithm's `hparams` during construction.
+
+    The algorithm's class does not have to call `save_hyperparameters`.
 
     Args:
         given: the arguments of the outermost constructor.
 
     Attributes:
-        implied: the names that the constructors supply themselves, so that `load_from_checkpoint`
-            must not pass them.
-        from_settings: the arguments whose mappings the constructor may read by attribute.
-        arrays: the arguments of NumPy, which checkpoints hold and loggers do not.
+        implied: names of the arguments that the constructors supply themselves.
+            `load_from_checkpoint` must not pass them.
+        from_settings: names of the arguments that are OmegaConf containers or AttributeDicts, whose
+            items the constructor may read as attributes.
+        arrays: the arguments that are NumPy values. Checkpoints store them, but loggers do not.
     """
 
     def __init__(self, algo: LightningModule, given: dict[str, Any]) -> None:
@@ -32,7 +34,8 @@ class HyperparameterRecord:
         defaults = arguments.own_defaults(type(algo))
         values = arguments.plain_arguments(arguments.running_arguments(algo) | defaults | given)
         algo.save_hyperparameters(values)
-        vars(algo)["_hparams_name"] = "kwargs"  # they are several arguments, not one dictionary
+        # Tells Lightning that the values are keyword arguments, not a single dictionary argument.
+        vars(algo)["_hparams_name"] = "kwargs"
         passed = given.keys() | arguments.policy_by_name(values | given).keys()
         unsaved = {name for name, value in values.items() if arguments.is_unsaved(value)}
         self.arrays = {
@@ -41,8 +44,10 @@ class HyperparameterRecord:
         self.implied = (arguments.inherited_names(type(algo)) | unsaved) - passed
 
     def show_lr(self, configured: LearningRate | None, previous: LearningRate | None) -> None:
-        """Has `hparams` show the rate of the model or of the optimizer in place of `lr=None`, or of
-        a previous default."""
+        """Writes the learning rate in effect to `hparams`, if the user has not set `lr`.
+
+        The rate comes from the model or the optimizer, and replaces None or the `previous` default.
+        """
         hparams = self.algo.hparams
         lr = described(configured)
         is_unset = "lr" in hparams and hparams["lr"] in (None, previous)
@@ -52,7 +57,7 @@ class HyperparameterRecord:
             self.implied.add("lr")
 
     def for_checkpoint(self) -> dict[str, Any]:
-        """The arguments with which `load_from_checkpoint` constructs the same algorithm."""
+        """Returns the arguments with which `load_from_checkpoint` rebuilds this algorithm."""
         values = arguments.plain_arguments(self.algo.hparams) | self.arrays
         for name in self.from_settings & values.keys():
             values[name] = with_attribute_access(values[name])
@@ -60,8 +65,11 @@ class HyperparameterRecord:
 
 
 def for_loggers(hparams: Mapping[str, Any], others: Mapping[str, Any]) -> AttributeDict:
-    """The hyperparameters as plain values. A name that has another value among those of the data
-    module, such as `seed`, becomes `algo/NAME`: Lightning merges the two and refuses a conflict."""
+    """Returns the hyperparameters as plain values for loggers.
+
+    Lightning merges them with those of the data module (`others`) and raises on a conflict. So a
+    name that has a different value there, such as `seed`, becomes `algo/NAME`.
+    """
     values = AttributeDict()
     for name, value in arguments.plain_arguments(hparams).items():
         differs = repr(others.get(name, value)) != repr(value)

@@ -17,21 +17,22 @@ from rlzoo.utils.introspection import RECORD
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.values import LearningRate
 
-# A subclass with one of these may set rates itself, or read `hparams.lr` as a number.
+# A subclass that overrides one of these hooks may set learning rates itself, or expect a number in
+# `hparams.lr`. So its default rate is never "auto".
 RATE_HOOKS = ("configure_optimizers", "parameter_groups", "optimizer_step", "lr_scheduler_step")
 
 
 class LRChoice:
-    """Sets `optimizer_factory` and `auto_lr` of an algorithm.
+    """Chooses an algorithm's learning rate, and sets its `optimizer_factory` and `auto_lr`.
 
-    An algorithm that is given neither a rate nor an optimizer has a provisional number until the
-    size of its model is known. Then the assembly or `configure_model` calls `fix`.
+    If the user gives neither `lr` nor `optimizer`, the rate is provisional until the model's size
+    is known. Then `rlzoo.config.assembly` or `configure_model` calls `fix` with the final rate.
 
     Args:
         algo: a `PolicyModule`.
 
     Attributes:
-        is_fixed: whether `fix` was called.
+        is_fixed: whether `fix` has set the final rate.
     """
 
     def __init__(self, algo: Any) -> None:
@@ -40,7 +41,7 @@ class LRChoice:
         self.default_factory: OptimizerFactory | None = None
 
     def choose(self, optimizer: OptimizerFactory | None, lr: LearningRate | None) -> None:
-        """Takes the arguments `optimizer` and `lr` of the constructor."""
+        """Builds the optimizer factory from the constructor's arguments `optimizer` and `lr`."""
         self.use(self.optimizer_with_lr(optimizer, lr))
         if optimizer is None and lr is None and vars(self.algo)[RECORD]["lr"] is None:
             self.default_factory = self.algo.optimizer_factory
@@ -80,12 +81,12 @@ class LRChoice:
 
     @property
     def is_default(self) -> bool:
-        """Whether nobody has given the algorithm a learning rate or an optimizer."""
+        """Whether the algorithm uses the default, since no `lr` or `optimizer` was given."""
         return self.algo.optimizer_factory is self.default_factory
 
     @property
     def declared(self) -> LearningRate | None:
-        """The rate that the built policy declares, if any."""
+        """The default learning rate that the policy's model config declares, if any."""
         return defaults_of_config(self.algo.policy.config).get("lr")
 
     @property
@@ -95,7 +96,10 @@ class LRChoice:
         return is_adapted or source.options.get("lora", source.lora) is not None
 
     def default(self, num_parameters: int, declared: LearningRate | None) -> LearningRate:
-        """The default for a model; a number if the algorithm or its schedule may need one."""
+        """Returns the default learning rate for a model with `num_parameters` parameters.
+
+        It is never "auto" if the algorithm or its schedule may need a number.
+        """
         algo = self.algo
         keeps_hooks = not any(overrides(algo, hook) for hook in RATE_HOOKS)
         may_adapt = (
@@ -104,7 +108,7 @@ class LRChoice:
         return default_lr(num_parameters if may_adapt else None, self.has_lora, declared)
 
     def fix(self, lr: LearningRate) -> None:
-        """Replaces the provisional rate, for all fits from now on."""
+        """Replaces the provisional learning rate with `lr`, for this fit and all later ones."""
         factory = cast(Callable[..., Optimizer], self.algo.optimizer_factory)
         self.use(partial(factory, lr=lr), previous=self.configured)
         self.default_factory = self.algo.optimizer_factory

@@ -1,4 +1,4 @@
-"""The training pass of one microbatch, around the algorithm's `total_loss`."""
+"""Runs the training forward pass of one microbatch, and calls the algorithm's `total_loss`."""
 
 from functools import partial
 from typing import Protocol
@@ -16,7 +16,7 @@ from rlzoo.types import RolloutBatch, Update
 
 
 class TrainedAlgorithm(ScoringAlgorithm, Protocol):
-    """What a training pass reads of a `PolicyAlgorithm`."""
+    """The members of `PolicyAlgorithm` that a training pass uses."""
 
     logprob_passes: LogprobPasses
     means: WeightedMeans
@@ -28,7 +28,7 @@ class TrainedAlgorithm(ScoringAlgorithm, Protocol):
 
 @honors_override("microbatch_loss")
 def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tensor:
-    """[] the part of a microbatch in the update's loss."""
+    """Returns a microbatch's contribution to the loss of its update, as a scalar."""
     batch = update.microbatches[index].to(algo.device)
     counting_extra = partial(algo.logprob_passes.counting_extra, update.microbatches[index])
     with counting_extra(num_planned=1):
@@ -38,7 +38,8 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
-    # The entropy is checked once in each rollout step, since that takes time.
+    # Checking for an entropy term without gradient is slow, so only the first microbatch of each
+    # rollout step is checked.
     is_first = update.index == 0 and index == 0
     compute_loss = partial(
         loss_with_entropy_check if is_first else checked_loss, algo, scores, batch
@@ -46,8 +47,9 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
     with counting_extra():
         loss = loss_with_correction_check(algo.logprob_passes, compute_loss, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
-    # The divisor is the sum of weights over all microbatches and ranks, and the strategy
-    # averages over ranks: so an optimizer step has a weighted mean over all its tokens.
+    # `batch.divisor` is the sum of token weights over all microbatches and ranks. The factor
+    # `world_size` cancels the strategy's average over ranks. So the loss of an optimizer step is
+    # one weighted mean over all its tokens.
     scale = algo.trainer.world_size / batch.divisor if batch.divisor else 0.0
     return loss.loss_sum * scale
 
@@ -61,7 +63,7 @@ def checked_loss(
 def loss_with_entropy_check(
     algo: TrainedAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
 ) -> LossOutput:
-    """The algorithm's `total_loss`; warns, once, of a term in an entropy that has no gradient."""
+    """Calls `total_loss`, and warns once if the loss uses an entropy that has no gradient."""
     warn_once = algo.logprob_passes.warn_once
     is_constant = "entropy" in scores and not scores["entropy"].requires_grad
     if not is_constant or algo.entropy_gradient or "entropy" in warn_once:
@@ -80,7 +82,7 @@ def loss_with_entropy_check(
 
 @honors_override("correct_off_policy")
 def corrected_batch(algo: TrainedAlgorithm, batch: RolloutBatch, logprobs: Tensor) -> RolloutBatch:
-    """`correct_off_policy` with the settings of an algorithm in this rollout step."""
+    """Applies `correct_off_policy` with the algorithm's settings for this rollout step."""
     return correct_off_policy(
         batch,
         logprobs,

@@ -73,7 +73,8 @@ from rlzoo.utils.values import LearningRate
 if TYPE_CHECKING:
 
     class TrainerWithData(lightning.Trainer):
-        datamodule: Any  # Lightning sets this attribute, and does not declare it
+        # Lightning sets this attribute, but does not declare it for type checkers.
+        datamodule: Any
 
 
 def refuse_compiled(policy: torch.nn.Module) -> None:
@@ -87,13 +88,16 @@ def refuse_compiled(policy: torch.nn.Module) -> None:
 
 
 def find_loop(trainer: lightning.Trainer) -> TrainingLoop | None:
-    """The training loop among the Trainer's callbacks."""
+    """Returns rlzoo's training loop among the Trainer's callbacks, or None."""
     return next((x for x in vars(trainer)["callbacks"] if isinstance(x, TrainingLoop)), None)
 
 
 def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..., None]:
-    """A hook after which `trainer.should_stop` waits for the end of the rollout step. No callback
-    is called between an algorithm's hook and Lightning's test of the flag."""
+    """Wraps a hook so that a `trainer.should_stop` set in it waits for the rollout step's end.
+
+    A callback cannot do this: Lightning calls none between the algorithm's hook and its own check
+    of the flag.
+    """
 
     @wraps(hook)
     def call(self: "PolicyModule", *args: Any, **kwargs: Any) -> None:
@@ -110,13 +114,15 @@ def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..
 
 @default_hooks
 class PolicyModule(lightning.LightningModule):
-    """A policy with its optimizer and frozen models, under any strategy.
+    """A LightningModule that holds the policy, its optimizer and any frozen models.
+
+    It works with every strategy.
 
     `PolicyAlgorithm` explains the arguments.
 
     Attributes:
         policy_source: builds the policy and its copies.
-        lr_choice: sets `optimizer_factory`, and `auto_lr` if the rate follows the policy's change.
+        lr_choice: sets `optimizer_factory`, and also `auto_lr` if the learning rate is "auto".
     """
 
     __signature__ = ClassSignature()
@@ -135,8 +141,11 @@ class PolicyModule(lightning.LightningModule):
 
         @lightning.LightningModule.trainer.setter
         def trainer(self, trainer: lightning.Trainer | None) -> None:
-            """Prepares the Trainer's next run. Lightning sets this attribute just before a run, and
-            calls all hooks within it."""
+            """Sets the Trainer, and installs rlzoo's checkpoint handling for its next run.
+
+            Lightning sets this attribute just before a run starts. Any hook would come later,
+            within the run.
+            """
             lightning.LightningModule.trainer.fset(self, trainer)
             if isinstance(trainer, lightning.Trainer):
                 wrap_checkpointing(trainer, self.checkpoint_preparer)
@@ -182,15 +191,23 @@ class PolicyModule(lightning.LightningModule):
         self.update_watch = UpdateWatch(max_skipped_updates)
         self.ledger = Ledger()
         self.checkpoint_preparer = CheckpointPreparer()
-        self.loop: TrainingLoop | None = None  # see `configure_callbacks`
-        self.frozen = FrozenModels()  # by name, such as "ref"
+        # `configure_callbacks` sets this to the callback that runs the training loop.
+        self.loop: TrainingLoop | None = None
+        # Models that do not train, by name, such as the KL reference "ref".
+        self.frozen = FrozenModels()
         self.is_built = False
-        self._may_build_early = False  # true from the start of a Trainer until the models are built
-        self.float_buffers: dict[str, Tensor] = {}  # before a strategy converts them
-        self.restored_weights: Callable[[], dict[str, Tensor]] | None = None  # of a checkpoint
-        # A resumed run keeps its norms, since the fused ones round differently.
+        # True from the start of a Trainer's run until the models are built. In that time, reading
+        # `self.policy` builds them.
+        self._may_build_early = False
+        # The floating-point buffers as they were before a strategy converted their dtype.
+        self.float_buffers: dict[str, Tensor] = {}
+        # If set, this function returns a checkpoint's weights, to load once the models are built.
+        self.restored_weights: Callable[[], dict[str, Tensor]] | None = None
+        # Whether normalization layers use a fused bfloat16 kernel. A resumed run keeps its
+        # checkpoint's choice, since the fused kernel rounds differently.
         self.fuses_bfloat16_norms = True
-        self.divisor = 1.0  # of the current update; 0 if nothing trains
+        # The sum of token weights in the current update. It is 0 if no token trains.
+        self.divisor = 1.0
 
     # --- hooks ------------------------------------------------------------------------------
 
@@ -236,11 +253,12 @@ class PolicyModule(lightning.LightningModule):
 
     @property
     def hparams_initial(self) -> AttributeDict:
-        """What loggers get."""
+        """The hyperparameters that loggers receive, as plain values."""
         data = getattr(self._trainer, "datamodule", None)
         return for_loggers(super().hparams_initial, {} if data is None else data.hparams_initial)
 
-    if not TYPE_CHECKING:  # editors keep Lightning's signature
+    # Hidden from type checkers, so that editors keep showing Lightning's signature.
+    if not TYPE_CHECKING:
         load_from_checkpoint = loading_safely(lightning.LightningModule)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
@@ -256,7 +274,8 @@ class PolicyModule(lightning.LightningModule):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         upgrade_checkpoint(checkpoint)
-        if self.auto_lr is not None and self._trainer is not None:  # not `load_from_checkpoint`
+        # There is no Trainer under `load_from_checkpoint`, which starts the automatic rate anew.
+        if self.auto_lr is not None and self._trainer is not None:
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
         if self.is_built and self._trainer is not None:
@@ -279,7 +298,7 @@ class PolicyModule(lightning.LightningModule):
         on all ranks: they gather the weights, and rank 0 writes them.
 
         Args:
-            tokenizer: None: the one that the policy was trained with.
+            tokenizer: the tokenizer to save. None saves the one that the policy was trained with.
         """
         pretrained.save_algorithm(self, Path(directory).expanduser(), tokenizer)
 
@@ -288,7 +307,7 @@ class PolicyModule(lightning.LightningModule):
     def configure_callbacks(self) -> list[Callback]:
         """Returns rlzoo's training loop as a callback, unless the Trainer already has one.
 
-        The data module names the class of the loop, usually `rlzoo.loop.RolloutLoop`. An override
+        The data module's `loop_class` names the loop, usually `rlzoo.loop.RolloutLoop`. An override
         must return `super().configure_callbacks()` along with its own callbacks.
         """
         can_predict = is_overridden("predict_step", self) or is_overridden("forward", self)
@@ -304,7 +323,8 @@ class PolicyModule(lightning.LightningModule):
         self._may_build_early = not self.is_built
         release_at_end(self.trainer)
         data = vars(self.trainer).get("datamodule")
-        if not isinstance(data, LoopData):  # a program with a loop of its own
+        # Without one of rlzoo's data modules, the user's program supplies the batches itself.
+        if not isinstance(data, LoopData):
             return []
         found = find_loop(self.trainer)
         loop: TrainingLoop = found or pkgutil.resolve_name(data.loop_class)()
@@ -336,16 +356,17 @@ class PolicyModule(lightning.LightningModule):
             self.policy_source.require_images()
         if not self.is_built:
             self._build_and_restore()
-        if self.policy_source.reads_images:  # also if it was built before the data was known
+        # Checked here because the policy may have been built before the data module was known.
+        if self.policy_source.reads_images:
             expect_images(self.policy, "The policy")
         self._allow_unused_towers()
         choice = self.lr_choice
-        # Only rlzoo's loop steers an automatic rate.
+        # The default rate may be "auto", which only rlzoo's training loop can adjust.
         if self.loop is not None and choice.is_default and not choice.is_fixed:
             choice.fix(choice.default(count_base_parameters(self.policy), choice.declared))
 
     def _allow_unused_towers(self) -> None:
-        """Keeps DDP from waiting for the gradients of a tower that text never passes through."""
+        """Tells DDP not to wait for gradients of a vision or audio tower that text never uses."""
         strategy = getattr(self._trainer, "strategy", None)
         if not isinstance(strategy, DDPStrategy) or isinstance(strategy, DeepSpeedStrategy):
             return
@@ -366,9 +387,12 @@ class PolicyModule(lightning.LightningModule):
         if self.restored_weights is not None:
             load_full_state(self, self.restored_weights())
         if self.loop is not None:
-            self.loop.release_offload()  # the strategy moves the models to the GPU again
+            # Makes the models ordinary CPU tensors, so that offloading can free their GPU memory.
+            # The strategy moves them to the GPU again.
+            self.loop.release_offload()
 
-    if not TYPE_CHECKING:  # which would take any name for an attribute
+    # Hidden from type checkers: with `__getattr__` they would accept any attribute name.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
             """Builds the models early for a `setup` hook that reads `policy`."""
@@ -392,7 +416,8 @@ class PolicyModule(lightning.LightningModule):
             self.configure_model()
 
     def load_state_dict(self, state_dict: Any, *args: Any, **kwargs: Any) -> Any:
-        self.configure_model()  # a program may load weights before the Trainer builds the models
+        # A program may load weights before the Trainer has built the models.
+        self.configure_model()
         if FROZEN_WEIGHTS in state_dict:
             state_dict = with_frozen_weights(state_dict, self.state_dict())
         return super().load_state_dict(state_dict, *args, **kwargs)
@@ -404,7 +429,8 @@ class PolicyModule(lightning.LightningModule):
         default their mean; see docs/extending.md.
         """
         settings |= dict(zip(OPTIONS, args, strict=False))
-        settings["batch_size"] = settings.get("batch_size") or 1  # an update has no batch size
+        # Lightning cannot infer a batch size from an `Update`, so it defaults to 1.
+        settings["batch_size"] = settings.get("batch_size") or 1
         metrics = None if self.loop is None else self.loop.step_metrics
         has_logger = settings.get("logger") is not False
         if metrics is not None and metrics.is_active:
@@ -424,7 +450,8 @@ class PolicyModule(lightning.LightningModule):
             model.to(self.device)  # type: ignore[arg-type]
         self._switch_bfloat16_norms()
         if self.device.type == "cpu" and is_wide(self.policy):
-            release_at_end(self.trainer)  # an override may have replaced `configure_callbacks`
+            # `configure_callbacks` registers this cleanup too, but a subclass may have replaced it.
+            release_at_end(self.trainer)
             limit_kernel_caches()
             keep_freed_memory()
         if self.trainer.is_global_zero:
@@ -434,7 +461,10 @@ class PolicyModule(lightning.LightningModule):
                 warn_of_dropped_critic(self.policy_source)
 
     def _switch_bfloat16_norms(self) -> None:
-        """Gives all models the run's norms. A run in float32 fuses none of a bfloat16 teacher."""
+        """Turns the fused bfloat16 normalization layers on or off in all models.
+
+        A run in float32 leaves them off, even in a teacher whose weights are bfloat16.
+        """
         has_bfloat16_weights = next(self.policy.parameters()).dtype == torch.bfloat16
         is_bfloat16 = has_bfloat16_weights or self.trainer.precision.startswith("bf16")
         for model in (self, *self.frozen.values()):
@@ -443,7 +473,7 @@ class PolicyModule(lightning.LightningModule):
     # --- optimizer --------------------------------------------------------------------------
 
     def optimizer_zero_grad(self, epoch: int, batch_idx: int, optimizer: Optimizer) -> None:
-        """Does nothing: Lightning calls it between the microbatches of an update."""
+        """Does nothing, since Lightning would clear the gradients between microbatches here."""
 
     def optimizer_step(
         self,
@@ -452,7 +482,7 @@ class PolicyModule(lightning.LightningModule):
         optimizer: Optimizer | LightningOptimizer,
         optimizer_closure: Callable[[], Any] | None = None,
     ) -> None:
-        """Steps and frees the gradients, which take memory while responses are generated."""
+        """Steps the optimizer, then frees the gradients to save memory during generation."""
         lr = float(optimizer.param_groups[0]["lr"])
         if self.loop is not None and optimizer_closure is not None:
             optimizer_closure = partial(self.loop.run_update, optimizer_closure)
@@ -488,7 +518,7 @@ class PolicyModule(lightning.LightningModule):
     ) -> None:
         """Clips each parameter group by its norm, or removes all gradients to skip the update.
 
-        Under DeepSpeed the strategy does this.
+        Under DeepSpeed, the strategy clips and skips instead.
         """
         if getattr(optimizer, "clips_and_skips", False):
             return
@@ -498,9 +528,13 @@ class PolicyModule(lightning.LightningModule):
             optimizer.zero_grad(set_to_none=True)
 
     def lr_scheduler_step(self, scheduler: Any, metric: Any) -> None:
-        """A skipped update does not advance the schedule, unless that follows a metric."""
+        """Steps the schedule, except after a skipped update.
+
+        A schedule that follows a metric is always stepped.
+        """
         if metric is not None or not self.update_watch.skipped:
             super().lr_scheduler_step(scheduler, metric)
 
 
-update_algorithm(PolicyModule)  # for subclasses that call the hooks of released versions
+# Adds the old hook names, for subclasses that were written for earlier versions of rlzoo.
+update_algorithm(PolicyModule)

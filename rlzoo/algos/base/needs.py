@@ -1,4 +1,6 @@
-"""Declares what an argument of an algorithm needs to have an effect, and warns if that is missing.
+"""Warns of algorithm arguments that have no effect, given the other arguments.
+
+A constructor declares such a dependency with `Needs`:
 
 def __init__(self, kl_coef: float = 0.0, kl_in: Annotated[str, Needs("kl_coef")] = "loss")
 """
@@ -17,18 +19,20 @@ from rlzoo.utils.values import value_text
 log = logging.getLogger(__name__)
 
 CLIP_SETTINGS = ("clip_low", "clip_high", "dual_clip")
-TIS_SETTINGS = ("tis_cap", "tis_mode", "tis_min")  # their weights multiply the advantages
-SHAPING_SETTINGS = ("reward_scale", "overlong_buffer", "kl_in")  # which `shape_rewards` applies
+# These settings control the importance weights, which multiply the advantages.
+TIS_SETTINGS = ("tis_cap", "tis_mode", "tis_min")
+# These settings take effect in `shape_rewards`.
+SHAPING_SETTINGS = ("reward_scale", "overlong_buffer", "kl_in")
 REMOVE = "Remove the setting."
 
 
 @dataclass(frozen=True)
 class Needs(Declaration):
-    """Another argument, without which an argument has no effect.
+    """Declares that an argument only has an effect if another argument is set.
 
     Args:
-        setting: its name.
-        values: with which the argument has an effect. Without any, a number above 0.
+        setting: the name of the other argument.
+        values: the values of `setting` that enable the argument. If empty, any number above 0 does.
     """
 
     setting: str
@@ -43,8 +47,11 @@ class Needs(Declaration):
 
 
 def ignores(*names: str, unless: Needs | None = None) -> Callable[[Method], Method]:
-    """Declares inherited arguments that have no effect with this `policy_loss` or
-    `compute_advantages`. A subclass that overrides the method or `policy_loss` may read them."""
+    """Marks inherited arguments as unused by a `policy_loss` or `compute_advantages` method.
+
+    The mark does not apply to a subclass that overrides the decorated method or `policy_loss`,
+    since the override may read these arguments.
+    """
 
     def declare(method: Method) -> Method:
         vars(method)["ignored_arguments"] = dict.fromkeys(names, unless)
@@ -54,7 +61,7 @@ def ignores(*names: str, unless: Needs | None = None) -> Callable[[Method], Meth
 
 
 def declared_needs(algorithm: type) -> dict[str, Needs | None]:
-    """What each argument of a class needs; None for one that never has an effect."""
+    """Returns the `Needs` of a class's arguments by name; None if an argument is always ignored."""
     needs: dict[str, Needs | None] = {}
     for cls in reversed(algorithm.__mro__[:-1]):
         if inspect.isfunction(vars(cls).get("__init__")):
@@ -65,7 +72,10 @@ def declared_needs(algorithm: type) -> dict[str, Needs | None]:
 
 
 def hooks_in_use(algorithm: type) -> Iterator[object]:
-    """The loss of a class, and its advantages unless a subclass of their class has the loss."""
+    """Yields the `compute_advantages` and `policy_loss` whose `ignores` marks apply to a class.
+
+    `compute_advantages` is left out if a subclass of the class that defines it overrides the loss.
+    """
     for cls in algorithm.__mro__:
         if "compute_advantages" in vars(cls) or "policy_loss" in vars(cls):
             yield vars(cls).get("compute_advantages")
@@ -74,10 +84,11 @@ def hooks_in_use(algorithm: type) -> Iterator[object]:
 
 
 def warn_of_unmet_needs(algo: Any) -> None:
-    """Names the arguments of an algorithm, which is being constructed, that have no effect."""
+    """Warns of each argument that has no effect. Call it while the algorithm's constructor runs."""
     arguments: dict[str, Any] = {}
     for _, named in running_calls(algo):
-        arguments = named | arguments  # an ancestor has the value that a subclass passes on
+        # The innermost constructor wins: a base class sees the value that a subclass passed on.
+        arguments = named | arguments
     class_name = type(algo).__name__
     problems = {}
     for name, need in declared_needs(type(algo)).items():
@@ -92,10 +103,10 @@ def warn_of_unmet_needs(algo: Any) -> None:
 
 
 def warn_if_set(algorithm: type, values: Mapping[str, Any], problems: Mapping[str, str]) -> None:
-    """Names each argument with a problem that is neither None, which turns it off, nor the default.
+    """Warns of each argument in `problems` that is set to neither None (off) nor its default.
 
     Args:
-        problems: by argument, the text that follows "has no effect with".
+        problems: maps each argument's name to the text that follows "has no effect with".
     """
     defaults: dict[str, Any] = {}
     for parameters in constructors(algorithm):

@@ -23,33 +23,37 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# The loss is 0 without an advantage if all of these are marked with `zero_without_advantage`.
+# If all these methods are marked `zero_without_advantage`, a response whose advantage is 0 has a
+# loss of 0.
 LOSS_METHODS = (
     *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
-    *("microbatch_loss", "correct_off_policy"),  # deprecated, but a subclass may override them
+    # These two methods are deprecated, but a subclass may still override them.
+    *("microbatch_loss", "correct_off_policy"),
 )
 SCORE_METHODS = ("policy_scores", "score_batch")
-OLD_TOKENS_CAP = 2.0  # `tis_cap` of a rollout step with tokens of older weights, unless it is set
+# If `tis_cap` is None, this cap applies in rollout steps with tokens sampled by older weights.
+OLD_TOKENS_CAP = 2.0
 
 
 class LogprobPasses:
-    """The forward passes of an algorithm.
+    """Plans and runs an algorithm's forward passes for old log-probs and other scores.
 
-    Old log-probs have three sources. The engine's cost nothing. An update whose weights are still
-    those that generated takes them from its own training pass. All other updates need a scoring
-    pass before training, as every other score does. The first rollout step always makes that pass,
-    to compare the trainer with the engine.
+    Old log-probs come from one of three sources. The engine's log-probs cost nothing. If the
+    weights have not changed since generation, an update takes them from its own training pass. All
+    other updates need a scoring pass (a forward pass without gradient) before training, as all
+    other scores do. The first rollout step always runs that pass, to compare the trainer with the
+    engine.
 
     Args:
         algo: a `PolicyAlgorithm`, whose settings are read at each call.
 
     Attributes:
-        rollout_step: the number of the rollout step that has begun, from 0.
+        rollout_step: the index of the current rollout step, from 0.
         engine_is_exact: whether the engine's log-probs equal the trainer's in this rollout step.
-        has_old_tokens, has_unknown_logprobs: see `Rollouts`.
-        is_first: see `Rollouts.is_first`.
-        has_checked_correction: see `loss_with_correction_check`.
-        oversized: a message, if an episode exceeds a microbatch in this rollout step and cannot be
+        has_old_tokens, has_unknown_logprobs: copies of the current step's `Rollouts` properties.
+        is_first: whether this is the first step that the run trains on (`Rollouts.is_first`).
+        has_checked_correction: whether `loss_with_correction_check` has run its one-time check.
+        oversized: a warning, if an episode of this rollout step exceeds a microbatch and cannot be
             split.
     """
 
@@ -75,32 +79,35 @@ class LogprobPasses:
 
     @property
     def tis_cap(self) -> float | None:
-        """The largest importance weight in this rollout step; None if it has no such weights."""
+        """The cap on importance weights in this rollout step; None if the step uses none."""
         cap = self.algo.tis_cap
         needs_weights = self.has_old_tokens and self.algo.uses_advantages
         return OLD_TOKENS_CAP if cap is None and needs_weights else cap
 
     @property
     def read_scores(self) -> tuple[str, ...]:
-        """Names of all scores that loss or advantages read."""
+        """The names of all per-token scores that the loss or the advantages read."""
         old = () if self.tis_cap is None else ("old_logprobs",)
         return tuple(dict.fromkeys((*self.algo.scores, *self.algo.credit_scores, *old)))
 
     @property
     def advantages_need_scores(self) -> bool:
-        """Whether all responses are scored before their advantages are computed."""
+        """Whether the advantages depend on per-token scores, which must then be computed first."""
         return bool(self.algo.credit_scores or kl_in_reward(self.algo))
 
     @property
     def uses_engine_logprobs(self) -> bool:
-        """Whether the old log-probs of the rollout step are the engine's."""
+        """Whether this rollout step uses the engine's log-probs as its old log-probs."""
         if self.has_unknown_logprobs:
             return False
         source = self.algo.old_logprobs
         return source == "engine" or (source == "auto" and self.engine_is_exact)
 
     def must_score_old(self, first: bool) -> bool:
-        """Whether old log-probs take a scoring pass; `first` is true in the first rollout step."""
+        """Returns whether the old log-probs need a separate forward pass before training.
+
+        `first` is True in the first rollout step.
+        """
         if first:
             return True
         if self.uses_engine_logprobs:
@@ -110,8 +117,11 @@ class LogprobPasses:
         return "old_logprobs" in self.read_scores and updates_per_step(self.algo) > 1
 
     def unscored_updates(self, first: bool) -> int:
-        """How many updates of a rollout step, from the first on, take old log-probs from their own
-        training pass: all or none, or the first one if no other score is read."""
+        """Returns how many updates reuse their training pass's log-probs as old log-probs.
+
+        These are the first updates of the rollout step: all of them, none, or only the first one if
+        no other score is read.
+        """
         if not self.must_score_old(first):
             return updates_per_step(self.algo)
         needs_all = first or self.advantages_need_scores or self.algo.passes > 1
@@ -125,11 +135,14 @@ class LogprobPasses:
         return not is_packed(self.algo.policy)
 
     def first_undeclared(self, methods: Sequence[str]) -> str | None:
-        """The first of some methods of the algorithm that is not marked with `token_level`."""
+        """Returns the first of the algorithm's `methods` not marked `token_level`, or None."""
         return next((x for x in methods if not hasattr(getattr(self.algo, x), "token_level")), None)
 
     def training_cuts(self, rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Cuts:
-        """Where the updates may split episodes; warns, once, of one that has to stay too large."""
+        """Returns where the updates may split long episodes across microbatches.
+
+        Warns once if an episode exceeds a microbatch and cannot be split.
+        """
         algo = self.algo
         cuts = cuts_of(rollouts)
         if not cuts.pieces:
@@ -157,8 +170,10 @@ class LogprobPasses:
         return cuts._replace(may_split=False)
 
     def logging_for(self, batch: RolloutBatch) -> AbstractContextManager[None]:
-        """Sends the algorithm's `self.log` to the rollout step's row, unless the microbatch is an
-        empty one that only keeps the ranks in step."""
+        """Returns a context in which `self.log` writes to the rollout step's row of metrics.
+
+        Values are ignored for an empty microbatch, which only keeps the ranks synchronized.
+        """
         if self.algo.loop is None:
             return nullcontext()
         is_empty = not batch.response_mask.any()
@@ -167,8 +182,10 @@ class LogprobPasses:
     def counting_extra(
         self, batch: RolloutBatch | None = None, num_planned: float = 0
     ) -> AbstractContextManager[None]:
-        """Counts the passes of the algorithm's hooks after the first `num_planned`, unless the
-        microbatch is an empty one. Teachers count their own."""
+        """Returns a context that counts the model calls after the first `num_planned` as extra.
+
+        Nothing is counted for an empty microbatch. Teachers count their passes themselves.
+        """
         algo = self.algo
         if batch is not None and not batch.response_mask.any():
             num_planned = math.inf
@@ -177,13 +194,13 @@ class LogprobPasses:
         return self.extra.counting([*algo.children(), *frozen], num_planned)
 
     def forward_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
-        """The algorithm's `policy_scores` of a microbatch; runs the hooks of sharded models."""
+        """Calls `policy_scores` on a microbatch, with the hooks that gather sharded weights."""
         return run_as_forward(self.algo.policy, self.algo.policy_scores, batch)
 
     def named_scores(
         self, batch: RolloutBatch, names: Sequence[str], may_lack: bool = False
     ) -> dict[str, Tensor]:
-        """The named scores of a microbatch, each [B, T]; see `select_scores`."""
+        """Computes the scores in `names` for a microbatch, each [B, T]; see `select_scores`."""
         algo = self.algo
         counting = self.counting_extra(batch, algo.frozen.passes(names))
         with counting, self.logging_for(batch), algo.trainer.precision_plugin.forward_context():
@@ -193,7 +210,7 @@ class LogprobPasses:
             return select_scores(names, scores, lambda: self.forward_scores(batch), may_lack)
 
     def with_update_scores(self, rollouts: Rollouts, index: int) -> Rollouts:
-        """The rollouts with the scores that the microbatches of an update get."""
+        """Returns a copy of the rollouts with only the scores that update `index` reads."""
         names = {*self.read_scores, *rollouts.attached}
         if index < self.unscored_updates(rollouts.is_first):
             names.discard("old_logprobs")
@@ -201,8 +218,11 @@ class LogprobPasses:
         return dataclasses.replace(rollouts, scores=scores)
 
     def with_gradient(self, groups: Sequence[Sequence[int]], credit: Credit) -> set[int]:
-        """The responses that need a training pass: all, or those in a group with an advantage or
-        a teacher's distributions, if nothing else in the loss has a gradient."""
+        """Returns the indices of the responses that need a training pass.
+
+        Usually all responses in `groups` do. If the gradient can only come from advantages or from
+        a teacher's distributions, groups that have neither are left out.
+        """
         algo = self.algo
         methods = (getattr(algo, name) for name in LOSS_METHODS)
         needs_advantage = all(hasattr(method, "zero_without_advantage") for method in methods)
@@ -219,7 +239,7 @@ class LogprobPasses:
     def groups_to_score(
         self, rollouts: Rollouts, groups: Sequence[Sequence[int]], credit: Credit
     ) -> Sequence[Sequence[int]]:
-        """The groups that need a scoring pass, if the advantages are known without one."""
+        """Returns the groups that need a scoring pass, once the advantages are known."""
         if rollouts.is_first:
             return groups
         algo = self.algo
@@ -242,8 +262,11 @@ class LogprobPasses:
         on_progress: Callable[[int], None],
         may_lack: bool = False,
     ) -> None:
-        """Computes `rollouts.scores` of some groups, or of all responses if advantages need them,
-        and compares the log-probs of trainer and engine. For `may_lack`, see `select_scores`."""
+        """Fills `rollouts.scores`, and compares the trainer's log-probs with the engine's.
+
+        It scores the responses in `groups`, or all responses if the advantages depend on scores.
+        For `may_lack`, see `select_scores`.
+        """
         algo = self.algo
         first = rollouts.is_first
         indices = list(dict.fromkeys(i for group in groups for i in group))

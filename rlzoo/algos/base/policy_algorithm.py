@@ -97,7 +97,8 @@ log = logging.getLogger(__name__)
 class PolicyAlgorithm(PolicyModule, MovedMethods):
     """Base class of GRPO, RAFT, PPO, Iterative DPO and all other RL algorithms.
 
-    A subclass overrides hooks; docs/extending.md has examples. rlzoo calls them
+    A subclass overrides hooks; docs/extending.md has examples. rlzoo calls the hooks at these
+    times:
 
     - at the start: `check_options`, `default_optimizer`, `default_scheduler`, `build_models`,
       `parameter_groups`;
@@ -121,7 +122,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             sets it if `entropy_coef` is above 0.
         smallest_group: the fewest responses to a prompt that the algorithm can learn from.
         temperature: the run's sampling temperature, by which a hook divides any logits.
-        traits: facts for the loop and the memory estimate, such as a separate critic.
+        traits: properties of the algorithm that the loop and the memory estimate need to know, such
+            as whether it has a separate critic.
     """
 
     scores: tuple[str, ...] = ("old_logprobs",)
@@ -169,15 +171,15 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         seed: Seed | None = None,
         **unknown: Never,
     ) -> None:
-        """The arguments that all algorithms share. The signature of a class has its defaults.
+        """Takes the arguments that all algorithms share. A subclass may change the defaults.
 
         Args:
             policy: the directory or hub name of a model, or a function that builds it.
             optimizer: a class such as `torch.optim.SGD`, or a function of the parameter groups.
                 None is AdamW with betas of 0.9 and 0.95 and a weight decay of 0.01.
             scheduler: builds the learning-rate schedule from the optimizer; None keeps the rate
-                constant. "auto" is a linear warm-up of 8 updates with the default optimizer, and
-                None with another.
+                constant. "auto" is a linear warm-up of 8 updates with the default optimizer, and a
+                constant rate with any other.
             lr: peak learning rate; "auto" adjusts it by how far updates move the policy. None
                 keeps the rate of a given `optimizer`. Without one, None means "auto" below 1B
                 parameters, and 1e-6 (1e-5 with LoRA) for larger models. A rate that the model
@@ -185,52 +187,60 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             lora: trains low-rank adapters, such as `{"r": 16}`; its keys are r, alpha, dropout,
                 target_modules and experts. None trains all weights.
             quantization: "nf4" or "fp4" keeps the frozen weights under `lora` in 4 bits (QLoRA).
-            updates: optimizer steps per pass over a rollout step, each on other prompts.
-            passes: passes over each rollout step.
+            updates: optimizer steps per pass over a rollout step. Each one trains on different
+                prompts.
+            passes: how often the responses of a rollout step are trained on, like PPO's epochs.
             aggregation: how token losses are averaged: token_mean, seq_mean_token_mean,
                 seq_mean_token_sum, or fixed_length (divided by `max_response_tokens`).
-            rejected: responses that `select` leaves out: "drop" removes them from the mean over
-                tokens, "zero" keeps them in it with an advantage of 0.
+            rejected: how the loss treats responses that `select` leaves out: "drop" removes their
+                tokens from the mean, and "zero" keeps them in the mean with an advantage of 0.
             reward_scale: "zero_one", or "plus_minus_one", where wrong answers get -1.
             clip_low: the importance ratio is clipped at 1 - clip_low; None does not clip.
             clip_high: the importance ratio is clipped at 1 + clip_high; None does not clip.
             dual_clip: limits the loss to dual_clip * |A| where the advantage A is negative; None
-                does not. Official code has 3.
-            kl_coef: weight of the KL to the initial policy, per token. Minimalist and GVM use 1e-3.
+                sets no limit. The code of Minimalist and GVM uses 3.
+            kl_coef: weight of the per-token KL penalty to the initial policy. Minimalist and GVM
+                use 1e-3.
             kl_estimator: k1, k2 or k3; see `rlzoo.learning.losses.kl_estimate`.
             kl_in: whether the KL is added to the "loss" or subtracted from the "reward".
             entropy_coef: weight of the entropy bonus. Minimalist's code has 1e-3, GVM's has 0.
-            old_logprobs: whose log-probs the ratio refers to: the "trainer"'s, which may take a
-                forward pass, the "engine"'s, or "auto": the engine's where the two are equal.
-            tis_cap: corrects for the engine by importance sampling, with weights pi_trainer /
-                pi_engine of at most this value, usually 2. None corrects only steps with tokens
-                of older weights, with a cap of 2. "auto" is 2 if the engine computes in half
-                precision and the loss reads the trainer's old log-probs, or with
-                `pipeline=one_step`; else None.
-            tis_min: with a mask in `tis_mode`, weights below it become 0. IcePop has 0.5, with a
-                `tis_cap` of 5.
-            tis_mode: a token above `tis_cap` gets the cap (token_truncate) or 0 (token_mask);
-                geometric_mask gives 0 to responses whose mean is above it.
-            overlong_buffer: share of the length limit, at its end, over which a penalty grows.
-                DAPO has 0.2.
+            old_logprobs: the source of the old log-probs in the importance ratio: "trainer", which
+                may cost a forward pass, "engine", or "auto", which uses the engine's if the two are
+                equal.
+            tis_cap: turns on truncated importance sampling (TIS), which corrects for the difference
+                between engine and trainer. The weights pi_trainer / pi_engine are capped at this
+                value, usually 2. None corrects only steps with tokens of older weights, with a cap
+                of 2. "auto" is 2 if the engine computes in half precision and the loss reads the
+                trainer's old log-probs, or with `pipeline=one_step`; otherwise it is None.
+            tis_min: importance weights below this value become 0, if `tis_mode` is one of the
+                masks. IcePop uses 0.5, with a `tis_cap` of 5.
+            tis_mode: what happens to importance weights above `tis_cap`: token_truncate lowers a
+                token's weight to the cap, and token_mask sets it to 0. geometric_mask gives 0 to a
+                whole response if the geometric mean of its weights is above the cap.
+            overlong_buffer: the last fraction of the length limit, over which a length penalty
+                grows from 0 to `overlong_penalty`. DAPO uses 0.2.
             overlong_penalty: the penalty at the length limit, in units of reward.
             overlong_filter: excludes truncated responses, as `reward.truncated=drop` does.
-            right_reward: what "plus_minus_one" subtracts from the reward of a wrong answer. A data
-                module replaces it by the weight of the reward part that gives the verdict.
+            right_reward: the amount that `reward_scale="plus_minus_one"` subtracts from the reward
+                of a wrong answer. A data module replaces it with the weight of the reward function
+                that decides correctness.
             temperature: divides the logits. Leave it None and set it in the data module, whose
                 value `self.temperature` then has.
             max_response_tokens: the length limit. Leave it None, and set it in the data module.
             tokens_per_microbatch: tokens per forward and backward pass, prompts included; "auto"
-                follows the memory forecast. Without dropout, it changes the gradient only by
-                rounding.
-            head_dtype: the type in which logits leave the head of the policy, of all frozen models
-                and of the engine: "float32", or "model", which rounds them to the half precision
-                of the products. "auto" is "float32" on a GPU.
-            max_logprob_gap: a larger mean difference between the log-probs of trainer and engine,
-                in nats, stops the run; after the first step only if it is also 5 times that step's.
-                "auto" is 0.1, or the difference expected from rounding errors if that is larger.
-            max_skipped_updates: consecutive updates with a non-finite gradient that stop the run.
-            pad_token_id: pads microbatches; None is that of the data module's tokenizer.
+                chooses it from the memory estimate. Without dropout, it changes the gradient only
+                by rounding.
+            head_dtype: the dtype of the logits of the policy, all frozen models and the engine:
+                "float32", or "model", which rounds them to half precision if the model computes in
+                it. "auto" is "float32" on a GPU.
+            max_logprob_gap: the run stops if the log-probs of trainer and engine differ by more
+                than this on average, in nats. After the first step, the difference must also be 5
+                times that of the first step. "auto" is 0.1, or the difference expected from
+                rounding errors if that is larger.
+            max_skipped_updates: the run stops after more than this many consecutive updates with a
+                non-finite gradient.
+            pad_token_id: the token that pads microbatches; None takes it from the data module's
+                tokenizer.
             seed: seeds the assignment of responses to updates. None takes the seed of
                 `seed_everything`, or 0.
         """
@@ -263,7 +273,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.entropy_coef = entropy_coef
         self.entropy_gradient = self.entropy_gradient or entropy_coef > 0
         self.old_logprobs = old_logprobs
-        # The loop replaces None if "auto" calls for weights; see `rlzoo.algos.base.correction`.
+        # With "auto", the loop sets the cap later if the run needs importance weights; see
+        # `rlzoo.algos.base.correction`.
         self.tis_cap = None if tis_cap == "auto" else tis_cap
         self.has_auto_tis_cap = tis_cap == "auto"
         self.tis_min = tis_min
@@ -277,7 +288,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             "max_response_tokens": max_response_tokens,
             "pad_token_id": pad_token_id,
         }
-        # These values hold until `rlzoo.config.assembly.connection` sets the data module's.
+        # Arguments left at None get placeholder values below, until
+        # `rlzoo.config.assembly.connection` copies the data module's values.
         self.from_data = {name for name, value in of_data.items() if value is None}
         self.temperature = 1.0 if temperature is None else temperature
         self.max_response_tokens = 128 if max_response_tokens is None else max_response_tokens
@@ -289,29 +301,33 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.pad_token_id = pad_token_id or 0
         self.max_logprob_gap = max_logprob_gap
         self.seed = default_seed() if seed is None else seed
-        self.teachers: TeacherScores | None = None  # see `rlzoo.algos.base.teachers`
+        # `rlzoo.algos.base.teachers` sets this if the algorithm learns from teacher models.
+        self.teachers: TeacherScores | None = None
         self.check_options()
         if kl_coef > 0:
             self.scores = tuple(dict.fromkeys((*self.scores, "ref_logprobs")))
-        self.means = WeightedMeans()  # token means of the rollout step
+        # Accumulates the loss's metrics as means over the tokens of a rollout step.
+        self.means = WeightedMeans()
         self.mismatch = MismatchMonitor(max_logprob_gap)
         self.logprob_passes = LogprobPasses(self)
         self.warn_once = RunWarnings(log)
-        self.part_weights: dict[str, float] = {}  # of the reward's parts
+        # The weight of each reward function in the total reward, by name.
+        self.part_weights: dict[str, float] = {}
 
     # --- hooks: the responses that train, and their advantages ------------------------------
 
     def extend_rollouts(self, rollouts: Rollouts, generator: "ResponseGenerator") -> Rollouts:
-        """Returns the responses that train: these, some of them, or others. The default is these.
+        """Adds, removes or replaces responses of a rollout step. The default changes nothing.
 
-        Called first in each rollout step, on every rank, while the engine is awake; not in a
-        validation or with `replay=`. The global random numbers of Python, NumPy and PyTorch's CPU
-        are seeded for the step. Values in `rollouts.scores[NAME]`, [N] or N x [L], reach
-        `compute_advantages`, and the loss as `batch.NAME`. Responses without them get 0.
+        Called first in each rollout step, on every rank, while the engine is awake. It is not
+        called in validation or with `replay=`. The global random generators of Python, NumPy and
+        PyTorch (CPU) are seeded for the step. Values stored in `rollouts.scores[NAME]`, [N] or N x
+        [L], are passed on to `compute_advantages`, and to the loss as `batch.NAME`. Responses
+        without such values get 0.
 
         Args:
-            rollouts: the step's own responses, scored.
-            generator: generates and scores further ones; `Rollouts.join` puts them together.
+            rollouts: the responses that the step has generated, with their rewards.
+            generator: generates and scores further responses. Combine them with `Rollouts.join`.
         """
         return rollouts
 
@@ -321,8 +337,10 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
-        """Returns, for `plan=`, the most that `extend_rollouts` generates for each response of a
-        step, as `rlzoo.logs.limits.AddedResponses`; None if that is not known."""
+        """Estimates the most that `extend_rollouts` generates per response, for `plan=`.
+
+        Returns a `rlzoo.logs.limits.AddedResponses`, or None if the amount is unknown.
+        """
         return None if self.extends_rollouts else AddedResponses()
 
     def stored_responses(self, rollouts: Rollouts) -> Sequence[StoredResponse]:
@@ -340,7 +358,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         Called once per rollout step, before `shape_rewards`, with the same input on every rank.
 
         Returns:
-            [N] bool, or lists of indices, such as pairs. Each list stays in one microbatch.
+            An [N] bool mask, or lists of indices, such as preference pairs. Each list stays in one
+            microbatch.
         """
         return torch.ones(len(rollouts), dtype=torch.bool)
 
@@ -371,8 +390,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         Called once per rollout step, with the same input on every rank.
 
         Args:
-            rollouts: whole groups. `rewards` is the result of `shape_rewards`, and `selected` marks
-                the responses that `select` has chosen.
+            rollouts: all responses, in whole groups. `rewards` is the result of `shape_rewards`,
+                and `selected` marks the responses that `select` has chosen.
 
         Returns:
             [N] with an advantage for each response, or N tensors [L] with one for each token. To
@@ -430,7 +449,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         weights = batch.weights
         batch = corrected_batch(self, batch, logprobs.detach())
         loss_sum, metrics = as_loss_output(self.policy_loss(logprobs, batch), self, "policy_loss")
-        if "approx_kl" not in metrics and "old_logprobs" in self.scores:  # KL(pi_old || pi)
+        # If the loss does not report `approx_kl` itself, estimate it as KL(pi_old || pi).
+        if "approx_kl" not in metrics and "old_logprobs" in self.scores:
             approx_kl = kl_to_reference(batch.old_logprobs, logprobs.detach(), weights)
             metrics = metrics | {"approx_kl": approx_kl}
         if self.kl_coef > 0:
@@ -474,11 +494,11 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return {}
 
     def add_scores(self, rollouts: Rollouts) -> None:
-        """Adds scores that need another input than prompt and response. The default adds none.
+        """Adds scores that need more input than the prompt and response. The default adds none.
 
-        Compute them with `self.logprobs`, as OPSD does after a hint, and store N tensors [L] in
-        `rollouts.scores[name]`. Called once per rollout step, after the declared scores are
-        computed. Declare `credit_scores` to have this happen before `compute_advantages`.
+        Compute them with `self.logprobs`, as OPSD does with a hint in the prompt, and store N
+        tensors [L] in `rollouts.scores[name]`. Called once per rollout step, after the declared
+        scores are computed. To have it called before `compute_advantages`, declare `credit_scores`.
         """
 
     def build_models(self) -> None:
@@ -508,7 +528,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         warn_of_unmet_needs(self)
 
     def _subclasses(self) -> tuple[type, ...]:
-        """The classes of this algorithm whose members override those of `PolicyAlgorithm`."""
+        """Returns the classes that precede `PolicyAlgorithm` in this algorithm's MRO."""
         classes = type(self).__mro__
         return classes[: classes.index(PolicyAlgorithm)]
 
@@ -536,20 +556,23 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             contexts: N prompts, or N x [C] token ids.
             continuations: N x [L] token ids. They are scored at the sampling temperature.
             model: "policy", "ref", or another name in `frozen`.
-            phase: the columns `forward/PHASE` and `time/PHASE` count the cost.
+            phase: a name for the cost, which is counted in the columns `forward/PHASE` and
+                `time/PHASE`.
         """
         return continuation_logprobs(self, contexts, continuations, model, phase)
 
     def reset_reference(self, rate: float = 1.0, model: str = "ref") -> None:
-        """Moves the reference of the KL to the present policy, or towards it, with any strategy.
+        """Moves the KL reference model to the current policy, or part of the way towards it.
 
-        Call it on every rank, in a hook that runs before the scores of a rollout step, such as
-        `select`. From then on, checkpoints also hold the reference. LoRA has none to move.
+        It works with any strategy. Call it on every rank, in a hook that runs before a rollout step
+        is scored, such as `select`. From then on, checkpoints also hold the reference model. With
+        LoRA there is no separate reference model to move.
 
         Args:
-            rate: the share of the way, from 0 to 1. Below 1, repeated calls make an exponential
-                moving average, which rank 0 keeps in float32 if the model is in half precision.
-            model: another name in `frozen`, to move that copy of the policy.
+            rate: the fraction of the way to move, from 0 to 1. Below 1, repeated calls give an
+                exponential moving average, which rank 0 keeps in float32 if the model is in half
+                precision.
+            model: the name in `frozen` of the model to move, which must be a copy of the policy.
         """
         self.frozen.check_movable(model, self.policy, rate)
         if self.loop is not None:
@@ -576,7 +599,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     def _require_loop(self) -> TrainingLoop:
         if self.loop is None:
-            self.train_dataloader()  # raises the error that asks for a data module
+            # This call always raises an error that asks for a data module.
+            self.train_dataloader()
         return self.loop
 
     def configure_model(self) -> None:
@@ -595,7 +619,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             vision("training").prepare_models(self, self.policy, self.frozen, context, path)
         if self.teachers is not None:
             self.teachers.connect(self.trainer.datamodule.tokenizer)
-        # With "auto" it depends on the memory of each rank's machine.
+        # With "auto", the size depends on each machine's memory, so all ranks take the smallest.
         self.tokens_per_microbatch = min(all_gather(self.tokens_per_microbatch))
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
@@ -609,7 +633,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         super().on_load_checkpoint(checkpoint)
-        if self.is_built and self._trainer is not None:  # before PyTorch lists all shapes
+        # Check the LoRA settings first, before PyTorch fails with a list of all mismatched shapes.
+        if self.is_built and self._trainer is not None:
             check_same_lora(lora_of(self.policy), self.trainer.ckpt_path, checkpoint.get("lora"))
         self.mismatch.first = checkpoint["first_gap"]
         self.splits_groups = checkpoint["splits_groups"]
@@ -619,7 +644,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     @property
     def rollout_step(self) -> int:
-        """The number of the rollout step in training, from 0."""
+        """The index of the current rollout step, from 0."""
         return self.logprob_passes.rollout_step
 
     @rollout_step.setter
@@ -634,7 +659,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         It runs the backward pass of every microbatch but the last, which is left to Lightning.
         """
         if not isinstance(update, Update):
-            self.train_dataloader()  # raises the error that asks for a data module
+            # This call always raises an error that asks for a data module.
+            self.train_dataloader()
         earlier_losses = []
         for index, batch in enumerate(update.microbatches):
             self.divisor = batch.divisor
@@ -651,7 +677,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return loss
 
     def _seed_dropout(self, batch_idx: int, microbatch: int) -> None:
-        """Seeds dropout by the position in the run, so that a resumed run repeats it."""
+        """Seeds dropout from the position in the run, so that a resumed run gets the same masks."""
         if (lora := lora_of(self.policy)) is not None and lora["dropout"] > 0:
             position = self.ledger.updates, batch_idx, microbatch, self.trainer.global_rank
             torch.manual_seed(derive_seed(self.noise_seed, "dropout", *position))

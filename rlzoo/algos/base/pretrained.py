@@ -1,4 +1,4 @@
-"""An algorithm's policy as a Hugging Face directory, with its tokenizer and prompt template."""
+"""Saves an algorithm's policy, tokenizer and prompt template as a Hugging Face directory."""
 
 import inspect
 from pathlib import Path
@@ -23,7 +23,7 @@ from rlzoo.utils.ranks import all_gather, world
 
 
 class Algorithm(Protocol):
-    """What saving reads of a `PolicyModule`."""
+    """The members of `PolicyModule` that saving uses."""
 
     policy: PreTrainedModel
     policy_source: PolicySource
@@ -36,10 +36,12 @@ class Algorithm(Protocol):
 
 
 def policy_origin(source: PolicySource, data: Any) -> Origin:
-    """What a training records for saving its policy.
+    """Returns the details of a training run that are needed to save its policy later.
+
+    These include the base model, the tokenizer and the prompt template.
 
     Args:
-        data: the data module of the training, which is set up.
+        data: the run's data module, after its `setup`.
     """
     origin: Origin = {"model": source.name, "tokenizer": None, "template": applied_template(data)}
     origin["max_response_tokens"] = getattr(data, "max_response_tokens", None)
@@ -59,7 +61,7 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
 
 
 def applied_template(data: Any) -> dict[str, Any] | None:
-    """The arguments of the template that a data module's prompts have got; None without one."""
+    """Returns the arguments of the template applied to a data module's prompts, or None."""
     template = getattr(getattr(data, "source", None), "template", None)
     if not isinstance(template, PromptTemplate):
         return None
@@ -78,16 +80,16 @@ def template_arguments(template: PromptTemplate) -> dict[str, Any]:
 
 
 def policy_template(algo: Algorithm) -> dict[str, Any] | None:
-    """The template of an algorithm's last training, or else the one that its model came with."""
+    """Returns the prompt template of the last training, or else the one saved with the model."""
     source = algo.policy_source
     template = algo.policy_origin.get("template")
     return template or trained_template(source.options.get("init_from"), source.path)
 
 
 def carry_origin_in_state_dict(algo: nn.Module) -> None:
-    """Puts `algo.policy_origin` into the metadata of its state_dict, and reads it from there.
+    """Registers hooks that save and load `algo.policy_origin` in the state_dict's metadata.
 
-    The state_dict is all that the main process of ddp_spawn gets back from a fit.
+    Under ddp_spawn, the state_dict is all that the main process gets back from a fit.
     """
     algo.register_state_dict_post_hook(write_origin)
     algo.register_load_state_dict_pre_hook(read_origin)
@@ -109,10 +111,11 @@ def write_policy(
     tokenizer: PreTrainedTokenizerBase,
     adapter_folder: Path | None = None,
 ) -> Exception | None:
-    """`save_policy` for an algorithm, on all ranks.
+    """Calls `save_policy` for an algorithm. All ranks must call it.
 
     Returns:
-        The error of writing. It is not raised, since the other ranks have none.
+        The exception if writing failed, or None. It is not raised, since it occurs on one rank
+        only.
     """
     policy = algo.policy if algo.is_built else algo.policy_source.initial_model()
     weights = PolicyWeights.of(policy, algo.device)
@@ -127,7 +130,7 @@ def write_policy(
 def save_algorithm(
     algo: Algorithm, folder: Path, tokenizer: PreTrainedTokenizerBase | None
 ) -> None:
-    """`PolicyModule.save_pretrained`."""
+    """Implements `PolicyModule.save_pretrained`."""
     if folder.is_file():
         raise UserError(f"save_pretrained got the file {folder}. Name a directory.")
     source = algo.policy_source
@@ -137,7 +140,8 @@ def save_algorithm(
         path = source.find_path()
         tokenizer = trained_tokenizer(algo.policy_origin, path, source.options["trust_remote_code"])
     error = write_policy(algo, folder, tokenizer)
-    message = all_gather(error and one_line(error))[0]  # all ranks wait for the files
+    # This exchange also makes all ranks wait until rank 0 has written the files.
+    message = all_gather(error and one_line(error))[0]
     if error is not None:
         raise error
     if message is not None:
@@ -145,7 +149,7 @@ def save_algorithm(
 
 
 def is_first_process() -> bool:
-    """Whether this is rank 0; before a fit, only the launcher's environment tells."""
+    """Returns whether this is rank 0. Before a fit, the launcher's environment decides."""
     rank, size = world()
     if size == 1:
         rank = vars(rank_zero_only)["rank"]

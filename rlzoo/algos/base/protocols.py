@@ -1,4 +1,4 @@
-"""What algorithm, data module, loop and teachers need of each other."""
+"""The interfaces through which algorithm, data module, loop and teachers use each other."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from rlzoo.models.frozen import FrozenModels
     from rlzoo.types import Credit, RolloutBatch, Rollouts
 
-NO_TEACHER = -1  # the `teacher_index` of a response that has none
+# The `teacher_index` of a response that has no teacher.
+NO_TEACHER = -1
 
 
 @runtime_checkable
@@ -50,13 +51,13 @@ class TrainingLoop(Protocol):
 
 @runtime_checkable
 class LoopData(Protocol):
-    """A data module whose batches are made by a loop."""
+    """A data module whose batches are produced by a `TrainingLoop`."""
 
-    loop_class: str  # the dotted name of a `TrainingLoop`
+    loop_class: str  # the import path of a `TrainingLoop` class
 
 
 class ScoringAlgorithm(TrainedModule, Described, Protocol):
-    """What the passes without gradient read of a `PolicyAlgorithm`."""
+    """The members of `PolicyAlgorithm` that the forward passes without gradient use."""
 
     uses_advantages: bool
     splits_groups: bool
@@ -81,13 +82,19 @@ class ScoringAlgorithm(TrainedModule, Described, Protocol):
 
 
 class Student(Protocol):
-    """An algorithm that compares distributions (`rlzoo.algos.distillation.Distillation`)."""
+    """An algorithm that compares its token distributions with a teacher's.
+
+    `rlzoo.algos.distillation.Distillation` implements it.
+    """
 
     def assign_teachers(self, rollouts: Rollouts) -> Tensor: ...
 
 
 class TeacherScores(Protocol):
-    """Models that add to the advantages (`rlzoo.algos.distillation.teachers.Teachers`)."""
+    """Teacher models whose log-probs add to the advantages.
+
+    `rlzoo.algos.distillation.teachers.Teachers` implements it.
+    """
 
     @property
     def models(self) -> Mapping[str, object]: ...

@@ -1,4 +1,4 @@
-"""The warnings of an algorithm, which a run logs once, whatever its ranks and resumes are."""
+"""Logs each warning of an algorithm once per run, across all ranks and resumes."""
 
 from collections.abc import Hashable, Iterable
 
@@ -16,9 +16,9 @@ class RunWarnings(WarnOnce):
             self.kinds.setdefault(message if kind is None else kind, message)
 
     def logged_kinds(self) -> list[str]:
-        """Returns the kinds that a checkpoint keeps: those that are texts."""
+        """Returns the kinds of the logged warnings for a checkpoint, which keeps only strings."""
         return sorted(kind for kind in self.kinds if isinstance(kind, str))
 
     def silence(self, kinds: Iterable[str]) -> None:
-        """Counts these kinds as logged, as the checkpoint of a resumed run says."""
+        """Marks these kinds of warning as already logged, when a run resumes from a checkpoint."""
         self.kinds = dict.fromkeys(kinds, "") | self.kinds

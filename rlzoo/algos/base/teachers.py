@@ -1,4 +1,4 @@
-"""Lets teachers add to the advantages of an algorithm."""
+"""Attaches teacher models, whose log-probs add to the advantages, to an algorithm."""
 
 import pkgutil
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from rlzoo.algos.base.protocols import TeacherScores
 
 
 def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
-    """Gives an algorithm teachers, in its constructor."""
+    """Attaches teachers to an algorithm. Call it in the algorithm's constructor."""
     algo.teachers = teachers
     algo.traits = algo.traits._replace(teacher_models=tuple(teachers.models.values()))
     if not algo.traits.compares_distributions:
@@ -18,7 +18,7 @@ def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
 
 
 def teachers_class(teachers: Any) -> Callable[..., TeacherScores]:
-    """The class that asks the teachers, from an argument that may be its import path."""
+    """Returns the class that manages the teachers, importing it if `teachers` is a path."""
     require_saved({"teachers": teachers})
     if isinstance(teachers, str):
         teachers = pkgutil.resolve_name(teachers)

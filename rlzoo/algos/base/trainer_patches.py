@@ -1,8 +1,8 @@
 """All methods that rlzoo replaces in a Trainer and its parts, each with the reason.
 
-A method is replaced only where Lightning has no hook for the job. It is replaced in the one
-object, never in its class, and the replacement calls Lightning's own method. Replacements are
-partials of functions, since spawned ranks get the Trainer as a pickle.
+A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
+never on its class, and the replacement calls Lightning's own method. Replacements are partials of
+module-level functions, since the Trainer is pickled for spawned ranks.
 """
 
 from collections.abc import Callable
@@ -22,7 +22,7 @@ Method = Callable[..., Any]
 
 
 def wrap_method(owner: object, name: str, wrapper: Callable[..., Any], *arguments: Any) -> None:
-    """Replaces a method by `wrapper`, which gets the original, `arguments` and those of a call."""
+    """Replaces a method of `owner` with `wrapper(original, *arguments, *call_arguments)`."""
     require_private(owner, name, "Lightning")
     original = partial(getattr(type(owner), name), owner)
     vars(owner)[name] = partial(wrapper, original, *arguments)
@@ -36,7 +36,9 @@ def unwrap_method(owner: object, name: str) -> None:
 
 
 def wrap_checkpointing(trainer: Trainer, preparer: CheckpointPreparer) -> None:
-    """Lets the next run of a Trainer read what it saves, whichever callback or strategy writes it.
+    """Makes the Trainer's next run write and read checkpoints through rlzoo's wrappers.
+
+    The run can then read whatever it saves, whichever callback or strategy writes the checkpoint.
 
     `Trainer._run` is wrapped for its argument `weights_only`. Lightning does not store it, and
     does not pass it on under DeepSpeed and FSDP, which would then run code from a checkpoint.
@@ -49,9 +51,11 @@ def run_with_checkpointing(
 ) -> Any:
     unwrap_method(trainer, "_run")
     connector = trainer._checkpoint_connector
-    # No hook follows the last `on_save_checkpoint`, and sharded strategies use no CheckpointIO.
+    # Wrapped because no hook runs after the last `on_save_checkpoint`, and sharded strategies
+    # bypass CheckpointIO.
     wrap_method(connector, "dump_checkpoint", dump_checkpoint, trainer, preparer)
-    # No hook precedes the reading of a checkpoint, on which the ranks must agree first.
+    # Wrapped because no hook runs before a checkpoint is read, and the ranks must first agree on
+    # which one to read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     return run(*args, **kwargs)
 
@@ -60,10 +64,10 @@ def run_with_checkpointing(
 
 
 def wrap_fit_loop(trainer: Trainer, wrapper: Callable[[Method, Trainer], None]) -> None:
-    """Puts a wrapper around the `run` of the fit loop, to save after an error.
+    """Wraps the fit loop's `run`, so that a checkpoint can be saved after an error.
 
-    `on_exception` cannot save: it follows the hooks of other callbacks, cannot turn the error into
-    `Preempted`, and is not called in spawned ranks.
+    `on_exception` cannot do this: it runs after the hooks of other callbacks, cannot turn the error
+    into `Preempted`, and is not called in spawned ranks.
     """
     wrap_method(trainer.fit_loop, "run", wrapper, trainer)
 
@@ -73,19 +77,19 @@ def unwrap_fit_loop(trainer: Trainer) -> None:
 
 
 def meet_before_collectives(trainer: Trainer) -> None:
-    """Lets the ranks tell each other of errors before the collectives that Lightning begins.
+    """Makes the ranks exchange their errors before each collective that Lightning starts.
 
-    A rank that waits in a collective of tensors cannot learn that another has failed, and these
-    collectives come after the last hook of the loop.
+    A rank that waits in a tensor collective cannot learn that another rank has failed. These
+    collectives come after the last hook of rlzoo's loop, so no hook can do the exchange.
     """
     epoch_loop = trainer.fit_loop.epoch_loop
-    # It broadcasts whether SIGTERM was received.
+    # `advance` broadcasts whether SIGTERM was received.
     wrap_method(epoch_loop, "advance", call_unless_others_failed)
-    # It sets up the data loader of the validation.
+    # `val_loop.run` sets up the validation data loader.
     wrap_method(epoch_loop.val_loop, "run", call_unless_others_failed)
-    # It broadcasts buffers, or gathers weights.
+    # `validation_step` broadcasts buffers, or gathers sharded weights.
     wrap_method(trainer.strategy, "validation_step", call_unless_others_failed)
-    # It averages the logged scores.
+    # `_store_dataloader_outputs` averages the logged scores over the ranks.
     wrap_method(epoch_loop.val_loop, "_store_dataloader_outputs", call_unless_others_failed)
 
 
@@ -98,7 +102,9 @@ def call_unless_others_failed(method: Method, *args: Any, **kwargs: Any) -> Any:
 
 
 def release_at_end(trainer: Trainer) -> None:
-    """Restores malloc and detaches the callbacks when the running `fit`, `validate` or `test` ends.
+    """Registers a cleanup for the end of the current `fit`, `validate` or `test`.
+
+    The cleanup restores malloc's settings, and removes the callbacks' references to the algorithm.
 
     `Trainer._teardown` is wrapped, since a LightningModule has no hook that runs after an error.
     """
@@ -117,8 +123,11 @@ def tear_down(teardown: Method, trainer: Trainer, cleanup: ExitStack) -> None:
 
 
 def unbind_logging(trainer: Trainer) -> None:
-    """Removes the algorithm's `log` and `log_dict` from the callbacks and the sampler, which a
-    program may keep for their results. Each run binds them anew."""
+    """Removes the algorithm's `log` and `log_dict` from the callbacks and the sampler.
+
+    A program may keep those objects for their results, and they would keep the algorithm alive.
+    Each run binds the methods again.
+    """
     sampler = getattr(vars(trainer).get("datamodule"), "sampler", None)
     for callback in (*vars(trainer)["callbacks"], sampler):
         attributes = getattr(callback, "__dict__", {})

@@ -1,4 +1,4 @@
-"""What the algorithms of distillation share: the loss that compares whole distributions."""
+"""The base class of the distillation algorithms, with the loss over whole distributions."""
 
 import logging
 from typing import Annotated, Any, Literal
@@ -27,23 +27,28 @@ log = logging.getLogger(__name__)
 
 @checks_arguments
 class Distillation(PolicyAlgorithm):
-    """Base class of OPD and OPSD, which compare either the sampled tokens or distributions.
+    """Base class of OPD and OPSD, which train the policy to match a teacher.
 
-    Distributions are too large to store, so their teachers run in each training pass.
+    Student and teacher are compared either on the sampled tokens or on whole token distributions.
+
+    Whole distributions are too large to store, so in that case the teachers run in each training
+    pass.
 
     Args:
-        divergence: "sampled" compares the generated tokens: their advantage is log p_teacher -
-            log p_student, the policy gradient of the reverse KL. The others compare distributions
-            and are the loss itself: "reverse" KL(student || teacher), "forward" KL(teacher ||
-            student), "mixed" their Jensen-Shannon divergence.
-        top_k: number of the most likely tokens that are compared, with all others as one; None
+        divergence: how student and teacher are compared. "sampled" gives each generated token the
+            advantage log p_teacher - log p_student, which is the policy gradient of the reverse KL.
+            The other choices use a divergence of the distributions as the loss: "reverse" is
+            KL(student || teacher), "forward" KL(teacher || student), and "mixed" the Jensen-Shannon
+            divergence.
+        top_k: compares only the k most likely tokens and the total probability of all others; None
             compares the full vocabulary.
-        top_k_of: whose most likely tokens these are: the "teacher"'s or the "student"'s.
+        top_k_of: whether the "teacher" or the "student" determines the `top_k` tokens.
 
     Attributes:
-        other_models: names in `frozen`. These models read the teacher's input too, and
+        other_models: names of further models in `frozen`. They run on the teacher's input too, and
             `token_divergence` gets their distributions.
-        keeps_policy_gradient: whether the advantages train beside a divergence of distributions.
+        keeps_policy_gradient: whether the policy-gradient loss is kept in addition to a divergence
+            of distributions.
     """
 
     other_models: tuple[str, ...] = ()
@@ -62,7 +67,8 @@ class Distillation(PolicyAlgorithm):
         top_k_of: Annotated[Literal["teacher", "student"], Needs("top_k")] = "teacher",
         **shared: Any,
     ) -> None:
-        if divergence != "sampled":  # before `check_options` reads these
+        # Set before `super().__init__`, which calls `check_options`, which reads these attributes.
+        if divergence != "sampled":
             self.uses_advantages = self.keeps_policy_gradient
             self.traits = self.traits._replace(compares_distributions=True)
         else:
@@ -79,27 +85,35 @@ class Distillation(PolicyAlgorithm):
             )
 
     def token_divergence(self, student: Tensor, teacher: Tensor, *others: Tensor) -> Tensor:
-        """Returns the [M] losses of M positions. The default follows `divergence` and `top_k`.
+        """Returns the loss at each of M token positions, [M].
 
-        Called for a block of positions at a time, and again in the backward pass. So it must treat
-        each position by itself, and must not log, change any state or use random numbers.
+        The default computes the divergence that `divergence` and `top_k` select.
+
+        Called for one block of positions at a time, and again in the backward pass. So it must
+        treat each position independently, and must not log, change any state or use random numbers.
 
         Args:
-            student: [M, V] float32 log-probs of all tokens, with gradient.
-            teacher: the same of the teacher, without gradient.
-            others: the same of each of `other_models`.
+            student: [M, V] float32, the student's log-probs over the vocabulary, with gradient.
+            teacher: the teacher's log-probs, in the same shape, without gradient.
+            others: the log-probs of each model in `other_models`, in the same form as `teacher`.
         """
         assert self.divergence != "sampled"
         return token_divergence(student, teacher, self.divergence, self.top_k, self.top_k_of)
 
     def assign_teachers(self, rollouts: Rollouts) -> Tensor:
-        """Returns [N] numbers for `batch.teacher_index`: that of each response's teacher, or
-        `NO_TEACHER`. Called once in each rollout step, and counts the teachers' tokens."""
+        """Returns the index of each response's teacher, [N], or `NO_TEACHER` if it has none.
+
+        The result becomes `batch.teacher_index`. Called once in each rollout step. It also adds the
+        teachers' tokens to the run's cost counters.
+        """
         raise NotImplementedError
 
     def teacher_inputs(self, batch: RolloutBatch) -> dict[str, TeacherInput]:
-        """Returns what each teacher reads of a microbatch, by its name as `logprobs` takes it. All
-        ranks have the same names in the same order."""
+        """Returns each teacher's input for a microbatch, keyed by the teacher's name.
+
+        The names are those that `logprobs` takes as `model`. All ranks must return the same names
+        in the same order.
+        """
         raise NotImplementedError
 
     def _run_teachers(self, batch: RolloutBatch) -> list[Comparison]:
@@ -114,10 +128,11 @@ class Distillation(PolicyAlgorithm):
 
     @token_level
     def policy_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
-        """In training with a `divergence`, also returns its value at each token, [B, T]."""
+        """Runs the policy, and adds the per-token `divergence`, [B, T], if training needs it."""
         if not (self.traits.compares_distributions and torch.is_grad_enabled()):
             return super().policy_scores(batch)
-        comparisons = self._run_teachers(batch)  # before the student's activations take memory
+        # The teachers run first, before the student's activations take up memory.
+        comparisons = self._run_teachers(batch)
         policy = self.policy
         hidden = response_hidden(policy, batch)
         scores = response_scores(policy, batch, self.temperature, hidden, self.entropy_gradient)

@@ -23,17 +23,18 @@ Divergence = Literal["reverse", "forward", "mixed"]
 
 
 class TeacherStates(NamedTuple):
-    """What gives the distributions of a model at m positions."""
+    """A model's last hidden states at m positions, and the head that turns them into logits."""
 
     hidden: Tensor  # [m, D] last hidden states
-    head: Head | None = None  # None is the policy's own
+    head: Head | None = None  # None stands for the policy's head
 
 
 class Comparison(NamedTuple):
-    """The positions of a microbatch that have the same teacher."""
+    """The token positions of a microbatch that share a teacher, with that teacher's states."""
 
-    positions: Tensor  # [m] int64, indices among its response tokens
-    models: Sequence[TeacherStates]  # the teacher, and any others that the divergence reads
+    positions: Tensor  # [m] int64, indices into the microbatch's response tokens
+    # The teacher comes first, followed by any other models that the divergence reads.
+    models: Sequence[TeacherStates]
 
 
 def token_divergence(
@@ -43,17 +44,17 @@ def token_divergence(
     top_k: int | None = None,
     top_k_of: Literal["teacher", "student"] = "teacher",
 ) -> Tensor:
-    """[M] divergence at each position, nats.
+    """Returns the divergence between student and teacher at each position, [M], in nats.
 
     "reverse" is KL(student || teacher), "forward" KL(teacher || student), and "mixed" half the sum
     of both distributions' KL to their mean (Jensen-Shannon; GKD, arXiv:2306.13649 with beta 1/2).
 
     Args:
         student, teacher: [M, V] log-probs.
-        top_k: compares the k most likely tokens and the sum of all others; None compares the full
-            vocabulary. Without that sum, the student could lower the reverse KL by moving
-            probability to tokens that are not compared.
-        top_k_of: whose most likely tokens these are.
+        top_k: compares the k most likely tokens and the total probability of all others; None
+            compares the full vocabulary. Without that total, the student could lower the reverse KL
+            by moving probability to tokens that are not compared.
+        top_k_of: which model determines the `top_k` tokens.
     """
     if top_k is not None and top_k < student.shape[-1] - 1:
         ranked = teacher if top_k_of == "teacher" else student.detach()
@@ -70,14 +71,14 @@ def token_divergence(
 
 
 def keep_top(logprobs: Tensor, top: Tensor) -> Tensor:
-    """[M, k + 1] log-probs of k tokens and of all others together."""
+    """Returns [M, k + 1] log-probs: those of the k tokens in `top`, and of all others together."""
     chosen = logprobs.gather(-1, top)
     rest = (1 - chosen.exp().sum(-1, keepdim=True)).clamp(min=1e-6)
     return torch.cat([chosen, rest.log()], dim=-1)
 
 
 def frozen_head(model: PreTrainedModel, temperature: float) -> Head:
-    """The output head of a frozen model, in full if ranks share it; collective."""
+    """Returns a frozen model's output head, gathered if it is sharded. All ranks must call it."""
     module = model.get_output_embeddings()
     parameters = dict(gather_parameters(module.named_parameters()))
     weight = parameters["weight"]
@@ -92,16 +93,19 @@ def vocabulary_divergence(
     temperature: float,
     divergence: Callable[..., Tensor] = token_divergence,
 ) -> Tensor:
-    """[M] divergences from hidden states, with gradient for the policy; 0 without a teacher.
+    """Returns the [M] divergences from hidden states, with gradient for the policy.
 
-    Logits exist for some positions at a time; the backward pass computes them again. That is why
-    a teacher's head has to be full: ranks have different numbers of positions, and would gather
-    it in different orders. Models of a family may pad their heads to different sizes; the tokens
-    that one of them lacks are left out.
+    A position without a teacher gets 0.
+
+    Logits are computed for one block of positions at a time, and again in the backward pass. So a
+    teacher's head must be gathered beforehand: ranks have different numbers of positions, and would
+    otherwise gather it in different orders. Models of a family may pad their heads to different
+    sizes; tokens that one of the models lacks are left out.
 
     Args:
         hidden: [M, D] last hidden states of the policy.
-        divergence: takes [m, V] log-probs of the policy and of each model of a comparison.
+        divergence: a function of the [m, V] log-probs of the policy and of each model in a
+            `Comparison`.
     """
     split = partial(split_comparisons, comparisons, divergence)
     return reduce_distributions(policy, hidden, temperature, split)
@@ -122,7 +126,7 @@ def split_comparisons(
 def compare_block(
     hidden: Tensor, head: Head, models: Sequence[TeacherStates], divergence: Callable[..., Tensor]
 ) -> Tensor:
-    """[m] float32 divergences of the policy, with these hidden states and head, from a teacher."""
+    """Returns the [m] float32 divergences between the policy and a teacher for one block."""
     size = min(len(head.weight), *(len((x.head or head).weight) for x in models))
     with full_precision(hidden):
         with torch.no_grad():

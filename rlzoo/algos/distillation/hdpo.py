@@ -17,12 +17,12 @@ from rlzoo.utils.values import LearningRate, NonNegative
 
 @checks_arguments
 class HDPO(OPSD):
-    """Hybrid distillation policy optimization (arXiv:2603.23871): GRPO, and self-distillation for
-    prompts without a correct response.
+    """Hybrid distillation policy optimization (arXiv:2603.23871): GRPO with self-distillation.
 
-    They have no gradient in GRPO. Their teacher is the policy with a worked solution in its prompt.
-    It scores their wrong responses, while the paper samples new responses with the solution in the
-    prompt, and distills the correct ones.
+    Prompts without a correct response have no gradient in GRPO, so only they are distilled. The
+    teacher is the policy with a worked solution in its prompt. Here it scores the wrong responses,
+    while the paper samples new responses with the solution in the prompt, and distills the correct
+    ones.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
@@ -35,7 +35,8 @@ class HDPO(OPSD):
 
     traits = Traits(uses_rewards=True)
     keeps_policy_gradient = True
-    policy_loss = PolicyAlgorithm.policy_loss  # its clips apply with any divergence
+    # Unlike in `Distillation`, the clip settings have an effect with every `divergence`.
+    policy_loss = PolicyAlgorithm.policy_loss
 
     def __init__(
         self,
@@ -59,7 +60,7 @@ class HDPO(OPSD):
 
     @learns_from("groups")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times the hint's."""
+        """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times those of OPSD."""
         by_reward = group_advantages(rollouts.rewards, rollouts.group_ids)
         taught = super().compute_advantages(rollouts)
         return [a + self.teacher_coef * t for a, t in zip(by_reward, taught, strict=True)]

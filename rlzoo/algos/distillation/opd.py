@@ -22,20 +22,21 @@ from rlzoo.utils.values import AtLeast1, LearningRate, Positive, Text
 class OPD(Distillation):
     """On-policy distillation (arXiv:2306.13649): a teacher scores each token of the student.
 
-    Rewards do not train; they only measure accuracy. Departs from the paper in the clipped ratio of
-    the policy gradient. The paper takes the divergence of distributions, and mixes in responses of
-    the teacher.
+    Rewards only measure accuracy, and do not affect training. The defaults depart from the paper:
+    they use a policy gradient with a clipped ratio. The paper minimizes the divergence of whole
+    distributions, and mixes in responses of the teacher.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
         lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         teacher: a model with the policy's vocabulary: a directory, a hub name, a function or the
-            address of a vLLM server; or a dictionary with one for each value of a column. None
-            reads the log-probs that were recorded with the rollouts of `replay`.
+            address of a vLLM server. For several teachers, a dictionary with one for each value of
+            `teacher_column`. None reads the teacher's log-probs from the rollouts of `replay`.
         teacher_column: the column of the data whose value chooses among several teachers.
         teacher_coef: weight of the divergence from the teacher.
-        updates: optimizer steps per rollout step; the signal is of the policy that generated.
+        updates: optimizer steps per rollout step. The advantages are computed once, for the policy
+            that generated the responses.
 
     `Distillation` explains `divergence`, `top_k` and `top_k_of`.
 
@@ -68,7 +69,8 @@ class OPD(Distillation):
             )
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
-        return torch.zeros(len(rollouts))  # the teacher's are added
+        # `Teachers.add_advantages` adds the teacher's term to these zeros later.
+        return torch.zeros(len(rollouts))
 
     def assign_teachers(self, rollouts: Rollouts) -> Tensor:
         assert isinstance(self.teachers, Teachers) and rollouts.selected is not None

@@ -41,17 +41,18 @@ log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
-TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}  # by `reference`
+# Maps each value of `reference` to the model name that `self.logprobs` takes.
+TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}
 
 
 class HintedPrompt(NamedTuple):
-    """The tokens of a prompt of the data, without and with a hint."""
+    """A prompt's tokens without and with the hint."""
 
     plain: Sequence[int]
     hinted: Sequence[int]
 
     def sequences(self, row: BatchRow) -> list[BatchRow]:
-        """The sequences of a response, each with the hint in its prompt."""
+        """Returns the sequences of a response, each with the hint inserted into its prompt."""
         return [x._replace(prompt_ids=insert_hint(x.prompt_ids, *self)) for x in row.sequences()]
 
 
@@ -60,9 +61,9 @@ class OPSD(Distillation):
     """On-policy self-distillation (arXiv:2601.18734).
 
     The teacher is the policy itself, with a worked solution as a hint in its prompt. The advantage
-    of a token is its log-prob with the hint minus that without it. Responses without a hint do not
-    train, nor do those that are too long for the model together with it. Rewards only measure
-    accuracy. In an agent's episode, the first prompt of each sequence gets the hint.
+    of a token is its log-prob with the hint minus its log-prob without it. A response does not
+    train if it has no hint, or if it no longer fits the model's context with the hint. Rewards only
+    measure accuracy. In an agent's episode, the first prompt of each sequence gets the hint.
 
     The defaults depart from the paper in two ways: they compare the generated tokens, not whole
     distributions; and the teacher is the current policy, not the initial one. opsd_paper.yaml has
@@ -75,7 +76,8 @@ class OPSD(Distillation):
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         reference: the weights of the teacher: "current", "initial", or "average", an exponential
             moving average of the policy's. The reference of `kl_coef` stays the initial policy.
-        teacher_rate: the share of the way to the policy that the average moves in a rollout step.
+        teacher_rate: with `reference="average"`, the fraction of the way that the average moves
+            towards the policy in each rollout step.
 
     `Distillation` explains `divergence`, `top_k` and `top_k_of`.
 
@@ -102,7 +104,8 @@ class OPSD(Distillation):
             needs_reference_model=reference == "initial",
             average_rate=teacher_rate if reference == "average" else None,
         )
-        self._hinted_prompts: dict[int, HintedPrompt] = {}  # by `batch.teacher_index`
+        # The current step's prompts with hints, keyed by the values in `batch.teacher_index`.
+        self._hinted_prompts: dict[int, HintedPrompt] = {}
         if reference == "average":
             refuse_average_with(self.policy_source.options.get("lora", lora))
 
@@ -110,23 +113,27 @@ class OPSD(Distillation):
     def build_models(self) -> None:
         super().build_models()
         if self.traits.average_rate is not None:
-            refuse_average_with(lora_of(self.policy))  # a loaded model may bring adapters
+            # Checked again here, since the loaded model may come with its own LoRA adapters.
+            refuse_average_with(lora_of(self.policy))
             self.frozen[AVERAGE] = self.policy_source.build()
 
     @learns_from("solutions")
     def hints(self, rollouts: Rollouts) -> Sequence[str | Tensor | None]:
-        """Returns the teacher's hint for each of the N responses: a text, token ids or None. The
-        default is the worked solution of the response's prompt."""
+        """Returns the teacher's hint for each of the N responses: a text, token ids or None.
+
+        The default is the worked solution of the response's prompt.
+        """
         return [rollouts.prompts[i].solution for i in rollouts.group_ids.tolist()]
 
     def hinted_ids(self, prompt: Prompt, hint: str | Tensor) -> tuple[int, ...]:
-        """The prompt with a hint, as tokens."""
+        """Appends a hint to a prompt, and returns the token ids of the result."""
         data = self.trainer.datamodule
         if isinstance(hint, Tensor):
             solution = without_thoughts(response_text(data.tokenizer, hint))
             hint = without_special_tokens(data.tokenizer, solution).strip()
         text = HINT.format(hint)
-        if prompt.images is not None:  # the mark would stand for one of them
+        # An image placeholder in the hint would be taken for one of the prompt's images.
+        if prompt.images is not None:
             text = text.replace(IMAGE, "[image]")
         turns = prompt.turns
         if turns is not None:
@@ -136,9 +143,13 @@ class OPSD(Distillation):
         return tuple(encoded.token_ids)
 
     def _encode_hints(self, rollouts: Rollouts) -> dict[int, HintedPrompt]:
-        """By index, the prompts of the responses that have a hint and fit the model with it."""
+        """Returns the hinted prompt of each response, keyed by the response's index.
+
+        Responses that have no hint, or exceed the model's context with it, are left out.
+        """
         longest = longest_sequence(self.policy.config) or MAX_PROMPT_TOKENS
-        encoded: dict[tuple[str, int], tuple[int, ...]] = {}  # responses to a prompt share hints
+        # Caches the encoded prompts, since the responses to a prompt often share a hint.
+        encoded: dict[tuple[str, int], tuple[int, ...]] = {}
         prompts = {}
         num_too_long = 0
         for i, (hint, row) in enumerate(zip(self.hints(rollouts), rollouts.rows(), strict=True)):
@@ -179,7 +190,8 @@ class OPSD(Distillation):
 
     def teacher_inputs(self, batch: RolloutBatch) -> dict[str, TeacherInput]:
         name = TEACHER_NAMES[self.reference]
-        if isinstance(batch, EmptyStepBatch):  # the rehearsal of an update has no hints
+        # A dummy microbatch, as in the trial update before training, has no hints.
+        if isinstance(batch, EmptyStepBatch):
             return {name: TeacherInput.of(batch, batch.response_mask)}
         rows = []
         for index, row in sequences_by_teacher(batch):
@@ -192,7 +204,8 @@ class OPSD(Distillation):
         if self.traits.compares_distributions:
             return
         prompts = self._encode_hints(rollouts)
-        hinted: dict[Entry, BatchRow] = {}  # each sequence of each response
+        # Maps each sequence of each response to its tokens with the hint in the prompt.
+        hinted: dict[Entry, BatchRow] = {}
         for i, row in zip(prompts, rollouts.rows(prompts), strict=True):
             entries: Sequence[Entry] = pieces_of(rollouts, i) or [i]
             hinted.update(zip(entries, prompts[i].sequences(row), strict=True))
@@ -201,7 +214,7 @@ class OPSD(Distillation):
         write_scores(rollouts, "hinted_logprobs", zip(hinted, logprobs, strict=True))
 
     def teacher_logprobs(self, rows: Sequence[BatchRow]) -> list[Tensor]:
-        """The log-probs [L] of each sequence after its hinted prompt; 0 on the replies of tools."""
+        """Returns the teacher's log-probs [L] for each hinted sequence; 0 for tool outputs."""
         contexts = [
             Prompt("", "", "", token_ids=(*x.prompt_ids,), media_hash=x.media_hash, images=x.images)
             for x in rows
@@ -212,8 +225,10 @@ class OPSD(Distillation):
         return [x if row.generated is None else x * row.generated for x, row in pairs]
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token's log-prob with the hint minus without it.
-        They are 0 if the loss is a divergence of distributions."""
+        """Returns N x [L] advantages: each token's log-prob with the hint minus that without.
+
+        The advantages are 0 if the loss is a divergence of distributions.
+        """
         if self.traits.compares_distributions:
             return [torch.zeros(size) for size in rollouts.sizes]
         return hint_advantages(rollouts)
@@ -230,11 +245,11 @@ def refuse_average_with(lora: object) -> None:
 def insert_hint(
     context: Sequence[int], plain: Sequence[int], hinted: Sequence[int]
 ) -> tuple[int, ...]:
-    """The first prompt of a sequence with a hint at the end of its last message.
+    """Inserts the hint at the end of the last message in `context`, a sequence's first prompt.
 
     Args:
-        plain, hinted: the prompt of the data without and with the hint. They end in the same
-            tokens of the chat template, before which the hint goes.
+        plain, hinted: the data set's prompt without and with the hint. Both end in the same tokens
+            of the chat template, and the hint goes before those.
     """
     if tuple(context) == tuple(plain):
         return tuple(hinted)
@@ -246,11 +261,14 @@ def insert_hint(
 
 
 def count_equal(first: Sequence[int], second: Sequence[int]) -> int:
-    """The number of equal tokens at the start of both."""
+    """Returns the length of the common prefix of two token sequences."""
     return len(commonprefix([tuple(first), tuple(second)]))
 
 
 def hint_advantages(rollouts: Rollouts) -> list[Tensor]:
-    """N x [L] log-prob of each token with the hint minus that without it; 0 without a hint."""
+    """Returns each token's log-prob with the hint minus that without it, N x [L].
+
+    A response without a hint gets zeros.
+    """
     pairs = zip(rollouts.scores["hinted_logprobs"], rollouts.scores["old_logprobs"], strict=True)
     return [hinted - old if len(hinted) else 0 * old for hinted, old in pairs]

@@ -8,13 +8,13 @@ from rlzoo.types import Rollouts
 class SDPO(OPSD):
     """Self-distillation policy optimization (arXiv:2601.20802): the hint is another response.
 
-    The teacher is the policy with a correct response to the same prompt in its prompt. Prompts
-    without one do not train.
+    The teacher is the policy itself, shown another, correct response to the same prompt as a hint.
+    Prompts without a correct response do not train.
 
     The defaults depart from the paper in two ways: they compare the generated tokens, not whole
     distributions; and the teacher is the current policy, not an average of past ones.
-    sdpo_paper.yaml has the authors' choices, and docs/distillation.md lists what still differs.
-    The hint has no feedback of the verifier.
+    sdpo_paper.yaml has the authors' choices, and docs/distillation.md lists what still differs. The
+    hint does not include feedback from the verifier.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
@@ -42,7 +42,10 @@ class SDPO(OPSD):
 
 
 def solution_ids(rollouts: Rollouts, i: int) -> Tensor:
-    """The tokens of a response; of an episode whose calls read other prompts, its last answer."""
+    """Returns the tokens of response `i` to use as a hint.
+
+    For an episode that consists of several sequences, these are the tokens of its last turn.
+    """
     turns = rollouts.turns[i]
     if not turns or not rollouts.spans(i):
         return rollouts.responses[i]

@@ -1,4 +1,4 @@
-"""The pass of a teacher over its part of a microbatch, for a divergence of distributions."""
+"""Runs a teacher on its part of a microbatch, for a loss that compares whole distributions."""
 
 from collections.abc import Iterator
 from typing import NamedTuple, Self
@@ -20,20 +20,25 @@ from rlzoo.utils.ranks import all_gather
 
 
 class TeacherInput(NamedTuple):
-    """What a teacher reads of a microbatch with M response tokens."""
+    """A teacher's input for a microbatch, and the response tokens that it scores."""
 
-    positions: Tensor  # [m] int64, ascending indices of those tokens that it scores
-    rows: RolloutBatch | list[BatchRow]  # the microbatch itself, or the sequences with these tokens
+    # [m] int64: ascending indices of the scored tokens among the microbatch's M response tokens.
+    positions: Tensor
+    # The teacher reads either the whole microbatch or only the sequences with the scored tokens.
+    rows: RolloutBatch | list[BatchRow]
 
     @classmethod
     def of(cls, batch: RolloutBatch, is_scored: Tensor, rows: list[BatchRow] | None = None) -> Self:
-        """The input for the tokens of a mask [B, T]; without `rows` it is the whole microbatch."""
+        """Builds the input that scores the tokens in the [B, T] mask `is_scored`.
+
+        Without `rows`, the teacher reads the whole microbatch.
+        """
         positions = is_scored[batch.response_mask].nonzero()[:, 0]
         return cls(positions, batch if rows is None else rows)
 
 
 def sequences_by_teacher(batch: RolloutBatch) -> Iterator[tuple[int, BatchRow]]:
-    """Each sequence of a microbatch that has response tokens, after its `teacher_index`."""
+    """Yields (teacher index, sequence) for each sequence of a microbatch with response tokens."""
     batch = batch.replaced(**{name: x.cpu() for name, x in batch.tensors().items()})
     input_ids, (sequences, positions) = sequence_inputs(batch)
     is_generated = torch.zeros_like(input_ids, dtype=torch.bool)
@@ -47,7 +52,8 @@ def sequences_by_teacher(batch: RolloutBatch) -> Iterator[tuple[int, BatchRow]]:
             prompt_ids=input_ids[i, :prompt_length].tolist(),
             response_ids=input_ids[i, prompt_length:length],
             generated=is_generated[i, prompt_length:length],
-            media_hash=str(prompt_row),  # prompts with different images must not be shared
+            # A distinct hash per prompt keeps prompts with different images from being merged.
+            media_hash=str(prompt_row),
             images=images,
         )
         yield int(batch.teacher_index[row, batch.response_mask[row]][0]), sequence
@@ -56,10 +62,13 @@ def sequences_by_teacher(batch: RolloutBatch) -> Iterator[tuple[int, BatchRow]]:
 def teacher_states(
     algo: PolicyAlgorithm, name: str, inputs: TeacherInput, is_extra: bool = False
 ) -> TeacherStates:
-    """Runs "policy", "ref" or another model of `algo.frozen`; collective if it is sharded.
+    """Runs "policy", "ref" or another model of `algo.frozen` on a teacher's input.
+
+    If the model is sharded, all ranks must call it.
 
     Args:
-        is_extra: whether the ledger lacks the tokens, so that they count as `forward/extra`.
+        is_extra: whether these tokens are not yet in the cost counters, and so count as
+            `forward/extra`.
     """
     if name in algo.frozen:
         model = algo.frozen[name]
@@ -79,7 +88,10 @@ def teacher_states(
 def teacher_hidden(
     algo: PolicyAlgorithm, model: PreTrainedModel, inputs: TeacherInput, is_extra: bool
 ) -> Tensor:
-    """[m, D] last hidden states. Rows with hints may exceed a microbatch, and take more passes."""
+    """Returns the model's last hidden states at the scored positions, [m, D].
+
+    With hints, the rows may exceed the size of a microbatch. They then take several passes.
+    """
 
     def run(batch: RolloutBatch) -> Tensor:
         with algo.logprob_passes.counting_extra(batch, num_planned=0 if is_extra else 1):
@@ -94,7 +106,8 @@ def teacher_hidden(
         batches = [collate([rows[i] for i in indices], algo.pad_token_id) for indices in passes]
     num_passes = max(all_gather(len(batches))) if has_shards(model) else len(batches)
     outputs = [*map(run, batches)]
-    for _ in range(len(batches), num_passes):  # the other ranks need this one's shards
+    # Runs empty passes, since ranks with more batches still need this rank's weight shards.
+    for _ in range(len(batches), num_passes):
         run(collate([], algo.pad_token_id))
     if isinstance(rows, RolloutBatch):
         return outputs[0]
@@ -106,6 +119,6 @@ def teacher_hidden(
 
 
 def rows_of_passes(rows: list[BatchRow], max_tokens: int, padded: bool) -> list[list[int]]:
-    """Indices of the rows of each pass."""
+    """Packs rows into passes of at most `max_tokens` tokens, and returns their indices by pass."""
     sizes = [group_size([len(row.prompt_ids) + len(row.response_ids)]) for row in rows]
     return [indices for indices in pack(sizes, 1, max_tokens, padded)[0] if indices]

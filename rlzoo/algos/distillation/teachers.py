@@ -32,28 +32,32 @@ SAME_END = (
     "Choose an instruction-tuned policy, or set eos_token in its tokenizer_config.json to that of"
     " the teacher and first train it with algo=sft."
 )
-Teacher = PathText | PolicyFactory  # a directory, a hub name, an address, or a function
-TeacherModels = Teacher | Mapping[str, PathText] | None  # one, or one for each value of a column
+# A teacher is a directory, a hub name, a server's address, or a function that builds the model.
+Teacher = PathText | PolicyFactory
+# Either a single teacher, or a mapping from each value of a data column to its teacher.
+TeacherModels = Teacher | Mapping[str, PathText] | None
 
 
 @checked
 class Teachers:
-    """Models that score each token of the policy's responses: one, or several by a column.
+    """One or several teacher models that score each token of the policy's responses.
 
-    `coef` times log p_teacher - log p_policy is added to the advantage of each token. Its policy
-    gradient is that of -KL(policy || teacher) at each position (arXiv:2306.13649).
+    `coef` times (log p_teacher - log p_policy) is added to the advantage of each token. The
+    resulting policy gradient is that of -KL(policy || teacher) at each position (arXiv:2306.13649).
 
     Args:
-        teacher: a model with the vocabulary of the policy: a directory, a hub name, a function that
-            builds it, or the address of a vLLM server (`vllm serve MODEL`). With a column, one for
-            each of its values. None reads log-probs that were recorded with the rollouts.
-        column: of the data, such as subject; None if there is one teacher.
-        coef: weight in the advantages.
-        temperature: of the log-probs.
+        teacher: a model with the policy's vocabulary: a directory, a hub name, a function that
+            builds it, or the address of a vLLM server (`vllm serve MODEL`). With `column`, a
+            mapping from each of its values to a model. None reads log-probs that were recorded with
+            the rollouts.
+        column: the data column that selects a prompt's teacher, such as subject; None if there is
+            only one teacher.
+        coef: the weight of the teacher's term in the advantages.
+        temperature: the temperature at which the log-probs are computed.
 
     Attributes:
-        models: by name: "teacher", or "teacher/VALUE" if there are several.
-        servers: of those models that are behind a server; set by `connect`.
+        models: the teachers by name: "teacher", or "teacher/VALUE" if there are several.
+        servers: a client for each teacher that runs on a server, by name. `connect` creates them.
     """
 
     def __init__(
@@ -77,7 +81,9 @@ class Teachers:
         elif teacher is not None:
             self.models = {"teacher": as_teacher(teacher)}
         self.servers: dict[str, ScoringServer] = {}
-        self.least_truncated: float | None = 1.0  # smallest share so far; None after the warning
+        # The lowest share of truncated responses in any step so far. It becomes None once
+        # `warn_if_endless` has warned.
+        self.least_truncated: float | None = 1.0
         self.check_temperature(temperature)
 
     def check_temperature(self, temperature: float) -> None:
@@ -95,7 +101,7 @@ class Teachers:
         return bool(self.models) and not any(map(is_address, self.models.values()))
 
     def name_of(self, prompt: Prompt) -> str:
-        """The name of a prompt's teacher; a UserError if it has none."""
+        """Returns the name of a prompt's teacher, or raises a UserError if it has none."""
         if self.column is None:
             return "teacher"
         value = prompt.row.get(self.column)
@@ -107,7 +113,10 @@ class Teachers:
         return name
 
     def check(self, data: RolloutDataModule) -> None:
-        """Raises a UserError if a prompt has no teacher, or a replayed file no log-probs of one."""
+        """Raises a UserError if a prompt has no teacher.
+
+        Without any teacher model, every replayed file must contain a teacher's log-probs.
+        """
         if self.column is not None:
             for prompt in data.source.load("train"):
                 self.name_of(prompt)
@@ -119,7 +128,7 @@ class Teachers:
             )
 
     def load(self, dtype: torch.dtype, images: bool = False) -> dict[str, PreTrainedModel]:
-        """The models in memory; `images` says whether prompts may have any."""
+        """Loads the teachers that are not servers. `images` says if prompts may have images."""
         addresses = [model for model in self.models.values() if is_address(model)]
         if images and addresses:
             raise UserError(
@@ -133,10 +142,11 @@ class Teachers:
         }
 
     def connect(self, tokenizer: PreTrainedTokenizerBase) -> None:
-        """Connects to the servers, and compares the vocabularies with the policy's."""
+        """Connects to the servers, and checks that the teachers have the policy's vocabulary."""
         for name, model in self.models.items():
             if is_address(model):
-                from rlzoo.engines.servers.scoring import ScoringServer  # takes a second
+                # Imported lazily: the import takes a second.
+                from rlzoo.engines.servers.scoring import ScoringServer
 
                 self.servers[name] = ScoringServer(str(model), tokenizer)
             elif isinstance(model, str):
@@ -145,8 +155,11 @@ class Teachers:
     def score(
         self, student: PolicyAlgorithm, rollouts: Rollouts, groups: Sequence[Sequence[int]]
     ) -> None:
-        """Computes `teacher_logprobs` of all responses, unless they are recorded or each training
-        pass on `groups` computes them."""
+        """Computes `teacher_logprobs` for all responses.
+
+        This is skipped if they were recorded, or if the teachers run in each training pass on
+        `groups` instead.
+        """
         self.warn_if_endless(rollouts)
         if student.traits.compares_distributions or not student.uses_advantages:
             return
@@ -174,7 +187,7 @@ class Teachers:
                 )
 
     def add_advantages(self, credit: Credit, rollouts: Rollouts) -> Credit:
-        """Adds the teachers' part to the advantages of the selected responses."""
+        """Adds the teachers' per-token term to the advantages of the selected responses."""
         assert rollouts.selected is not None, "set by training_groups"
         policy = rollouts.scores["old_logprobs"]
         teacher = rollouts.scores["teacher_logprobs"]
@@ -184,7 +197,7 @@ class Teachers:
         )
 
     def warn_if_endless(self, rollouts: Rollouts) -> None:
-        """Logs, once, that half of the responses that ended before no longer do."""
+        """Warns once if the share of responses that end falls below half of its best value."""
         if self.least_truncated is None or not len(rollouts):
             return
         truncated = float(rollouts.truncated.float().mean())
@@ -199,7 +212,10 @@ class Teachers:
 
 
 def as_teacher(given: Teacher | os.PathLike[str]) -> Teacher:
-    """A name as text, or a function; a UserError for a loaded model, which is callable too."""
+    """Returns a teacher as a string or a function.
+
+    Raises a UserError for a loaded model, which is callable and would be mistaken for a function.
+    """
     if isinstance(given, nn.Module):
         raise UserError(
             f"algo.teacher is a loaded {type(given).__name__}. Pass its name or directory, or for a"
@@ -219,15 +235,18 @@ def check_recorded(rollouts: Rollouts) -> None:
 
 
 def load_teacher(path: str, dtype: torch.dtype, images: bool = False) -> PreTrainedModel:
-    config = load_config(path, key="algo.teacher")  # its errors name the setting
+    # The config is loaded first so that any error names the setting `algo.teacher`.
+    config = load_config(path, key="algo.teacher")
     if images:
         check_takes_images(config, f"algo.teacher={path}")
     return load_frozen(path, str(dtype).removeprefix("torch."), images=images)
 
 
 def check_tokenizers(tokenizer: Any, teacher: str) -> None:
-    """Raises a UserError if a teacher reads the policy's token ids as other text; warns if it ends
-    its responses with another token."""
+    """Raises a UserError if the teacher's vocabulary differs from the policy's.
+
+    Warns if the teacher ends its responses with a different token.
+    """
     other = load_tokenizer(teacher)
     vocabulary = tokenizer.get_vocab()
     others = other.get_vocab()
