@@ -32,7 +32,7 @@ class GiGPO(GRPO):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         gamma: the discount factor per turn.
         turn_coef: weight of the turn-level advantage, the paper's omega.
@@ -57,7 +57,7 @@ class GiGPO(GRPO):
 
     @learns_from("turn_states")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token has its episode's plus its turn's."""
+        """Returns N x [L] advantages: each token gets its episode's advantage plus its turn's."""
         episodes = [turns or () for turns in rollouts.turns]
         group_ids = self._compared_groups(rollouts)
         own = turn_advantages(episodes, rollouts.rewards, group_ids, self.gamma, self.scale_by_std)
@@ -76,15 +76,16 @@ def turn_advantages(
     gamma: float,
     scale_by_std: bool = True,
 ) -> Sequence[Tensor]:
-    """N x [turns] advantage of each turn among those of its group with the same state.
+    """Returns each turn's advantage among its group's turns with the same state, N x [turns].
 
     Args:
-        rewards: [N] of the whole episodes.
-        group_ids: [N] int64.
+        rewards: [N] the total reward of each episode.
+        group_ids: [N] int64, the group of each episode.
     """
     returns: list[float] = []
     state_ids: list[int] = []
-    first_turns: dict[tuple[int, str], int] = {}  # by group and state
+    # Maps (group, state) to the index of the first turn with that state, which serves as its id.
+    first_turns: dict[tuple[int, str], int] = {}
     for turns, reward, group in zip(episodes, rewards.tolist(), group_ids.tolist(), strict=True):
         returns += discounted_returns(turns, reward, gamma)
         for index, turn in enumerate(turns, len(state_ids)):
@@ -96,7 +97,8 @@ def turn_advantages(
     states = torch.tensor(state_ids, dtype=torch.long)
     counts = [len(turns) for turns in episodes]
     advantages = group_advantages(values, states, scale_by_std=scale_by_std)
-    # Standardizing would magnify what the rounding of large rewards to float32 leaves in a return.
+    # Large rewards leave float32 rounding errors in the returns, which standardizing would magnify.
+    # So returns that differ by no more than that error get an advantage of 0.
     stats = group_stats(values, states)
     largest = group_stats(rewards.abs().repeat_interleave(torch.tensor(counts)), states).high
     advantages = advantages.where(stats.high - stats.low > ROUNDING * largest, 0.0)
@@ -104,8 +106,10 @@ def turn_advantages(
 
 
 def discounted_returns(turns: Sequence[Turn], episode_reward: float, gamma: float) -> list[float]:
-    """The return from each turn on. The last turn also earns the part of the episode's reward that
-    the rewards of the turns do not account for."""
+    """Returns the discounted return from each turn to the end of the episode.
+
+    The last turn also earns the part of the episode's reward that the turns' rewards do not cover.
+    """
     rewards = [turn.reward or 0.0 for turn in turns]
     if rewards:
         rewards[-1] += episode_reward - sum(rewards)

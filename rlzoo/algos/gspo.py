@@ -23,14 +23,15 @@ class GSPO(GRPO):
     """Group Sequence Policy Optimization (arXiv:2507.18071): GRPO with one ratio per response.
 
     The advantage of a response is its reward, standardized within its group. The loss clips the
-    geometric mean of the response's token ratios. The paper
-    averages responses (`aggregation=seq_mean_token_mean`) and has no dual clip: so do the defaults.
+    geometric mean of the response's token ratios. As in the paper, the defaults give each response
+    the same weight (`aggregation=seq_mean_token_mean`) and have no dual clip.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
-        clip_low, clip_high: of the ratio of a whole response; the defaults are the paper's.
+        clip_low, clip_high: the ratio of a whole response is clipped at 1 - clip_low and 1 +
+            clip_high. The defaults are the paper's.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """

@@ -23,9 +23,10 @@ from rlzoo.utils.values import ClipHigh, ClipLow, DualClip, LearningRate, Positi
 class LUFFY(GRPO):
     """Learning to reason under off-policy guidance (arXiv:2504.14945): GRPO with written solutions.
 
-    The solution of a prompt joins its group, so it has an advantage until the policy does as well.
-    Its tokens have their own loss, which favours those that the policy finds unlikely. Solutions
-    that are wrong, show no work or exceed the length limit are left out, as in the paper's data.
+    A prompt's written solution joins its group, so it has a positive advantage until the policy's
+    responses are just as good. The solution's tokens have a separate loss, which favours tokens
+    that the policy finds unlikely. Solutions that are wrong, show no work or exceed the length
+    limit are left out, as in the paper's data.
 
     The defaults depart from the authors' script in four ways: the solution is added to the group
     and replaces no response (`responses_per_prompt=7` gives their groups of 8); the entropy bonus
@@ -34,18 +35,20 @@ class LUFFY(GRPO):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         shaping_gamma: a solution's token of probability p has the objective p / (p + gamma).
         train_bare_answers: whether a solution trains if it only states the answer.
         scale_by_std: divides advantages by their group's standard deviation; the paper does not.
         aggregation: how token losses are averaged; the paper divides by a fixed length.
-        clip_low, clip_high, dual_clip: clip the policy's own tokens; the authors' script does not.
+        clip_low, clip_high, dual_clip: these clip only the tokens that the policy generated. The
+            authors' script does not clip.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """
 
-    smallest_group = 1  # the solution is the second response
+    # One response is enough, since the written solution is the second member of its group.
+    smallest_group = 1
 
     def __init__(
         self,
@@ -95,11 +98,11 @@ class LUFFY(GRPO):
         return Rollouts.join([rollouts, solutions.at(is_usable)])
 
     def estimate_added(self) -> AddedResponses:
-        """Solutions are not generated."""
+        """Reports no added responses, since the solutions are not generated."""
         return AddedResponses()
 
     def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
-        """The most common reason why the solutions of so many prompts do not train, and the fix."""
+        """Explains the most common reason why no solution can train, and how to fix it."""
         num_bare = num_solved - len(solutions)
         num_long = int(solutions.truncated.sum())
         num_wrong = len(solutions) - num_long
@@ -130,8 +133,11 @@ class LUFFY(GRPO):
 
 
 def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rollouts:
-    """The solution of each prompt. If the reward rejects one whose last line is a box, that line
-    becomes `#### ANSWER`, which is all that GSM8K's own rewards read."""
+    """Scores the written solution of each prompt, and returns the solutions as rollouts.
+
+    If the reward rejects a solution whose last line is a boxed answer, that line is rewritten as
+    `#### ANSWER`, the only form that GSM8K's own rewards read.
+    """
     texts = [str(prompt.solution) for prompt in prompts]
     solutions = generator.from_responses(prompts, texts)
     rejected = is_wrong(solutions).nonzero()[:, 0].tolist()
@@ -144,14 +150,15 @@ def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rol
 
 
 def is_wrong(solutions: Rollouts) -> Tensor:
-    """[N] bool, whole solutions that a reward with verdicts does not call correct."""
+    """Returns an [N] mask of the solutions that were judged incorrect and not truncated."""
     return solutions.judged & ~solutions.correct & ~solutions.truncated
 
 
 def shaped_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor, gamma: float) -> Tensor:
-    """-A p / (p + gamma), summed over tokens (arXiv:2504.14945 Eq. 6).
+    """Returns -A p / (p + gamma), summed over tokens (arXiv:2504.14945 Eq. 6).
 
-    As in the paper, the author of a solution has probability 1, so that the ratio is p itself.
+    A is the advantage and p the policy's probability of the token. As in the paper, the author of a
+    solution is assumed to have probability 1, so the importance ratio is p itself.
 
     Args:
         logprobs, advantages, weights: [B, T], as in `clipped_surrogate_loss`.

@@ -9,16 +9,17 @@ from rlzoo.types import Overridable, Rollouts
 class MaxRL(PolicyAlgorithm):
     """Maximum Likelihood RL (arXiv:2602.02710): (reward - group mean) / group mean.
 
-    With rewards of 0 and 1 a prompt of accept rate p has the weight 1 / p, so the objective is
+    With rewards of 0 and 1, a prompt with accuracy p gets the weight 1 / p. So the objective is
     close to the mean of log p instead of p, and hard prompts count more. The loss is the clipped
     surrogate.
 
-    The defaults depart from the paper in 4 updates per rollout step, so a ratio and its clip,
-    while the paper makes one, and in a dual clip of 3, from official code.
+    The defaults depart from the paper in two ways. A rollout step has 4 updates instead of one, and
+    so needs a clipped importance ratio. There is also a dual clip of 3, from the code of Minimalist
+    and GVM.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
@@ -30,7 +31,8 @@ class MaxRL(PolicyAlgorithm):
         """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
         mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
         is_unweighted = (mean <= 0).all() and (rollouts.rewards < 0).any()
-        # With verdicts, negative rewards may only mean that the step was hard.
+        # If the reward judges correctness, negative rewards may just mean that this step's prompts
+        # were hard, so there is no warning then.
         if rollouts.is_first and not rollouts.has_verdicts and is_unweighted:
             self.warn_once(
                 f"{type(self).__name__} needs groups with a positive mean reward, but the largest"

@@ -14,16 +14,18 @@ from rlzoo.types import RolloutBatch
 class RAFT(RAFTPlusPlus):
     """Reward-ranked fine-tuning (arXiv:2504.11343 Eq. 1).
 
-    Trains on correct responses only, with advantage 1 and the loss -log pi. With
-    `rejected=drop` that is supervised training on the accepted set; with `rejected=zero`, as
-    official code has it, wrong responses stay in the denominators, so that the step scales with
-    the share of correct tokens. The defaults depart from the paper, which sums over a response, in
-    that tokens are averaged over the whole optimizer step (`token_mean`), and a rollout step has
-    several updates, as in official code.
+    Trains on correct responses only, with advantage 1 and the loss -log pi. With `rejected=drop`,
+    that is supervised training on the accepted responses. With `rejected=zero`, as in the code of
+    Minimalist and GVM, wrong responses stay in the denominator of the mean, so the gradient scales
+    with the share of correct tokens.
+
+    The defaults depart from the paper in two ways. Tokens are averaged over the whole optimizer
+    step (`token_mean`), while the paper sums over each response. A rollout step has several
+    updates, as in the code of Minimalist and GVM.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.

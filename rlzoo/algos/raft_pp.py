@@ -19,18 +19,18 @@ from rlzoo.utils.values import LearningRate
 class RAFTPlusPlus(PolicyAlgorithm):
     """RAFT++ (arXiv:2504.11343 Eq. 6): RAFT with importance ratio and clipping.
 
-    Trains on correct responses only, with advantage 1 and the clipped surrogate loss.
-    Departs from the letter of the paper: the indicator is "correct", not "of the largest reward
-    of its group", which would select every response of an all-wrong group.
+    Trains on correct responses only, with advantage 1 and the clipped surrogate loss. The paper's
+    formula selects the responses with the largest reward of their group. rlzoo selects the correct
+    ones instead, since that formula would select every response of an all-wrong group.
 
-    The defaults depart in two ways: tokens are averaged over the whole optimizer step
-    (`token_mean`), not first within each response; and wrong responses leave the denominators
-    (`rejected=drop`; official code keeps them). `clip_low` and the dual clip have no effect, since
-    no advantage is negative.
+    The defaults depart from the paper in two more ways. Tokens are averaged over the whole
+    optimizer step (`token_mean`), not first within each response. Wrong responses do not count in
+    the denominator of that mean (`rejected=drop`), while the code of Minimalist and GVM counts
+    them. `clip_low` and the dual clip have no effect, since no advantage is negative.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
@@ -53,7 +53,8 @@ class RAFTPlusPlus(PolicyAlgorithm):
             policy, optimizer, scheduler, lr=lr, lora=lora, rejected=rejected, **shared
         )
 
-    @ignores("clip_low", "dual_clip")  # which act only on negative advantages
+    # These two clips only act on negative advantages, which RAFT++ does not have.
+    @ignores("clip_low", "dual_clip")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Gives every response the advantage 1."""
         return torch.ones(len(rollouts))

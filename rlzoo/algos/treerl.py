@@ -15,21 +15,23 @@ from rlzoo.types.kwargs import TreeRLKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate
 
-CHAIN = "tree_chain"  # score of a token: the number of the chain that sampled it, from 1; else 0
+# The name of a per-token score. It holds the number (from 1) of the original response that a token
+# comes from, or 0 for a token that was sampled in a branch.
+CHAIN = "tree_chain"
 
 
 @checks_arguments
 class TreeRL(PolicyAlgorithm):
     """TreeRL (arXiv:2506.11902): responses branch at their least likely tokens.
 
-    The responses of a rollout step are the chains. Together with their branches, those of a prompt
+    The original responses of a rollout step are called chains. A prompt's chains and their branches
     form a tree. The tokens between two forks are a node, whose value is the mean reward of the
-    leaves below it. Its advantage compares this value with those of the root and of its parent. The
-    loss is the clipped surrogate. As in the authors' script, a branch does not fork again.
+    leaves below it. A node's advantage compares its value with those of the root and of its parent.
+    The loss is the clipped surrogate. As in the authors' script, a branch does not fork again.
 
-    It departs from that script in four ways: all leaves train, not 16 of 30; a node that n leaves
-    share trains once with the weight sqrt(n), not n times with 1 / sqrt(n); a chain may also fork
-    after the word "answer" or "conclusion"; and clips, aggregation and updates are GRPO's.
+    The defaults depart from that script in four ways. All leaves train, not 16 of 30. A node that n
+    leaves share trains once with the weight sqrt(n), not n times with 1 / sqrt(n). A chain may also
+    fork after the word "answer" or "conclusion". Clips, aggregation and updates are GRPO's.
     docs/formulas.md 6.12 compares the advantage with that of the authors' code.
 
     The defaults of a run differ too: the authors count a truncated response as wrong
@@ -37,9 +39,9 @@ class TreeRL(PolicyAlgorithm):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
-        num_forks: tokens of each response before which it branches; the authors' N.
+        num_forks: the number of positions at which each response branches; the authors' N.
         num_branches: new continuations at each fork; the authors' T.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
@@ -78,12 +80,12 @@ class TreeRL(PolicyAlgorithm):
         return Rollouts.join([rollouts, branches])
 
     def estimate_added(self) -> AddedResponses:
-        """A branch continues a response from its middle, on average."""
+        """Estimates the cost of the branches, which on average are half a response long."""
         return AddedResponses(self.num_forks * self.num_branches, length=0.5)
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token has that of its node."""
-        # In a replay of another algorithm's run, responses share no token.
+        """Returns N x [L] advantages: each token gets the advantage of its tree node."""
+        # A replay of another algorithm's run has no `CHAIN` scores, so responses share no token.
         chains = rollouts.scores.get(CHAIN) or [torch.zeros(size) for size in rollouts.sizes]
         advantages: dict[int, Tensor] = {}
         for group in rollouts.group_ids.unique():
@@ -94,17 +96,20 @@ class TreeRL(PolicyAlgorithm):
 
 
 def fork_positions(logprobs: Tensor, count: int) -> list[int]:
-    """The positions of the `count` least likely of [L] tokens, in ascending order."""
+    """Returns the positions of the `count` least likely tokens, in ascending order."""
     return sorted(logprobs.argsort(stable=True)[:count].tolist())
 
 
 def tree_advantages(chains: Sequence[Tensor], rewards: Tensor) -> list[Tensor]:
-    """N x [L] sqrt(n) ((V - V_root) + (V - V_parent)) of each token's node, which has n leaves.
+    """Returns the per-token advantages of one tree's leaves, N x [L].
+
+    A token gets sqrt(n) ((V - V_root) + (V - V_parent)), where V is the value of its node and n the
+    number of leaves below that node.
 
     Args:
-        chains: N x [L] for the leaves of one prompt. Leaves share the token at a position if they
-            have the same number there, other than 0.
-        rewards: [N].
+        chains: N x [L] `CHAIN` scores of the leaves. Two leaves share the token at a position if
+            they have the same nonzero number there.
+        rewards: [N] the reward of each leaf.
     """
     centered = group_advantages(rewards, torch.zeros(len(rewards)).long(), scale_by_std=False)
     padded = pad_sequence(list(chains), batch_first=True)  # [N, T]
@@ -112,7 +117,8 @@ def tree_advantages(chains: Sequence[Tensor], rewards: Tensor) -> list[Tensor]:
     for leaf, chain in enumerate(chains):
         shares_token = (padded[:, : len(chain)] == chain) & (chain != 0)  # [N, L]
         shares_token[leaf] = True
-        # Each fork takes leaves away, so a node is a run of tokens with the same number of leaves.
+        # The number of leaves that share a token drops at each fork, so a node is a run of tokens
+        # with the same number.
         num_leaves, lengths = torch.unique_consecutive(shares_token.sum(0), return_counts=True)
         shares_node = shares_token[:, lengths.cumsum(0) - 1]  # [N, nodes]
         global_advantages = (centered[:, None] * shares_node).sum(0) / num_leaves

@@ -21,9 +21,13 @@ from rlzoo.types.kwargs import VinePPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate, Text
 
-HAS_VALUE = "has_mc_value"  # score of a token: 1 if the state before it has an estimate, else 0
-VALUES = "mc_values"  # score of a token: that estimate
-State = tuple[int, tuple[int, ...]]  # a group, and the first tokens of one of its responses
+# The name of a per-token score that is 1 if the state before the token has a value estimate, and 0
+# otherwise.
+HAS_VALUE = "has_mc_value"
+# The name of the per-token score that holds the Monte Carlo value estimate.
+VALUES = "mc_values"
+# A state is a group's index and a prefix of one of its responses.
+State = tuple[int, tuple[int, ...]]
 
 
 @checks_arguments
@@ -31,24 +35,27 @@ class VinePPO(PolicyAlgorithm):
     """VinePPO (arXiv:2410.01679): PPO with Monte Carlo values instead of a critic.
 
     A response is split into reasoning steps. The value before a step is the mean reward of new
-    continuations from there, which count towards the run's costs and do not train. The advantage
-    of a step is the change in value. The loss is the clipped surrogate.
+    continuations from that point. These continuations count towards the run's costs, but do not
+    train. The advantage of a step is the change in value. The loss is the clipped surrogate.
 
-    It departs from the authors' code in four ways: a pattern ends a step, while they have rules for
-    each data set; steps beyond the limit join the last step, and do not get an advantage of 0;
-    advantages are whitened over the rollout step, not over each microbatch; and KL, dual clip and
-    updates are GRPO's (they have a KL of 1e-4, no dual clip, and 2 passes of 8 updates).
+    The defaults depart from the authors' code in four ways. A pattern ends a step, while the
+    authors have rules for each data set. Steps beyond the limit join the last step, instead of
+    getting an advantage of 0. Advantages are whitened over the rollout step, not over each
+    microbatch. KL, dual clip and updates are GRPO's, while the authors have a KL of 1e-4, no dual
+    clip, and 2 passes of 8 updates.
 
     The defaults of a run differ too: the authors give a truncated response the reward 0
     (`reward.truncated=wrong`), and sample at `temperature=0.6` with `top_p=0.9`.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         num_continuations: continuations that estimate one value; the paper's K.
-        step_pattern: a regular expression whose matches end the steps; by default, lines.
-        max_reasoning_steps: the most steps of a response; the last has all remaining tokens.
+        step_pattern: a regular expression that marks the end of a reasoning step. By default, each
+            line is a step.
+        max_reasoning_steps: the maximum number of steps in a response. The last step takes all
+            remaining tokens.
         whiten_advantages: whether advantages get mean 0 and variance 1 over the rollout step.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
@@ -83,7 +90,10 @@ class VinePPO(PolicyAlgorithm):
         self.whiten_advantages = whiten_advantages
 
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
-        """Attaches the value before each step. Responses that begin alike share an estimate."""
+        """Estimates the value before each reasoning step, and stores it in `rollouts.scores`.
+
+        Responses with the same prefix share an estimate.
+        """
         states = self._find_states(rollouts, generator)
         prompts = [rollouts.prompts[group] for group, _ in states]
         prefixes = [prefix for _, prefix in states]
@@ -99,7 +109,7 @@ class VinePPO(PolicyAlgorithm):
         return rollouts
 
     def estimate_added(self) -> AddedResponses:
-        """Assumes that every response has `max_reasoning_steps` steps."""
+        """Estimates the added cost, assuming `max_reasoning_steps` steps in every response."""
         return AddedResponses(
             self.num_continuations * self.max_reasoning_steps, length=0.5, trains=False
         )
@@ -107,7 +117,7 @@ class VinePPO(PolicyAlgorithm):
     def _find_states(
         self, rollouts: Rollouts, generator: ResponseGenerator
     ) -> dict[State, list[int]]:
-        """The states in which steps begin, each with the responses that pass through it."""
+        """Maps each state in which a reasoning step begins to the responses that reach it."""
         decode = cache(lambda token: generator.tokenizer.decode([token], skip_special_tokens=True))
         states: dict[State, list[int]] = {}
         most_steps = 0
@@ -127,7 +137,10 @@ class VinePPO(PolicyAlgorithm):
         return states
 
     def _mean_rewards(self, continuations: Rollouts, num_states: int) -> Tensor:
-        """[num_states] mean shaped reward of each group; NaN if none of its rewards counts."""
+        """Returns the mean shaped reward of each state's continuations, [num_states].
+
+        A state whose continuations are all excluded gets NaN.
+        """
         continuations.drop_truncated |= self.overlong_filter
         included = continuations.included()
         means = torch.full([num_states], torch.nan)
@@ -137,15 +150,16 @@ class VinePPO(PolicyAlgorithm):
         return means
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token has that of its step."""
-        # A replay of another algorithm's run has no estimates.
+        """Returns N x [L] advantages: each token gets the advantage of its reasoning step."""
+        # A replay of another algorithm's run has no value estimates, so they default to 0.
         zeros = [torch.zeros(size) for size in rollouts.sizes]
         values = rollouts.scores.get(VALUES, zeros)
         has_value = rollouts.scores.get(HAS_VALUE, zeros)
         baselines = group_stats(rollouts.rewards, rollouts.group_ids).mean.tolist()
         responses = zip(values, has_value, rollouts.rewards.tolist(), baselines, strict=True)
         advantages = torch.cat([step_advantages(*response) for response in responses])
-        if kl_in_reward(self):  # a token pays for itself and for all later ones
+        # Each token is charged its own KL penalty and that of all later tokens.
+        if kl_in_reward(self):
             penalties = kl_penalties(rollouts, self.kl_coef, self.kl_estimator)
             advantages -= torch.cat([kl.flip(0).cumsum(0).flip(0) for kl in penalties])
         if self.whiten_advantages:
@@ -156,8 +170,11 @@ class VinePPO(PolicyAlgorithm):
 
 
 def step_starts(token_texts: Sequence[str], pattern: str) -> list[int]:
-    """The first token of each step. A token belongs to the step of its first character, and a match
-    at either end of the text begins no step."""
+    """Returns the index of the first token of each reasoning step.
+
+    A token belongs to the step that contains its first character. A match at the start or the end
+    of the text does not begin a step.
+    """
     text = "".join(token_texts)
     offsets = [0, *accumulate(map(len, token_texts))]
     ends = [match.end() for match in re.finditer(pattern, text) if match.start() > 0]
@@ -166,13 +183,15 @@ def step_starts(token_texts: Sequence[str], pattern: str) -> list[int]:
 
 
 def step_advantages(values: Tensor, has_value: Tensor, reward: float, baseline: float) -> Tensor:
-    """[L] the value after each token's step minus that before it (arXiv:2410.01679 Eq. 6).
+    """Returns each token's advantage, [L]: the value after its step minus the value before it.
+
+    See arXiv:2410.01679 Eq. 6.
 
     Args:
-        values: [L] the value before each token, where it has one.
-        has_value: [L] 1 on these tokens, each of which begins a step; else 0.
-        reward: takes the place of the value after the last step.
-        baseline: the value before the first token, if that has none.
+        values: [L] the value estimate before each token; only valid where `has_value` is 1.
+        has_value: [L] 1 for the tokens that begin a step and have an estimate, otherwise 0.
+        reward: the response's reward, which serves as the value after the last step.
+        baseline: the value before the first token, if it has no estimate.
     """
     begins_step = has_value != 0
     values = values.where(begins_step, baseline)

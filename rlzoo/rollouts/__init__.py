@@ -1,4 +1,5 @@
 """The data module, and the generation of scored responses.
 
-Begin with `datamodule.py`, then `generate.py`. `queue.py` holds steps that are generated ahead.
+Begin with `datamodule.py`, then `generate.py`. `queue.py` holds the rollout steps that are
+generated ahead of training.
 """

@@ -1,4 +1,4 @@
-"""The age of a token: optimizer steps from the weights that sampled it to `policy_version`."""
+"""Tracks token ages: the optimizer steps between a token's sampling and `policy_version`."""
 
 from dataclasses import replace
 
@@ -8,8 +8,10 @@ from rlzoo.types import Rollouts
 
 
 def at_version(rollouts: Rollouts, version: int) -> Rollouts:
-    """The rollouts with their `token_ages` counted from another `policy_version`. Tokens that the
-    policy has only read have the age 0."""
+    """Returns the rollouts with their `token_ages` counted up to another `policy_version`.
+
+    Tokens that the policy did not generate, such as tool outputs, have the age 0.
+    """
     added = version - rollouts.policy_version
     masks = rollouts.masks
     ages = rollouts.token_ages or [torch.zeros(len(mask), dtype=torch.int32) for mask in masks]
@@ -18,7 +20,7 @@ def at_version(rollouts: Rollouts, version: int) -> Rollouts:
 
 
 def age_columns(rollouts: Rollouts, prefix: str) -> dict[str, float]:
-    """Columns of metrics.csv about the ages of the generated tokens; none without tokens."""
+    """Returns the metrics.csv columns about the ages of generated tokens, if there are any."""
     if not rollouts.token_ages or not rollouts.lengths.any():
         return {}
     ages = torch.cat(rollouts.token_ages)[torch.cat(rollouts.masks)]

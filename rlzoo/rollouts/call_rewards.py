@@ -1,4 +1,4 @@
-"""Builds, keeps and closes the rewards that `extend_rollouts` passes to `generator.generate`."""
+"""Caches and closes the rewards that `extend_rollouts` passes to `generator.generate`."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -13,14 +13,15 @@ from rlzoo.utils.cleanup import warn_on_error
 
 @dataclass(eq=False)
 class OpenReward:
-    choice: Any  # `reward=`, or an item of that list
+    # The value that was passed as `reward=`, or one item if that was a list.
+    choice: Any
     reward: WeightedReward
-    is_new: bool = True  # whether the current rollout step has built it
-    is_used: bool = True  # whether the current rollout step has called it
+    is_new: bool = True  # whether it was built in the current rollout step
+    is_used: bool = True  # whether it was used in the current rollout step
 
     @property
     def kind(self) -> tuple[str, ...]:
-        """The names of its classes and functions."""
+        """The names of the reward's classes and functions, which identify a replacement."""
         return tuple(part.name for part in self.reward.parts.values())
 
     def is_for(self, choice: Any) -> bool:
@@ -29,13 +30,13 @@ class OpenReward:
 
 
 class CallRewards:
-    """Keeps each reward until a rollout step uses a new one of its kind instead.
+    """Caches each reward until a rollout step replaces it with a new one of the same kind.
 
-    So a verifier or a model starts once, also if steps pass without it, and objects that the hook
-    creates in every step do not accumulate.
+    So a verifier or a reward model starts only once, even if some steps do not use it. Objects that
+    the hook creates anew in every step do not accumulate.
 
     Args:
-        run_reward: the run closes its parts, also if calls use them.
+        run_reward: the run's main reward. Its parts are never closed here, even if calls use them.
     """
 
     def __init__(self, run_reward: WeightedReward) -> None:
@@ -44,7 +45,7 @@ class CallRewards:
         self.latest: WeightedReward | None = None
 
     def get(self, choice: Any) -> WeightedReward:
-        """The result of `as_reward`, with the parts that earlier calls have built."""
+        """Returns `as_reward(choice)`, reusing the rewards that earlier calls have built."""
         if isinstance(choice, list | tuple):
             self.latest = add_rewards([*map(self.get, choice)])
             return self.latest
@@ -57,7 +58,7 @@ class CallRewards:
         return self.latest
 
     def end_step(self, algo: object) -> None:
-        """Closes the rewards that the step has replaced, unless the algorithm still has them."""
+        """Closes the rewards that this step replaced, unless the algorithm still holds them."""
         new_kinds = {x.kind for x in self.entries if x.is_new}
         if replaced := [x for x in self.entries if not x.is_used and x.kind in new_kinds]:
             held = {*map(id, attribute_values(algo))}
@@ -67,12 +68,13 @@ class CallRewards:
             entry.is_used = False
 
     def close(self) -> None:
-        if self.latest is not None:  # after an error, a thread may still be scoring
+        # After an error, a thread may still be scoring with the latest reward.
+        if self.latest is not None:
             self.latest.calls.abandon()
         self.remove(self.entries)
 
     def remove(self, entries: list[OpenReward]) -> None:
-        """Forgets some rewards, and closes the objects in them that no other reward has."""
+        """Removes `entries` from the cache, and closes the objects that no other reward uses."""
         self.entries = [x for x in self.entries if x not in entries]
         shared = close_methods([self.run_reward, *(x.reward for x in self.entries)])
         for close, name in close_methods(x.reward for x in entries).items():
@@ -82,13 +84,13 @@ class CallRewards:
 
 
 def close_methods(rewards: Iterable[WeightedReward]) -> dict[Callable[[], object], str]:
-    """The `close` of each object in some rewards, with the object's name."""
+    """Maps the `close` method of each object in `rewards` to the object's name."""
     parts = (part for reward in rewards for part in reward.parts.values())
     return {close: x.name for x in parts if callable(close := declared(x.reward, "close"))}
 
 
 def attribute_values(owner: object) -> Iterator[object]:
-    """The attributes of an object, and the items of those that are lists or dictionaries."""
+    """Yields an object's attribute values, and the items of any list, tuple or dict among them."""
     for value in vars(owner).values():
         yield value
         if isinstance(value, list | tuple | dict):

@@ -1,4 +1,7 @@
-"""The `generator` of `PolicyAlgorithm.extend_rollouts`. `rlzoo.loop.extension` calls that hook."""
+"""The `generator` argument of `PolicyAlgorithm.extend_rollouts`.
+
+`rlzoo.loop.extension` calls that hook.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -32,14 +35,16 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-SERIALS_PER_STEP = 2**32  # see `Rollouts.serial_numbers`
+# The serial numbers of a step's responses start at the step's index times this number; see
+# `Rollouts.serial_numbers`.
+SERIALS_PER_STEP = 2**32
 
 
 class ResponseGenerator:
     """Generates and scores further responses for an algorithm's `extend_rollouts`.
 
-    rlzoo builds it, seeds each call, shares its work among the ranks and counts its cost. All ranks
-    must make the same calls, and all get the same results.
+    rlzoo builds the generator. It seeds each call, divides the work among the ranks and counts the
+    cost. All ranks must make the same calls, and all get the same results.
 
     Attributes:
         tokenizer: the run's tokenizer.
@@ -55,8 +60,10 @@ class ResponseGenerator:
         self._vocabulary = limits_of(self.tokenizer).vocabulary or len(self.tokenizer)
         self._warn_once = WarnOnce(log)
         self._rewards = CallRewards(generator.reward)
-        self._written_answers: dict[str | None, WrittenAnswers] = {}  # by source
-        # The step's own responses, then those of each call; empty outside of the hook
+        # Caches the encoder for responses that are given as text, one for each data set.
+        self._written_answers: dict[str | None, WrittenAnswers] = {}
+        # The step's original responses, followed by the result of each call. The list is empty
+        # outside of `extend_rollouts`.
         self.history: list[Rollouts] = []
 
     def generate(
@@ -70,17 +77,19 @@ class ResponseGenerator:
         """Generates and scores responses. They count towards `max_responses`, trained or not.
 
         Args:
-            prompts: P prompts, or none. A prompt that repeats gets other seeds.
-            n: responses to each prompt; or P numbers.
-            prefixes: P x [L] token ids with which the responses begin. A prefix is a part of
+            prompts: P prompts, possibly none. A prompt that occurs several times gets different
+                seeds.
+            n: the number of responses to each prompt, or a list of P numbers.
+            prefixes: P x [L] token ids with which the responses begin. A prefix is part of
                 `responses`, so the reward reads it and it counts towards the length limit. `masks`
                 is False on it, so the loss leaves it out. A prefix that has an end token or reaches
-                the limit is scored as it is.
-            max_tokens: the most new tokens of a response, within the length limit.
+                the limit is scored without being continued.
+            max_tokens: the maximum number of new tokens in a response. The length limit still
+                applies.
             reward: replaces the run's reward for these responses; anything that
-                `RolloutDataModule(reward=...)` takes. It is built once. It is closed when the run
-                ends, or when a step uses a new object of its class instead; keep it in an attribute
-                of the algorithm to prevent the latter.
+                `RolloutDataModule(reward=...)` takes. The reward is built once. It is closed when
+                the run ends, or when a step uses a new object of the same class instead. To keep it
+                open in that case, store it in an attribute of the algorithm.
 
         Returns:
             Rollouts in the order of the prompts; group i belongs to `prompts[i]`.
@@ -113,10 +122,10 @@ class ResponseGenerator:
 
         Args:
             prompts: the prompt of each of N responses.
-            responses: N texts, or N x [L] token ids, which stay as they are. The chat template
-                writes a text as it does for `algo=sft`, and `prompt.solution` with its thoughts.
-            logprobs: N x [L] log-probs under the policy that has sampled the tokens. They give
-                importance weights. A text with log-probs gets only an end token.
+            responses: N texts, or N x [L] token ids, which are used unchanged. A text is formatted
+                with the chat template as in `algo=sft`, and `prompt.solution` keeps its reasoning.
+            logprobs: N x [L] log-probs under the policy that sampled the tokens, for importance
+                weights. A text with log-probs is not formatted, and only gets an end token.
 
         Returns:
             N rollouts; group i belongs to `prompts[i]`.
@@ -135,14 +144,15 @@ class ResponseGenerator:
         return self._complete(prompts, [1] * len(prompts), starts, "given")
 
     def new_prompt(self, parent: Prompt, name: str | int, **changes: Any) -> Prompt:
-        """Returns a prompt with the id `PARENT/NAME`, whose responses form a group of their own.
+        """Derives a prompt with the id `PARENT/NAME`, whose responses form a separate group.
 
         Args:
-            parent: the prompt that it takes all else from, such as its source and images.
-            name: tells apart the prompts that are made from one parent.
-            changes: `question`, `answer`, `solution`, `turns` (a chat), `row`,
+            parent: the prompt from which all unchanged fields are copied, such as its source and
+                images.
+            name: distinguishes the prompts that are derived from the same parent.
+            changes: new values for `question`, `answer`, `solution`, `turns` (a chat), `row`,
                 `template_arguments` or `token_ids`. The run's template renders a new question. A
-                new answer also replaces the former one in the columns that reward functions read.
+                new answer also replaces the old one in the columns that reward functions read.
         """
         if "token_ids" in changes:
             token_ids = as_token_ids(changes["token_ids"], "token_ids", self._vocabulary)
@@ -152,7 +162,10 @@ class ResponseGenerator:
     # --- called by the loop -----------------------------------------------------------------
 
     def register(self, rollouts: Rollouts) -> Rollouts:
-        """Numbers responses and adds them to `history`. Returns a copy that the hook may change."""
+        """Gives responses serial numbers, and adds them to `history`.
+
+        Returns a copy that the hook may change.
+        """
         first = rollouts.rollout_step * SERIALS_PER_STEP + sum(map(len, self.history))
         rollouts.serial_numbers = torch.arange(first, first + len(rollouts))
         self.history.append(rollouts)
@@ -167,7 +180,7 @@ class ResponseGenerator:
         self._rewards.end_step(algo)
 
     def close(self) -> None:
-        """Closes the rewards that calls have named. The failure of one is a warning."""
+        """Closes the rewards that were passed to `generate`. A failure only logs a warning."""
         self._rewards.close()
 
     # --- a call -----------------------------------------------------------------------------
@@ -180,7 +193,10 @@ class ResponseGenerator:
         stream: str,
         reward: Any = None,
     ) -> Rollouts:
-        """Completes and scores `budgets[i]` responses that begin with `starts[i]`; collective."""
+        """Generates and scores `budgets[i]` responses that begin with `starts[i]`.
+
+        All ranks must call it.
+        """
         if not self.history:
             raise UserError("The generator works only during extend_rollouts. Call it there.")
         arguments = chain(
@@ -196,10 +212,12 @@ class ResponseGenerator:
         if not indices:
             return replace(own.at([]).without_totals(), prompts=prompts)
 
-        with isolate_rng(include_cuda=False):  # each rank's rewards may draw other random numbers
+        # The global random state is restored afterwards, since the rewards may consume different
+        # random numbers on each rank.
+        with isolate_rng(include_cuda=False):
             self._wake_engine()
             generator = self._generator_with(reward)
-            # Seeds depend on the id, so a prompt that repeats needs several.
+            # Seeds depend on the prompt's id, so each occurrence of a prompt gets a distinct id.
             numbered = [replace(prompt, id=f"{i}/{prompt.id}") for i, prompt in enumerate(prompts)]
             round_ = len(self.history)
             request = generator.request(numbered, budgets, stream, own.rollout_step, round_)
@@ -213,21 +231,27 @@ class ResponseGenerator:
         rollouts.prompts = prompts
         rollouts.group_ids = torch.tensor(indices)[rollouts.group_ids]
         rollouts.added_mask = torch.ones(len(rollouts), dtype=torch.bool)
-        if reward is not None:  # the run's reward must not score them again with their groups
+        # Without score records, the run's reward will not rescore these responses with their
+        # groups.
+        if reward is not None:
             rollouts.score_records = [None] * len(rollouts)
         return self.register(rollouts)
 
     def _generator_with(self, reward: Any) -> RolloutGenerator:
-        """A generator for one call, so that checkpoints keep no lengths of the new prompts."""
+        """Returns a temporary copy of the run's generator, with the reward for one call.
+
+        The copy keeps the response lengths of new prompts out of checkpoints.
+        """
         reward = self._generator.reward if reward is None else self._built_reward(reward)
         return replace(self._generator, reward=reward, answers_to_check=())
 
     def _built_reward(self, choice: Any) -> WeightedReward:
-        """The reward for `reward=`."""
+        """Returns the reward for the argument `reward=` of `generate`, building it if needed."""
         reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
-        reward.has_totals = True  # else each call would announce its guesses
+        # Otherwise each call would print how rlzoo interprets the reward's first scores.
+        reward.has_totals = True
         return reward
 
     # --- tokens -----------------------------------------------------------------------------
@@ -244,8 +268,11 @@ class ResponseGenerator:
         return encoded
 
     def _length_limit(self, prompt: Prompt) -> int:
-        """The most tokens of a response. The engine and the memory of the run are sized for the sum
-        of both length limits, so a longer prompt leaves less."""
+        """Returns the maximum number of tokens in a response to `prompt`.
+
+        The engine and the run's memory are sized for the sum of the prompt and response limits. So
+        a prompt over its limit leaves less room for the response.
+        """
         data = self._data
         limit = data.params.max_response_tokens
         size = len(prompt.token_ids)
@@ -263,7 +290,7 @@ class ResponseGenerator:
         return room
 
     def _within_limit(self, token_ids: Tensor, limit: int) -> tuple[Tensor, bool]:
-        """The tokens up to a limit, and whether they end with an end token."""
+        """Truncates tokens to `limit`, and also returns whether the last one is an end token."""
         if len(token_ids) > limit:
             self._warn_once(
                 f"extend_rollouts has passed a prefix or response of {len(token_ids)} tokens, which"
@@ -300,7 +327,7 @@ class ResponseGenerator:
 
 
 def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prompt]) -> list[Any]:
-    """An argument with an entry for each prompt, as a list; None for each if it is None."""
+    """Returns a per-prompt argument as a list of checked length; None becomes a list of Nones."""
     entries = [None] * len(prompts) if values is None else list(values)
     if len(entries) != len(prompts):
         raise UserError(
@@ -311,7 +338,7 @@ def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prom
 
 
 def checked_logprobs(logprobs: Any, token_ids: Tensor, name: str) -> Tensor | None:
-    """[L] float32, the log-probs of a given response, if it has any."""
+    """Checks the log-probs of a given response, and returns them as [L] float32, or None."""
     if not len(token_ids):
         raise UserError(f"{name} has no tokens. Leave it out.")
     if logprobs is None:

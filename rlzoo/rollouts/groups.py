@@ -1,11 +1,13 @@
 """Scores whole groups with the parts of a reward that compare responses.
 
+Scoring has three stages:
+
     while generating     each rank scores its responses with the other parts (`StreamingScorer`)
     exchange             every rank gets all responses, each with its `ScoreRecord`
     `score_groups`       each rank scores some whole groups, and the ranks exchange the scores
 
-Pilots, further rounds and stored responses change a group after it was scored. It is then scored
-again, by the parts that compare responses only.
+Pilots, further rounds and stored responses can change a group after it was scored. The group is
+then scored again, but only by the parts that compare responses.
 """
 
 from collections import Counter
@@ -27,7 +29,7 @@ from rlzoo.utils.ranks import all_gather, sharing_errors, world
 
 
 class Member(NamedTuple):
-    """A response in its group."""
+    """One response of a group: its rollouts, its row in them, and its scores so far."""
 
     rollouts: Rollouts
     row: int
@@ -35,19 +37,19 @@ class Member(NamedTuple):
 
     @property
     def has_failed_episode(self) -> bool:
-        """Whether its environment failed; it then has no reward."""
+        """Whether the response's environment failed, in which case it has no reward."""
         if self.record.group_size > 0:
             return self.record.has_failed_episode
-        # Until its group is scored, only its episode changes its verdict
+        # Before the group is scored, only a failed episode can make the verdict UNVERIFIABLE.
         return bool(self.rollouts.verdicts[self.row] == Verdict.UNVERIFIABLE)
 
 
 class RankScores(NamedTuple):
-    """What a rank has made of its groups, N responses."""
+    """The scores that one rank has computed for its groups, which have N responses in all."""
 
     scores: Scores
     ungraded: list[bool]  # [N] see `Rollouts.ungraded_mask`
-    failed_parts: list[tuple[str, ...]]  # [N]
+    failed_parts: list[tuple[str, ...]]  # [N] names of the reward parts that failed
     sources_without_verdicts: set[str | None]
     unparsed_references: list[str]
 
@@ -59,12 +61,14 @@ def score_groups(
     ledger: Ledger,
     bars: ProgressBars,
 ) -> list[str]:
-    """Scores, in place, the groups that have changed since they were last scored; collective.
+    """Scores, in place, the groups that have changed since they were last scored.
+
+    All ranks must call it.
 
     Args:
-        pieces: their responses to the same prompt form a group. Only groups with a response in the
-            last piece are scored. Responses without a record, such as those of a rollout file, keep
-            their reward and are in no group.
+        pieces: several `Rollouts`, in which all responses to the same prompt form a group. Only
+            groups with a response in the last piece are scored. Responses without a `ScoreRecord`,
+            such as those from a rollout file, keep their reward and are in no group.
 
     Returns:
         The prompt id of each response whose reference answer cannot be parsed.
@@ -95,10 +99,11 @@ def score_groups(
 def score_rank_groups(
     reward: WeightedReward, rollouts: Rollouts, left_out: Collection[str]
 ) -> list[str]:
-    """`score_groups` for whole groups of training that this rank has, without the other ranks.
+    """Works like `score_groups`, but only on this rank's whole groups, without communication.
 
     Args:
-        left_out: the ids of prompts whose groups get further responses, and are scored then.
+        left_out: ids of prompts to skip. Their groups get further responses, and are scored
+            afterwards.
     """
     ids = dict.fromkeys(rollouts.prompts[i].id for i in rollouts.group_ids.tolist())
     pairs = zip(ids, find_groups([rollouts]), strict=True)
@@ -110,7 +115,7 @@ def score_rank_groups(
 
 
 def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:
-    """The groups of the last piece's responses, each in the order of the pieces."""
+    """Returns the groups that have a response in the last piece, with members in piece order."""
     last = pieces[-1]
     groups: dict[str, list[Member]] = {last.prompts[i].id: [] for i in last.group_ids.tolist()}
     for piece in pieces:
@@ -132,8 +137,9 @@ def score_members(
     is_training: bool,
     on_progress: Callable[[int], None],
 ) -> RankScores:
-    """Calls the parts that compare responses with some whole groups, and adds up all parts."""
-    if not members:  # there are more ranks than groups
+    """Runs the reward parts that compare responses on whole groups, and adds up all parts."""
+    # This rank has no group, since there are more ranks than groups.
+    if not members:
         empty = torch.zeros(0, dtype=torch.float32)
         return RankScores(Scores(empty, empty.char()), [], [], set(), [])
     prompts = [x.rollouts.prompts[int(x.rollouts.group_ids[x.row])] for x in members]
@@ -159,7 +165,7 @@ def score_members(
 def write_scores(
     pieces: Sequence[Rollouts], groups: Sequence[Sequence[Member]], result: RankScores
 ) -> None:
-    """Gives the responses of some groups the scores of the rank that has scored them."""
+    """Writes the scores that one rank has computed for `groups` into `pieces`."""
     members = [member for group in groups for member in group]
     sizes = [len(group) for group in groups for _ in group]
     scores = result.scores
@@ -196,7 +202,7 @@ def write_scores(
 
 
 def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> None:
-    """Sets `ungraded_mask` for some responses."""
+    """Sets `ungraded_mask` to `flags` for the responses in `rows`."""
     mask = rollouts.ungraded_mask
     if mask is None:
         mask = torch.zeros(len(rollouts), dtype=torch.bool)
@@ -205,7 +211,7 @@ def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> No
 
 
 def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:
-    """Counts the responses on which these parts failed when their group was last scored."""
+    """Recounts `rollouts.failed` for the reward parts in `names`, from the latest scoring."""
     records = [record for record in rollouts.score_records if record is not None]
     if records:
         others = {name: count for name, count in rollouts.failed.items() if name not in names}

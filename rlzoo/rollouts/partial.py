@@ -1,5 +1,7 @@
 """Partial rollouts: a rollout step does not wait for its longest responses.
 
+A group is open while any of its responses has not ended. Each step does the following:
+
     start the groups of this step's prompts, beside the open groups of earlier steps
     every response that has not ended gets up to `partial_rollout_tokens` new tokens
     groups whose responses have all ended are scored and train; the others stay open
@@ -36,27 +38,31 @@ Replacement = tuple[int, str | None]
 
 
 class RankResult(NamedTuple):
-    """What one rank has made of its groups in a rollout step."""
+    """The results of one rank's groups in a rollout step."""
 
-    rollouts: Rollouts  # of the complete groups; `group_ids` are indices into all groups
+    # The responses of the complete groups. `group_ids` are indices into the groups of all ranks.
+    rollouts: Rollouts
     unparsed_references: list[str]
-    open_indices: list[int]  # of the other groups
-    open_groups: dict[str, Any]  # see `pack_groups`
-    segment_lengths: list[int]  # tokens that the engine has generated for each response
+    open_indices: list[int]  # indices of the groups that are still open
+    open_groups: dict[str, Any]  # those groups, packed by `pack_groups`
+    segment_lengths: list[int]  # new tokens of each response in this step
 
 
 class PartialRollouts:
-    """Holds the open groups between rollout steps.
+    """Generates partial rollouts, and keeps the unfinished groups between rollout steps.
 
     Attributes:
-        groups: with a response that has not ended, in the order in which they started.
-        replacements: round and source of each group that dynamic sampling adds to the next step.
+        groups: the groups that have an unfinished response, in the order in which they started.
+        replacements: the round and the data set of each group that dynamic sampling adds to the
+            next step.
     """
 
     def __init__(self) -> None:
         self.groups: list[Group] = []
         self.replacements: list[Replacement] = []
-        self._saved: dict[str, Any] | None = None  # groups of a checkpoint, without their prompts
+        # Packed groups from a checkpoint. `generate` unpacks them once it can look up their
+        # prompts.
+        self._saved: dict[str, Any] | None = None
 
     @property
     def has_groups(self) -> bool:
@@ -68,10 +74,10 @@ class PartialRollouts:
         data: RolloutDataModule,
         observe: Callable[[Rollouts], None],
     ) -> Rollouts:
-        """The groups that end in the next rollout step, which may be none; collective.
+        """Generates one rollout step, and returns the groups that ended in it, possibly none.
 
-        After a resume without `partial_rollout_tokens`, all groups end. An error of the engine or
-        the reward leaves the open groups as they were.
+        All ranks must call it. After a resume without `partial_rollout_tokens`, all groups end. An
+        error in the engine or the reward leaves the open groups unchanged.
 
         Args:
             observe: called with the rollouts, if there are any.
@@ -106,7 +112,7 @@ class PartialRollouts:
         return rollouts
 
     def start_groups(self, data: RolloutDataModule) -> list[Group]:
-        """The new groups of the next rollout step, with the seeds that whole responses have."""
+        """Creates the next step's new groups, with the seeds of a run without partial rollouts."""
 
         def start(prompt: Prompt, size: int, round_: int = 0) -> Group:
             key = (data.seed, "train", data.rollout_step, round_, prompt.id)
@@ -118,12 +124,13 @@ class PartialRollouts:
         if self.replacements:
             used = {group.prompt.id for group in [*self.groups, *groups]}
             rounds, sources = zip(*self.replacements, strict=True)
-            pairs = zip(data.others(used, sources), rounds, strict=False)  # the data may have fewer
+            # Not strict, since the data may have fewer unused prompts than were asked for.
+            pairs = zip(data.others(used, sources), rounds, strict=False)
             groups += [start(prompt, data.responses_per_prompt, round_) for prompt, round_ in pairs]
         return groups
 
     def metrics(self, rollouts: Rollouts, params: SamplingParams) -> dict[str, float]:
-        """Columns of the rollout step that `generate` has returned."""
+        """Returns the `partial/` metrics for the rollouts that `generate` has returned."""
         num_unfinished = sum(len(group.unfinished(params)) for group in self.groups)
         num_responses = sum(len(group.responses) for group in self.groups)
         columns: dict[str, float] = {
@@ -147,7 +154,7 @@ class PartialRollouts:
 def groups_of_ranks(
     groups: Sequence[Group], params: SamplingParams, segment_tokens: int, num_ranks: int
 ) -> list[list[int]]:
-    """The indices of each rank's groups, balanced by the tokens that its engine has to hold."""
+    """Returns each rank's group indices, balanced by the tokens that its engine has to hold."""
     costs = [
         sum(
             len(group.prompt.token_ids) + group.responses[k].length + segment_tokens
@@ -164,7 +171,7 @@ def advance_groups(
     """Generates the next segments of this rank's groups, and scores those that are then complete.
 
     Args:
-        groups: by their index among those of all ranks.
+        groups: this rank's groups, keyed by their index among the groups of all ranks.
     """
     groups = {i: group._replace(responses=[*group.responses]) for i, group in groups.items()}
     params = generator.params
@@ -208,7 +215,7 @@ def sample_segments(
     segment_tokens: int,
     on_complete: Callable[[int], None] = lambda i: None,
 ) -> list[int]:
-    """Extends the responses that have not ended, in place; returns the length of each segment.
+    """Extends each unfinished response by a segment, in place, and returns the segment lengths.
 
     Args:
         on_complete: called with the key of a group as soon as all its responses have ended.
@@ -216,10 +223,12 @@ def sample_segments(
     params = generator.params
     version = generator.ledger.updates
     requests = []
-    targets = []  # of each request: its group, and its responses in that group
+    # For each request: the key of its group, and the indices of its responses in that group.
+    targets = []
     num_unfinished = {i: len(group.unfinished(params)) for i, group in groups.items()}
     for i, group in groups.items():
-        if not num_unfinished[i]:  # a resume has lowered the length limit
+        # A group can be complete already if a resume has lowered the length limit.
+        if not num_unfinished[i]:
             on_complete(i)
         for request, members in next_requests(group, params, segment_tokens):
             requests.append(request)
@@ -243,8 +252,11 @@ def sample_segments(
 
 
 def complete_rollouts(groups: Sequence[Group], results: Sequence[RankResult]) -> Rollouts:
-    """The complete groups of all ranks, in the order in which they started. Two of the same prompt
-    become one. The sampling seconds are in proportion to the tokens."""
+    """Joins the complete groups of all ranks, in the order in which they started.
+
+    Two groups of the same prompt are merged. The sampling time is estimated from the number of
+    tokens.
+    """
     parts = [result.rollouts for result in results]
     indices = [i for part in parts for i in part.group_ids.tolist()]
     prompts = {groups[i].prompt.id: groups[i].prompt for i in sorted(indices)}
@@ -258,7 +270,7 @@ def complete_rollouts(groups: Sequence[Group], results: Sequence[RankResult]) ->
 
 
 def remaining_groups(groups: Sequence[Group], results: Sequence[RankResult]) -> dict[int, Group]:
-    """The groups that stay open, with their new tokens, by their index in `groups`."""
+    """Returns the groups that stay open, with their new tokens, by their index in `groups`."""
     prompts = {group.prompt.id: group.prompt for group in groups}
     remaining = dict[int, Group]()
     for result in results:
@@ -270,10 +282,11 @@ def remaining_groups(groups: Sequence[Group], results: Sequence[RankResult]) -> 
 def first_segments(
     groups: Sequence[Group], open_groups: dict[int, Group], results: Sequence[RankResult]
 ) -> list[BatchRow]:
-    """The responses that have started in this step, in their order, whether they have ended or not.
+    """Returns the responses that started in this step, in order, whether or not they ended.
 
     Args:
-        groups, open_groups: before and after the generation.
+        groups, open_groups: all groups before this step's generation, and those still open after
+            it.
     """
     segments = {
         i: [(response.token_ids, response.logprobs) for response in group.responses]
@@ -303,10 +316,13 @@ def record_costs(
     open_groups: dict[int, Group],
     results: Sequence[RankResult],
 ) -> None:
-    """Counts a response in the step in which it starts, and a token in the one that generates it.
+    """Records the costs of a step with partial rollouts.
+
+    A response counts in the step in which it starts, and a token in the step that generates it.
 
     Args:
-        groups, open_groups: before and after the generation.
+        groups, open_groups: all groups before this step's generation, and those still open after
+            it.
     """
     lengths = [length for result in results for length in result.segment_lengths]
     num_started = sum(len(group.responses) for group in groups if not group.num_tokens)
@@ -328,7 +344,9 @@ def record_costs(
 
 
 def replacements_of(ended: Sequence[Group], data: RolloutDataModule) -> list[Replacement]:
-    """Round and source of each group that replaces an ended one, under dynamic sampling."""
+    """Returns the round and data set of each group that dynamic sampling starts as a
+    replacement.
+    """
     sampler = data.sampler
     if not sampler.replaces or data.partial_rollout_tokens is None:
         return []

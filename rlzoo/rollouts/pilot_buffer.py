@@ -1,8 +1,11 @@
-"""Keeps pilots until the rollout step of their prompt, where they are a part of its budget.
+"""Keeps pilot responses until their prompt's rollout step, so that they train there.
 
-From the second step of an allocation on, older weights have sampled them. Their tokens are marked
-so, as in partial rollouts: they get importance weights, and are not compared between trainer and
-engine.
+A sampler generates pilots to estimate each prompt's accuracy before it sets the budgets. They count
+towards their prompt's budget.
+
+If the budgets cover several steps, the pilots of all but the first step come from older weights.
+Their tokens are marked as old, as in partial rollouts. So they get importance weights, and are left
+out when the log-probs of trainer and engine are compared.
 """
 
 from collections import Counter
@@ -22,14 +25,15 @@ from rlzoo.types import Prompt, Rollouts
 
 
 class PilotBuffer:
-    """The pilots of the current allocation that have yet to train. Every rank holds all."""
+    """Holds the pilot responses that have not trained yet. Every rank has all of them."""
 
     def __init__(self) -> None:
         self._pilots: Rollouts | None = None
-        self._saved: dict[str, Any] | None = None  # those of a checkpoint, without their prompts
+        # Pilots from a checkpoint. `waiting` restores them once it can look up their prompts.
+        self._saved: dict[str, Any] | None = None
 
     def fill(self, pilots: Rollouts, budgets: Mapping[str, int]) -> Tensor:
-        """Keeps the first pilots of each prompt, up to its budget; returns [N] bool, which."""
+        """Keeps each prompt's first pilots, up to its budget, and returns their [N] mask."""
         remaining = Counter(budgets)
         is_kept = torch.zeros(len(pilots), dtype=torch.bool)
         for i, prompt_id in enumerate(prompt_ids(pilots)):
@@ -55,12 +59,12 @@ class PilotBuffer:
         return self._pilots
 
     def pieces(self, data: BudgetPosition) -> list[Rollouts]:
-        """The pilots, if there are any, for the scoring of the groups that they belong to."""
+        """Returns the waiting pilots as a list of 0 or 1 `Rollouts`, for `score_groups`."""
         pilots = self.waiting(data)
         return [pilots] if pilots else []
 
     def counts(self, data: BudgetPosition) -> Counter[str]:
-        """The number of pilots by prompt id."""
+        """Returns the number of waiting pilots for each prompt id."""
         pilots = self.waiting(data)
         return Counter(prompt_ids(pilots) if pilots else ())
 
@@ -71,8 +75,10 @@ class PilotBuffer:
         data: BudgetPosition,
         generator: RolloutGenerator,
     ) -> Rollouts:
-        """The new responses of a rollout step with the pilots of its prompts, which the ledger then
-        counts as responses for training."""
+        """Adds the pilots of a step's prompts to its new responses, and returns the result.
+
+        Their cost moves from the "pilot" counters to the "train" counters.
+        """
         pilots = self.waiting(data)
         if not pilots:
             return rollouts
@@ -84,7 +90,8 @@ class PilotBuffer:
         if rollouts.policy_version != due.policy_version:
             due = at_version(due, rollouts.policy_version)
         rollouts = concatenate([due, rollouts])
-        generator.score_groups([rollouts])  # those that keep only some of their pilots
+        # Rescores the groups that have changed because they kept only some of their pilots.
+        generator.score_groups([rollouts])
         generator.count_worst(rollouts)
         return rollouts
 
@@ -97,15 +104,16 @@ class PilotBuffer:
 
 
 def prompt_ids(rollouts: Rollouts) -> list[str]:
-    """[N] the id of each response's prompt."""
+    """Returns the id of each response's prompt, [N]."""
     return [rollouts.prompts[group].id for group in rollouts.group_ids.tolist()]
 
 
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
-    """The rollouts where a mask [N] is True, with their counts and their sampling seconds."""
+    """Returns the rollouts in an [N] mask, with their share of the counts and sampling time."""
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
     part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
-    counts = [x for x in part.pilot_counts if x is not None]  # old checkpoints have none
+    # Pilots from old checkpoints have no counts.
+    counts = [x for x in part.pilot_counts if x is not None]
     return replace(
         part,
         num_near_ties=sum(x.near_ties for x in counts),

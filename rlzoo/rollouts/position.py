@@ -1,4 +1,4 @@
-"""The position of a run in its data: the prompts that have budgets, and those that are next."""
+"""Tracks a run's position in its data: which prompts have budgets, and which come next."""
 
 import math
 from collections.abc import Sequence
@@ -12,13 +12,15 @@ from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
 
-NUM_CHECKED = 1024  # prompts whose tokens are checked at the start; others when they are used
+# The tokens of this many prompts are checked at the start. The others are checked when used.
+NUM_CHECKED = 1024
 
 
 class BudgetPosition:
-    """The part of `RolloutDataModule` that hands out prompts by their budgets.
+    """The part of `RolloutDataModule` that hands out each step's prompts and budgets.
 
-    An allocation is the budgets that the sampler sets at once, for one or several rollout steps.
+    A budget is the number of responses to a prompt. An allocation is the set of budgets that the
+    sampler chooses at one time, for one or several rollout steps.
     """
 
     tokenizer: PreTrainedTokenizerBase
@@ -31,29 +33,33 @@ class BudgetPosition:
     steps_per_allocation: int
     prompts_per_allocation: int
     responses_per_allocation: int
-    rollout_step: int = 0  # steps whose training has begun
-    steps_ahead: int = 0  # further ones whose prompts are handed out
+    rollout_step: int = 0  # the number of rollout steps whose training has begun
+    # The number of later steps whose prompts have already been handed out for generation.
+    steps_ahead: int = 0
     budgets: dict[str, int] | None = None
-    next_prompt: int = 0  # index in `allocation_prompts`
-    drawn: int = 0  # responses of the allocation that were generated
+    next_prompt: int = 0  # index of the next prompt to hand out, in `allocation_prompts`
+    drawn: int = 0  # responses of the current allocation that were handed out
 
     # Prompts
 
     def allocation_prompts(self) -> list[Prompt]:
-        """The prompts of the current allocation, in the order of sampling."""
+        """Returns the prompts of the current allocation, in the order of generation."""
         if self.order.chosen.allocation_index != self.allocation_index:
             self.order.advance(self.allocation_index, self.prompts_per_allocation, self.sampler)
-            if self.num_train > NUM_CHECKED:  # else `setup` has checked all
+            # If the data set is smaller, `setup` has already checked all its prompts.
+            if self.num_train > NUM_CHECKED:
                 check_prompts(limits_of(self.tokenizer), self.order.chosen.prompts)
         return self.order.chosen.prompts
 
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
-        """Replacements for prompts of these sources, whose ids are not in `used`; maybe fewer."""
+        """Returns one prompt that is not in `used` for each entry of `sources`, if available."""
         return self.order.others(used, sources, self.rollout_step)
 
     def spare_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
-        """The prompts that the sampler adds to those of the upcoming step, from the same sources.
-        They do not move the position in the data."""
+        """Returns the extra prompts that an oversampling sampler wants for the upcoming step.
+
+        They come from the same data sets as `prompts`, and do not advance the position in the data.
+        """
         sampler = self.sampler
         if sampler.max_oversampling == 1:
             return []
@@ -67,11 +73,12 @@ class BudgetPosition:
     # Budgets
 
     def set_budgets(self, budgets: dict[str, int]) -> None:
-        """Starts an allocation.
+        """Checks and stores the sampler's budgets, which starts a new allocation.
 
         Args:
-            budgets: responses of each of `allocation_prompts`, by its id. They sum to
-                `responses_per_allocation`, or less if the sampler samples in several rounds.
+            budgets: the number of responses for each of `allocation_prompts`, by its id. They sum
+                to `responses_per_allocation`, or to less if the sampler generates in several
+                rounds.
         """
         name = type(self.sampler).__name__
         if budgets.keys() != {prompt.id for prompt in self.allocation_prompts()}:
@@ -102,16 +109,16 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """The allocation of the upcoming step, counted from the start of the run."""
+        """The index of the upcoming step's allocation, counted from the start of the run."""
         return self.upcoming_step // self.steps_per_allocation
 
     @property
     def has_budgets(self) -> bool:
-        """Whether the upcoming step has budgets."""
+        """Whether the sampler has set budgets for the upcoming step."""
         return self.budgets is not None
 
     def upcoming_budgets(self) -> dict[str, int]:
-        """The budgets of the upcoming step, by prompt id.
+        """Returns the number of responses for each prompt of the upcoming step, by prompt id.
 
         Groups are not split: a step that exceeds `responses_per_step` shortens the next one.
         """
@@ -135,13 +142,13 @@ class BudgetPosition:
         return self.allocation_prompts()[start : self.next_prompt], budgets
 
     def step_queued(self) -> None:
-        """Makes the step after that of `next_prompts` the upcoming one."""
+        """Advances `upcoming_step`, after `next_prompts` has handed out that step's prompts."""
         self.steps_ahead += 1
         if self.upcoming_step % self.steps_per_allocation == 0:
             self.budgets = None
 
     def step_drawn(self) -> None:
-        """Moves to the next rollout step; called before this one is trained on."""
+        """Advances `rollout_step`. Called after a step is generated, before it trains."""
         if not self.steps_ahead:
             self.step_queued()
         self.steps_ahead -= 1

@@ -1,4 +1,4 @@
-"""Responses that begin with tokens of the algorithm: a prefix to continue, or a whole response."""
+"""Handles responses whose first tokens the algorithm supplies: a prefix, or a whole response."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -19,22 +19,25 @@ CallEngine = Callable[[Sequence[Request], SamplingParams, int, OnResponse], obje
 
 
 class ResponseStart(NamedTuple):
-    """How all responses to a prompt begin."""
+    """The given beginning that all responses to a prompt share."""
 
-    response: Response  # the tokens so far
+    response: Response  # the given tokens
     max_new_tokens: int  # 0 if the response is complete
 
 
 def prefix_response(token_ids: Tensor, has_ended: bool) -> Response:
-    """A prefix as the first part of a response. The loss leaves its tokens out."""
+    """Wraps a prefix as the first part of a response. The loss leaves its tokens out."""
     size = len(token_ids)
     per_token = {"generated": torch.zeros(size, dtype=torch.bool)} if size else {}
     return Response(token_ids, torch.zeros(size), not has_ended, 0, per_token)
 
 
 def given_response(token_ids: Tensor, logprobs: Tensor | None, truncated: bool) -> Response:
-    """A response from elsewhere. Its tokens count as those of older weights if they have log-probs,
-    and so get importance weights as stored responses do."""
+    """Wraps a response that the policy did not generate, such as an expert's.
+
+    If it has log-probs, its tokens are marked as sampled by older weights. So they get importance
+    weights, as stored responses do.
+    """
     everywhere = torch.ones(len(token_ids), dtype=torch.bool)
     per_token = {"given_tokens": everywhere}
     if logprobs is None:
@@ -53,10 +56,10 @@ def continue_responses(
     version: int,
     on_response: OnResponse,
 ) -> list[Response]:
-    """The whole responses to requests, in order. The engine continues those that are not complete.
+    """Lets the engine continue the incomplete `starts`, and returns all responses in order.
 
     Args:
-        starts: one for each request, whose tokens are those of the prompt alone.
+        starts: the given beginning for each request. The requests hold only the prompt's tokens.
     """
     responses: dict[tuple[int, int], Response] = {}
 

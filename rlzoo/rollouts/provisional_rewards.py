@@ -1,9 +1,9 @@
-"""Tells the rewards that `extend_rollouts` has assigned from those that it has left alone.
+"""Tracks which rewards `extend_rollouts` has assigned, and which it has left unchanged.
 
-A reward that compares responses scores the latter again once the groups are joined. Values cannot
-tell them apart, since the hook may assign a response the score that it has. So each score has a
-marker in a second tensor, on which every copy and write is repeated. A reward is unassigned if the
-marker of its own response arrives with it.
+A reward that compares responses rescores the unchanged ones after the groups are joined. The values
+alone cannot tell the two apart, since the hook may assign a response the score that it already has.
+So each score has a unique marker in a second tensor, and every copy and write is repeated on that
+tensor. A reward counts as unchanged if it still has its own response's marker.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# These functions of torch copy elements, or write only those that they are told to. The names have
-# no underscores at their ends, so each also stands for its in-place form.
+# These torch functions only copy elements, or write selected elements. The names are stripped of
+# leading and trailing underscores, so each one also covers its in-place form.
 COPYING = frozenset(
     {
         *("clone", "contiguous", "copy", "to", "cpu", "cuda", "float", "double", "type", "type_as"),
@@ -27,20 +27,25 @@ COPYING = frozenset(
         *("empty_like", "zeros_like", "ones_like", "full_like"),
     }
 )
-FIRST_MARKER = -1000.25  # No hook assigns such rewards, and float32 has millions of them exactly.
+# Markers count down from this value. No hook assigns such rewards, and float32 represents millions
+# of them exactly.
+FIRST_MARKER = -1000.25
 
 
 def markers_of(positions: Tensor) -> Tensor:
-    """Returns the [N] markers of the responses at these positions among those of a rollout step."""
+    """Returns the [N] markers of responses, given their positions in the rollout step."""
     return FIRST_MARKER - positions.to(torch.float32)
 
 
 class ProvisionalRewards(Tensor):
-    """Rewards whose views and copies have markers too. All other results are plain tensors.
+    """A reward tensor that passes its markers on to its views and copies.
+
+    All other operations return plain tensors.
 
     Attributes:
-        plain: the same memory as a plain tensor.
-        markers: has the same strides and offset, and thus the same views.
+        plain: a plain tensor that shares this tensor's memory.
+        markers: the marker of each reward. It has the same strides and offset as `plain`, so the
+            same views apply.
     """
 
     plain: Tensor
@@ -83,7 +88,7 @@ class ProvisionalRewards(Tensor):
         return target.follow_views(result) if isinstance(target, cls) else result
 
     def follow_views(self, result: Any) -> Any:
-        """Gives the result of an operation its markers, if it shares this tensor's memory."""
+        """Attaches markers to an operation's result if it is a view of this tensor."""
         if type(result) is tuple:
             return tuple(map(self.follow_views, result))
         if not shares_memory(result, self.plain):
@@ -98,7 +103,7 @@ class ProvisionalRewards(Tensor):
         return self.of(self.plain.clone(), self.markers.clone())
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Gives checkpoints a plain tensor."""
+        """Pickles as a plain tensor, so that checkpoints do not contain this class."""
         plain: object = self.plain
         return plain.__reduce_ex__(protocol)
 
@@ -117,7 +122,10 @@ def as_plain(value: Any) -> Any:
 
 
 def as_markers(value: Any) -> Any:
-    """Replaces provisional rewards by their markers. Other values stay, since they equal none."""
+    """Replaces each `ProvisionalRewards` with its markers.
+
+    Other values stay as they are, since they never equal a marker.
+    """
     if isinstance(value, ProvisionalRewards):
         return value.markers
     return type(value)(map(as_markers, value)) if type(value) in (list, tuple) else value

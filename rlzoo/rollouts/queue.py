@@ -1,15 +1,15 @@
-"""The rollout steps whose prompts are drawn, and that have not trained yet.
+"""The queue of rollout steps whose prompts have been chosen, but which have not trained yet.
 
-    setting              steps in the queue                        worker of a step
-    (default)            the next one                              generates when it is due
-    pipeline=one_step    one more, which ends before each sync     generates in a thread
-    max_staleness=K      K more, which go on across syncs          shares the engine with them
+    setting              steps in the queue                        the worker of a step
+    (default)            the next one                              generates when the step is due
+    pipeline=one_step    one more, finished before a weight sync   generates in a thread
+    max_staleness=K      K more, which continue across syncs       shares the engine with others
 
-Workers never communicate. The ranks exchange what theirs have finished in `exchange`, on the main
-thread, so that every rank holds all finished groups, which is what a checkpoint keeps.
+Workers never communicate between ranks. The main thread shares their finished groups in `exchange`.
+So every rank holds all finished groups, which is what a checkpoint saves.
 
-A step has the same `StepState` on all ranks, and only a complete one trains. A stop makes a running
-step wait again: it keeps the groups that had their rewards before the stop, and no others.
+A step has the same `StepState` on all ranks, and trains only once it is complete. Stopping the run
+returns a running step to WAITING. The step keeps only the groups that were scored before the stop.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -36,43 +36,48 @@ from rlzoo.rollouts.workers import GroupWorker, Report, StepWorker, Worker
 from rlzoo.types import Prompt, Rollouts, join_rollouts
 from rlzoo.utils.ranks import Barrier, all_gather, raise_errors_of_others
 
-AHEAD = "ahead"  # stream of the costs of a step that started early, until it trains
+# The costs of a step that is generated ahead are counted under this name until the step trains.
+AHEAD = "ahead"
 
 
 class StepState(Enum):
-    WAITING = auto()  # it lacks groups, and has no worker
+    WAITING = auto()  # some groups are missing, and no worker is generating them
     RUNNING = auto()  # a worker on each rank generates the missing groups
     COMPLETE = auto()  # all groups are scored, checked and counted
 
 
 @dataclass(eq=False)
 class QueuedStep:
-    """A rollout step with the groups that it has so far. Only its worker differs between ranks."""
+    """A rollout step with its finished groups. All fields but `worker` are equal on all ranks."""
 
     rollout_step: int
-    prompts: list[Prompt]  # P
+    prompts: list[Prompt]  # [P]
     budgets: list[int]  # [P] responses to generate, which may be 0
-    finished: list[Rollouts] = field(default_factory=list)  # whole groups; one item once complete
-    unparsed_references: list[str] = field(default_factory=list)  # of these
+    # The finished groups. Once the step is complete, they are merged into a single item.
+    finished: list[Rollouts] = field(default_factory=list)
+    # The prompt ids of the finished responses whose reference answer could not be parsed.
+    unparsed_references: list[str] = field(default_factory=list)
     state: StepState = StepState.WAITING
-    stream: str = AHEAD  # under which the ledger has its responses
-    counted: tuple[int, int] = (0, 0)  # responses and tokens in the ledger, until it is complete
-    kept_tokens: int = 0  # of the groups that were finished before its worker started
-    worker: Worker | None = None  # while it is running
+    stream: str = AHEAD  # the name under which the step's costs are counted
+    # The responses and tokens that the cost counters hold for the step while it is incomplete.
+    counted: tuple[int, int] = (0, 0)
+    # The tokens of the groups that were already finished when the current worker started.
+    kept_tokens: int = 0
+    worker: Worker | None = None  # set only while the step is RUNNING
 
     @property
     def is_complete(self) -> bool:
         return self.state is StepState.COMPLETE
 
     def reopen(self) -> None:
-        """Makes the step wait for a new worker."""
+        """Returns the step to the state WAITING, without a worker."""
         if self.is_complete:
             self.counted = (sum(map(len, self.finished)), self.finished_tokens)
         self.state = StepState.WAITING
         self.worker = None
 
     def copy(self) -> "QueuedStep":
-        """The step as a stop would leave it now."""
+        """Returns a copy of the step, in the state that stopping the run now would leave."""
         finished = [*map(copy_rollouts, self.finished)]
         step = replace(self, finished=finished, unparsed_references=[*self.unparsed_references])
         if step.state is StepState.RUNNING:
@@ -84,13 +89,13 @@ class QueuedStep:
         return sum(int(part.lengths.sum()) for part in self.finished)
 
     def missing_budgets(self) -> list[int]:
-        """[P] the budgets, with 0 for the groups that are finished."""
+        """Returns the responses still to generate for each prompt, [P]; 0 for a finished group."""
         done = {part.prompts[i].id for part in self.finished for i in part.group_ids.tolist()}
         pairs = zip(self.prompts, self.budgets, strict=True)
         return [0 if prompt.id in done else budget for prompt, budget in pairs]
 
     def merged(self) -> Rollouts:
-        """The finished groups in the order of the prompts, whichever ended first."""
+        """Merges the finished groups, ordered by prompt and not by when they finished."""
         first, *others = self.finished
         if not others and first.token_ages is None:
             return first
@@ -105,18 +110,22 @@ class QueuedStep:
         return join_rollouts(parts, prompts, group_ids).at(order)
 
     def drop_groups(self) -> None:
-        """Lets all groups start again."""
+        """Discards all finished groups, so that they are generated again."""
         self.reopen()
         self.finished = []
         self.unparsed_references = []
 
     def drop_failed_groups(self, reward: WeightedReward) -> None:
-        """Lets the groups start again in which an environment or a reward has failed. Else the
-        outage that has ended a run would end its resume too."""
+        """Discards the groups in which an environment or reward failed, to regenerate them.
+
+        Otherwise the outage that ended a run would also end the resumed run.
+        """
         if not self.finished:
             return
         rollouts = self.merged()
-        if rollouts.token_ages is None:  # such a step resumes exactly, unless it cannot train
+        # A step without token ages must resume exactly, so its groups are only dropped if their
+        # failures would stop the run.
+        if rollouts.token_ages is None:
             if reward.reason_to_stop(rollouts):
                 self.drop_groups()
             return
@@ -143,8 +152,9 @@ class QueuedStep:
 
 
 def restore_step(state: dict[str, Any], data: RolloutDataModule) -> QueuedStep:
-    """The inverse of `QueuedStep.state_dict`."""
-    if state["prompt_ids"] is None:  # released versions have saved the position alone
+    """Rebuilds a step from the result of `QueuedStep.state_dict`."""
+    # Checkpoints of earlier versions have no prompt ids, only the position in the data.
+    if state["prompt_ids"] is None:
         prompts = data.allocation_prompts()[: data.next_prompt]
         data.step_queued()
     else:
@@ -164,13 +174,14 @@ def restore_step(state: dict[str, Any], data: RolloutDataModule) -> QueuedStep:
 
 
 class RolloutQueue:
-    """Generates the steps that are added, and hands them out in their order.
+    """Generates the queued rollout steps, and hands them to the training loop in order.
 
     Args:
-        max_staleness: steps after the next one that share the engine with it.
+        max_staleness: how many steps beyond the next one are generated at the same time, on the
+            same engine.
 
     Attributes:
-        steps: the oldest first.
+        steps: the queued steps, oldest first.
     """
 
     def __init__(self, generator: RolloutGenerator, max_staleness: int = 0) -> None:
@@ -197,10 +208,10 @@ class RolloutQueue:
     # --- generating -------------------------------------------------------------------------
 
     def start(self, step: QueuedStep, is_due: bool, with_pilots: Collection[str] = ()) -> None:
-        """Starts the groups of a step that are not finished, with the engine's present weights.
+        """Starts generating a step's unfinished groups, with the engine's current weights.
 
         Args:
-            is_due: whether the run waits for this step.
+            is_due: whether training is waiting for this step.
             with_pilots: see `GroupWorker`.
         """
         generator = self.generator
@@ -220,7 +231,7 @@ class RolloutQueue:
         step.state = StepState.RUNNING
 
     def _discard_unfinished(self, step: QueuedStep) -> None:
-        """Counts what an earlier worker has generated for the groups that it did not finish."""
+        """Counts as discarded the tokens that an earlier worker spent on unfinished groups."""
         _, tokens = step.counted
         step.kept_tokens = step.finished_tokens
         self.count_discarded(tokens - step.kept_tokens)
@@ -229,10 +240,13 @@ class RolloutQueue:
     def wait(
         self, steps: Sequence[QueuedStep], gives_up: Callable[[], bool] = lambda: False
     ) -> None:
-        """Returns when some steps are complete; collective. The other steps go on meanwhile.
+        """Waits until `steps` are complete, while the other steps keep generating.
+
+        All ranks must call it.
 
         Args:
-            gives_up: whether to stop waiting for steps that share the engine.
+            gives_up: a function that returns True to stop waiting. It is only used with
+                `max_staleness`.
         """
         workers = [step.worker for step in steps if step.worker is not None]
         with self.generator.sharing_errors():
@@ -262,15 +276,20 @@ class RolloutQueue:
                 self.shared.serve(have_ended)
                 raise_errors([worker for worker in workers if worker.future.done()])
             except Exception as error:
-                if not is_out_of_memory(error):  # which ends all ranks, wherever they wait
-                    barrier.wait()  # the others get the error in the exchange after it
+                # Running out of memory ends all ranks, wherever they wait, so it needs no barrier.
+                if not is_out_of_memory(error):
+                    # The other ranks learn of the error in the exchange that follows the barrier.
+                    barrier.wait()
                 raise
             barrier.wait()
 
     # --- between the ranks ------------------------------------------------------------------
 
     def exchange(self) -> None:
-        """Gives all ranks the groups that have finished, and counts their cost; collective."""
+        """Shares the finished groups among the ranks, and counts their cost.
+
+        All ranks must call it.
+        """
         steps = [step for step in self.steps if step.state is StepState.RUNNING]
         if not steps:
             raise_errors_of_others()
@@ -281,7 +300,7 @@ class RolloutQueue:
             self._receive(step, step_reports)
 
     def _receive(self, step: QueuedStep, reports: Sequence[Report]) -> None:
-        """Adds what the workers of all ranks have reported for a step."""
+        """Adds the groups and costs that the workers of all ranks have reported for a step."""
         assert step.worker is not None
         parts = [part for report in reports for part in report.parts]
         step.finished += step.worker.merge([rollouts for rollouts, _ in parts])
@@ -295,20 +314,24 @@ class RolloutQueue:
         rollouts = step.merged()
         try:
             self.generator.record(rollouts, step.stream, step.unparsed_references)
-        except Exception:  # a check refuses them, so a resume generates the step again
+        except Exception:
+            # A check has rejected the rollouts. Dropping them makes a resumed run generate the step
+            # again.
             self._recount(step, 0, tokens)
             step.finished = []
             step.unparsed_references = []
-            self.close()  # the reports for later steps are lost
+            # The reports for later steps in this exchange are lost, so their workers stop too.
+            self.close()
             raise
         step.finished = [rollouts]
         step.worker = None
         step.state = StepState.COMPLETE
         self._recount(step, 0, 0)
-        self.count_discarded(tokens - step.finished_tokens)  # such as those after a stop string
+        # Some generated tokens are in no response, such as those after a stop string.
+        self.count_discarded(tokens - step.finished_tokens)
 
     def _recount(self, step: QueuedStep, responses: int, tokens: int) -> None:
-        """Replaces what the ledger has of a step that is not complete."""
+        """Sets the responses and tokens that the cost counters hold for an incomplete step."""
         if step.counted != (responses, tokens):
             self.ledger.counts[f"responses/{AHEAD}"] += responses - step.counted[0]
             self.ledger.counts[f"tokens/{AHEAD}"] += tokens - step.counted[1]
@@ -321,7 +344,10 @@ class RolloutQueue:
     # --- for the training loop --------------------------------------------------------------
 
     def take_oldest(self) -> tuple[list[Prompt], Rollouts]:
-        """Waits for the step that trains next, and returns its prompts and rollouts; collective."""
+        """Waits for the step that trains next, and returns its prompts and rollouts.
+
+        All ranks must call it.
+        """
         step = self.steps[0]
         self.wait([step])
         if not step.is_complete:
@@ -337,22 +363,27 @@ class RolloutQueue:
         return step.prompts, rollouts
 
     def collect(self) -> None:
-        """Takes what is finished after an update. A step that has the engine to itself ends first;
-        collective."""
+        """Collects the finished groups after an update. All ranks must call it.
+
+        Without `max_staleness`, it first waits for the running step to end.
+        """
         if self.max_staleness:
             self.exchange()
         else:
             self.wait(self.steps)
 
     def pause(self) -> None:
-        """Frees the engines of all ranks for a weight sync or other responses; collective."""
+        """Makes the engines idle, for a weight sync or other requests. All ranks must call it."""
         if self.max_staleness:
             self.shared.pause()
         self.collect()
 
     def stop(self) -> None:
-        """Gives up the episodes that have not ended, since the run ends; collective. A step that
-        has the engine to itself ends first, so that it resumes exactly."""
+        """Abandons the unfinished episodes at the end of the run. All ranks must call it.
+
+        Without `max_staleness`, the running step is finished first, so that the run resumes
+        exactly.
+        """
         if self.max_staleness:
             for worker in self.workers:
                 worker.stop()
@@ -369,7 +400,7 @@ class RolloutQueue:
             self.shared.close()
 
     def resume(self, steps: list[QueuedStep]) -> None:
-        """Takes over the steps of a run that has ended."""
+        """Takes over the queued steps of an earlier run, without their failed groups."""
         self.steps = steps
         for step in steps:
             step.drop_failed_groups(self.generator.reward)
@@ -378,11 +409,11 @@ class RolloutQueue:
         return [step.state_dict() for step in self.steps]
 
     def load_state_dict(self, state: list[dict[str, Any]], data: RolloutDataModule) -> None:
-        """Restores the steps of a checkpoint, after the data's position."""
+        """Restores the steps of a checkpoint. The data module must be restored first."""
         self.resume([restore_step(step, data) for step in state])
 
 
 def raise_errors(workers: Sequence[Worker]) -> None:
-    """Waits for some workers, and raises the first error of one."""
+    """Waits for the workers in order, and raises the first error that it finds."""
     for worker in workers:
         worker.future.result()

@@ -1,4 +1,4 @@
-"""Rollouts that wait for their training, in types that a checkpoint may hold."""
+"""Copies, saves and restores rollouts that have not trained yet, for checkpoints."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,7 +12,7 @@ from rlzoo.types.rollout_fields import FIELDS
 
 
 def copy_rollouts(rollouts: Rollouts) -> Rollouts:
-    """A copy that scoring the original does not change. Both share the tensors of tokens."""
+    """Returns a copy that is unaffected by rescoring the original. Token tensors are shared."""
     return replace(rollouts.at(range(len(rollouts))), failed=dict(rollouts.failed))
 
 
@@ -22,7 +22,7 @@ def rollouts_state(rollouts: Rollouts) -> dict[str, Any]:
 
 
 def restore_rollouts(state: dict[str, Any], prompts: Sequence[Prompt]) -> Rollouts:
-    """The inverse of `rollouts_state`; `prompts` contain those of the rollouts."""
+    """Rebuilds rollouts from `rollouts_state`, and looks up their prompts by id in `prompts`."""
     state = move_data_to_device(state, torch.device("cpu"))
     values = {name: FIELDS[name].load(saved) for name, saved in state.items() if saved is not None}
     by_id = {prompt.id: prompt for prompt in prompts}

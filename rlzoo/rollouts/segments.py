@@ -1,4 +1,4 @@
-"""Responses that are generated in segments of a limited number of tokens, and their groups."""
+"""Responses that are generated in segments of limited length, and the groups that they form."""
 
 import itertools
 from collections.abc import Mapping, Sequence
@@ -21,13 +21,13 @@ from rlzoo.utils.rng import derive_seed
 
 
 class PartialResponse(NamedTuple):
-    """The tokens that a response has so far."""
+    """A response that may be unfinished, with the tokens generated so far."""
 
     seed: int
     token_ids: Tensor = torch.zeros(0, dtype=torch.long)  # [L]
-    logprobs: Tensor = torch.zeros(0)  # [L] nats, of the weights that sampled each token
-    versions: Tensor = torch.zeros(0, dtype=torch.int32)  # [L] policy version of these weights
-    is_stopped: bool = False  # by an end token or a stop string
+    logprobs: Tensor = torch.zeros(0)  # [L] nats, under the weights that sampled each token
+    versions: Tensor = torch.zeros(0, dtype=torch.int32)  # [L] policy version of each token
+    is_stopped: bool = False  # whether an end token or a stop string ended the response
     near_ties: int = 0
     per_token: Mapping[str, Tensor] = {}  # see `Response`
 
@@ -39,8 +39,10 @@ class PartialResponse(NamedTuple):
         return self.is_stopped or self.length >= params.max_response_tokens
 
     def extended(self, segment: Response, version: int, params: SamplingParams) -> Self:
-        """The response with its next segment, up to the first stop string. The engine has not
-        found one that begins in an earlier segment."""
+        """Returns the response with its next segment appended, cut at the first stop string.
+
+        The engine cannot detect a stop string that begins in an earlier segment.
+        """
         joined = join_responses([self.as_response(), segment])
         joined = cut_at_stop(joined, params.stop)
         new_versions = self.versions.new_full((len(joined.token_ids) - self.length,), version)
@@ -59,25 +61,26 @@ class PartialResponse(NamedTuple):
 
 
 class Group(NamedTuple):
-    """The responses to a prompt that started in one rollout step."""
+    """The responses to one prompt that started in the same rollout step."""
 
     prompt: Prompt
     responses: list[PartialResponse]
-    round_: int = 0  # groups that dynamic sampling has replaced before this one
+    # How many groups dynamic sampling has already tried and replaced in this group's slot.
+    round_: int = 0
 
     @property
     def num_tokens(self) -> int:
         return sum(response.length for response in self.responses)
 
     def unfinished(self, params: SamplingParams) -> list[int]:
-        """Indices of the responses that have not ended."""
+        """Returns the indices of the responses that have not ended."""
         return [k for k, response in enumerate(self.responses) if not response.has_ended(params)]
 
 
 def next_requests(
     group: Group, params: SamplingParams, segment_tokens: int
 ) -> list[tuple[Request, list[int]]]:
-    """Requests for the next segments of a group, each with the indices of its responses."""
+    """Returns engine requests for a group's next segments, each with its response indices."""
     limit = params.max_response_tokens
     prompt = group.prompt
     first = Request(
@@ -87,7 +90,8 @@ def next_requests(
         media_hash=prompt.media_hash,
         images=prompt.images,
     )
-    if not group.num_tokens:  # one request, so that the engine reads the prompt once
+    # A new group needs only one request, so that the engine reads the prompt once.
+    if not group.num_tokens:
         return [(first, group.unfinished(params))]
     requests = []
     for k in group.unfinished(params):
@@ -98,10 +102,10 @@ def next_requests(
 
 
 def continued_request(request: Request, response: PartialResponse, end: int) -> Request:
-    """The request for the further tokens of a response to `request`, until it has `end` tokens."""
+    """Returns a request that continues a response to `request` until it has `end` tokens."""
     return request._replace(
         token_ids=(*request.token_ids, *response.token_ids.tolist()),
-        # With the response's own seed, vLLM would repeat the noise of the first segment.
+        # Each segment gets a new seed, or vLLM would repeat the first segment's random numbers.
         seeds=(derive_seed(response.seed, "segment", response.length),),
         max_tokens=end - response.length,
         continues=None,
@@ -110,7 +114,7 @@ def continued_request(request: Request, response: PartialResponse, end: int) -> 
 
 
 def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:
-    """Groups as lists and a few tensors, for a checkpoint or for other ranks."""
+    """Packs groups into lists and a few tensors, to save them or send them to other ranks."""
     responses = [response for group in groups for response in group.responses]
     lengths = [response.length for response in responses]
     packed: dict[str, Any] = {
@@ -131,7 +135,7 @@ def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:
 
 
 def unpack_column(packed: Any, lengths: list[int]) -> Sequence[Any]:
-    """The value of each response, from one field of `PartialResponse` in `pack_groups`."""
+    """Splits one field of the result of `pack_groups` into a value for each response."""
     if isinstance(packed, Tensor):
         return [*packed.cpu().split(lengths)]
     if isinstance(packed, Mapping):

@@ -26,7 +26,7 @@ class HDPO(OPSD):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         teacher_coef: weight of the self-distillation.
 

@@ -28,7 +28,7 @@ class OPD(Distillation):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
         teacher: a model with the policy's vocabulary: a directory, a hub name, a function or the
             address of a vLLM server. For several teachers, a dictionary with one for each value of

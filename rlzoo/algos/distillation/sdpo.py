@@ -18,7 +18,7 @@ class SDPO(OPSD):
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
-        lr: peak learning rate, or "auto"; None chooses by the model's size and LoRA.
+        lr: peak learning rate, or "auto". The default depends on the model's size and on LoRA.
         lora: trains low-rank adapters, such as `{"r": 16}`; None trains all weights.
 
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
