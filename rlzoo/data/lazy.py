@@ -71,6 +71,8 @@ class LazyPrompts(Sequence[Prompt]):
     create: Callable[[Array], Iterable[Prompt]]  # the prompts at some indices
     sources: SourceIndex | None = None  # if the data has several
     has_images: bool = False  # whether a prompt of the data has any
+    # If encoding has dropped prompts as too long, these are the hashes from before.
+    hashes_as_loaded: PromptIndex | None = None
 
     def __len__(self) -> int:
         return len(self.hashes.ids)

@@ -105,7 +105,11 @@ class Mixture:
         sources = SourceIndex((*parts,), np.arange(len(parts), dtype=np.int16).repeat(sizes))
         creators = [prompts.create for prompts in parts.values()]
         has_images = any(prompts.has_images for prompts in parts.values())
-        return LazyPrompts(hashes, partial(self.create, creators, starts), sources, has_images)
+        joined = LazyPrompts(hashes, partial(self.create, creators, starts), sources, has_images)
+        if any(prompts.hashes_as_loaded for prompts in parts.values()):
+            loaded = (prompts.hashes_as_loaded or prompts.hashes for prompts in parts.values())
+            joined.hashes_as_loaded = PromptIndex(*map(np.concatenate, zip(*loaded, strict=True)))
+        return joined
 
     def create(self, creators: Sequence[Any], starts: Array, indices: Array) -> list[Prompt]:
         """The prompts at some indices of the joined sources, which begin at `starts`."""

@@ -13,10 +13,8 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 
-from rlzoo.data.lazy import Array, PromptIndex, as_lazy, drop_overlap, index_prompts
-from rlzoo.data.log import without_data_log
+from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
 from rlzoo.data.rollout_files import MEDIA
-from rlzoo.data.templates import PromptSource
 from rlzoo.errors import atomic_write
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import row_key
@@ -25,13 +23,13 @@ from rlzoo.utils.own_files import reserve
 QUESTION_KEYS = "question_keys.npy"
 
 
-def index_train_split(source: PromptSource, on_overlap: str) -> PromptIndex:
-    """Returns the hashes of the train split, without what `on_overlap=drop` removes from it."""
-    with without_data_log():
-        train = as_lazy(source.load("train"))
-        if on_overlap == "drop":
-            train = drop_overlap(train, as_lazy(source.load("val")), on_overlap)
-    return train.hashes
+def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> PromptIndex:
+    """Returns the hashes of the train split, without what `on_overlap=drop` removes from it. They
+    are the same before and after the splits are encoded."""
+    index, val_index = (prompts.hashes_as_loaded or prompts.hashes for prompts in (train, val))
+    if on_overlap == "drop":
+        return index.at(~np.isin(index.questions, val_index.questions))
+    return index
 
 
 def keys_of_prompts(index: PromptIndex, reads_rows: bool = False) -> Array:

@@ -28,7 +28,7 @@ from rlzoo.data.chat_templates import (
     with_date,
 )
 from rlzoo.data.files import LARGE, cached_arrays
-from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest
+from rlzoo.data.lazy import CHUNK, Array, LazyPrompts, as_lazy, digest, index_prompts
 from rlzoo.data.long_rows import (
     LeadingTokens,
     PromptTooLong,
@@ -606,7 +606,10 @@ def encode_split(
     with naming_row(source):
         if split == "train" and isinstance(prompts, LazyPrompts):
             return encode_lazily(prompts, template, tokenizer, max_prompt_tokens, on_too_long)
-        return as_lazy(template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
+        encoded = as_lazy(template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
+    if len(encoded) < len(prompts):
+        encoded.hashes_as_loaded = index_prompts(prompts)
+    return encoded
 
 
 def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizerBase) -> int:

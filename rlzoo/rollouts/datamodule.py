@@ -29,6 +29,7 @@ from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
+    PromptIndex,
     as_lazy,
     check_changes,
     check_same_on_ranks,
@@ -254,6 +255,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.replay_files = [] if self.replay is None else rollout_files(self.replay, "replay")
 
         self.train_prompts = as_lazy([])
+        self._train_index: PromptIndex | None = None
         self.num_train = 0
         self.val_prompts: list[Prompt] = []
         self.order = PromptOrder(self.train_prompts, self.seed, 0, self.responses_per_prompt)
@@ -383,6 +385,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         is_exact = longest <= self.max_prompt_tokens  # else only an upper bound
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
+        self._train_index = index_train_split(train, val, self.on_overlap)
         self.val_prompts = [*val]
         self.has_images = train.has_images or val.has_images
         self.num_train = len(self.train_prompts)
@@ -408,12 +411,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         """Returns the keys by which test questions are found in the training data."""
         if self.replay_files:
             return keys_of_rollouts(self.replay_files)
-        index = self.train_prompts.hashes
-        if self.on_too_long == "drop":
-            # Prompts that were dropped count too, since a study cannot know them before it trains.
-            index = index_train_split(self.source, self.on_overlap)
         reads_rows = self.environment is not None and self.environment.target is not None
-        return keys_of_prompts(index, reads_rows)
+        return keys_of_prompts(self._train_index or self.train_prompts.hashes, reads_rows)
 
     def test_prompts(self) -> list[Prompt]:
         """The prompts of the test split, with their tokens."""

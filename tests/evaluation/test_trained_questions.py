@@ -2,6 +2,7 @@
 
 import itertools
 import json
+from types import SimpleNamespace
 
 import pyarrow
 import pyarrow.parquet as pq
@@ -11,20 +12,22 @@ from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.cli.study.overlap import compare_with_training_data
 from rlzoo.cli.study.variants import Job, Variant
 from rlzoo.data.lazy import index_prompts
+from rlzoo.data.mixture import Mixture
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.question_keys import (
     QUESTION_KEYS,
-    index_train_split,
     is_trained_on,
     keys_of_prompts,
 )
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.data.templates import PromptTemplate
 from rlzoo.evaluation.suites import Suite
 from rlzoo.logs.warning_files import read_warnings
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
+from rlzoo.types.sources import Source
 from tests.evaluation.evaluations import passed
 from tests.evaluation.report.generated import Call, write_episodes
 from tests.helpers import number_run
@@ -70,11 +73,29 @@ def test_count_is_independent_of_the_form_of_rows(is_lazy, tmp_path, monkeypatch
     keys, suites = [], []
     for form in ROW_FORMS:
         train = write_questions(tmp_path / f"train {form}.jsonl", [*range(8, 20), 8, 9], form)
-        keys.append(keys_of_prompts(index_train_split(FilePrompts(train, val_fraction=0), "warn")))
+        keys.append(
+            keys_of_prompts(index_prompts(FilePrompts(train, val_fraction=0).load("train")))
+        )
         test = write_questions(tmp_path / f"test {form}.jsonl", range(12), form)
         suites.append(FilePrompts(None, test_path=test).load("test"))
     for trained, questions in itertools.product(keys, suites):
         assert is_trained_on(questions, trained).tolist() == [False] * 8 + [True] * 4
+
+
+@pytest.mark.parametrize(("on_overlap", "last"), [("warn", True), ("drop", False)])
+def test_dropped_prompts_count_without_a_second_load(on_overlap, last):
+    """A study, which has no tokenizer, must find the same count as the run."""
+    texts = [*(f"{i} + 1?" for i in range(8)), "very " * 40, "long " * 40]
+    prompts = [Prompt(str(i), text, "1") for i, text in enumerate(texts)]
+    splits = {"train": prompts, "val": [Prompt("v", "2 + 2?", "4"), prompts[-1]]}
+    one_shot = SimpleNamespace(load=splits.pop, template=PromptTemplate())
+    sizes = {"prompts_per_epoch": 8, "responses_per_prompt": 2, "responses_per_step": 16}
+    sizes |= {"max_prompt_tokens": 24, "on_too_long": "drop", "on_overlap": on_overlap}
+    source = Mixture({"mine": Source(one_shot)})
+    data = RolloutDataModule(source, load_tokenizer("tiny"), Uniform(), **sizes)
+    data.setup("fit")
+    assert len(data.train_prompts) == 8
+    assert is_trained_on(prompts, data.training_keys()).tolist() == [True] * 9 + [last]
 
 
 def test_instruction_of_many_rows_is_compared_by_row():
@@ -93,7 +114,9 @@ def test_instruction_of_many_rows_is_compared_by_row():
     ("overrides", "count"),
     [
         pytest.param(["data=a.jsonl"], 7, id="held_out"),
-        pytest.param(["data=[a.jsonl,b.jsonl]", "data.val_fraction=0"], 12, id="mixture"),
+        pytest.param(
+            ["data=[a.jsonl,b.jsonl]", "data.val_path=[test.jsonl,test.jsonl]"], 12, id="mixture"
+        ),
         pytest.param(["data=a.jsonl", "data.val_path=b.jsonl", "on_overlap=drop"], 6, id="drop"),
         pytest.param(
             ["algo=sft", "max_updates=50", "data=b.jsonl", "data.val_path=b.jsonl"], 6, id="sft"
@@ -104,7 +127,9 @@ def test_instruction_of_many_rows_is_compared_by_row():
             id="corpus",
         ),
         pytest.param(["replay=step.parquet"], 1, id="replay"),
-        pytest.param(["environment=calculator", "data=b.jsonl", "val_fraction=0"], 6, id="tools"),
+        pytest.param(
+            ["environment=calculator", "data=b.jsonl", "data.val_path=a.jsonl"], 6, id="tools"
+        ),
     ],
 )
 def test_study_counts_each_kind_of_training_data(overrides, count, tmp_path, monkeypatch):

@@ -42,6 +42,7 @@ def test_grid_has_a_column_for_each_axis(reader):
     "name",
     [
         *("baselines/table.tex", "baselines/figure.pdf", "report.tex", "report.pdf"),
+        "entropy.png",
         *("outputs/baselines/report.html", "outputs/baselines/GRPO_0/report.html"),
     ],
 )

@@ -20,7 +20,7 @@ from rlzoo.config.assembly.parts import build_source
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.schema import check_settings
-from rlzoo.data.lazy import Array
+from rlzoo.data.lazy import Array, as_lazy
 from rlzoo.data.log import without_data_log
 from rlzoo.data.question_keys import (
     QUESTION_KEYS,
@@ -108,7 +108,7 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
     resolve_image_columns(cfg, model)
     keys = training_keys(cfg)
     if keys is None:
-        raise UserError("datamodule.corpus has token ids, or makes many examples on access.")
+        raise UserError("datamodule.corpus has token ids, or is no list.")
     of_training = suite_warnings(cfg.get("eval") or {}, cfg, keys)
     if evaluation is None:
         return Overlap(of_training, [], keys)
@@ -128,7 +128,9 @@ def training_keys(cfg: DictConfig) -> Array | None:
     source = build_source(cfg)
     if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg), row=reads_rows(cfg))
-    index = index_train_split(source, cfg.datamodule.get("on_overlap"))
+    with without_data_log():
+        train, val = (as_lazy(source.load(split)) for split in ("train", "val"))
+    index = index_train_split(train, val, cfg.datamodule.get("on_overlap"))
     return keys_of_prompts(index, reads_rows(cfg))
 
 

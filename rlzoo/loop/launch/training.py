@@ -309,7 +309,8 @@ class RunDirectory(Callback):
             obstacle = None if is_supervised(self.cfg) else staleness_obstacle(pl_module, data)
             describe(self.run_dir, final, self.before, fork if self.fork else None, obstacle)
             write_forecast(self.forecast, self.run_dir)
-            if (keys := data.training_keys()) is not None:
+            # A data module of the user's own may lack the method.
+            if hasattr(data, "training_keys") and (keys := data.training_keys()) is not None:
                 trunk = self.fork.parent.parent if self.fork else None
                 write_keys(self.run_dir, keys, self.run_dir if is_resumed else trunk)
             log.info(f"\n{describe_run(self.config, trainer)}")

@@ -18,6 +18,7 @@ from rlzoo.data.answers import read_message
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
+    PromptIndex,
     SourceIndex,
     as_lazy,
     check_changes,
@@ -29,7 +30,6 @@ from rlzoo.data.lazy import (
 from rlzoo.data.long_rows import apply_on_too_long, at_least, row_prefix
 from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
-from rlzoo.data.prompts import MAX_EAGER
 from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
@@ -154,6 +154,7 @@ class SFTDataModule(lightning.LightningDataModule):
             self.corpus = correct_responses(rollouts, "datamodule.rollouts", tokenizer)
         self._given_corpus = corpus
         self._rollouts = rollouts
+        self._train_index: PromptIndex | None = None
         self.uses_train_split = corpus is None and rollouts is None
         # Only some sources, such as `FilePrompts`, have this method.
         if hasattr(source, "require"):
@@ -215,7 +216,9 @@ class SFTDataModule(lightning.LightningDataModule):
         val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
-            pairs = WorkedSolutions(drop_overlap(as_lazy(train), as_lazy(val), self.on_overlap))
+            splits = as_lazy(train), as_lazy(val)
+            self._train_index = index_train_split(*splits, self.on_overlap)
+            pairs = WorkedSolutions(drop_overlap(*splits, self.on_overlap))
             self.corpus = pairs if isinstance(train, LazyPrompts) else [*pairs]
         self.corpus, train_hashes = self.check_lengths(self.corpus, "the corpus")
         self.mix_sources(val)
@@ -247,7 +250,7 @@ class SFTDataModule(lightning.LightningDataModule):
             return keys_of_rollouts(rollout_files(self._rollouts, "datamodule.rollouts"))
         if self._given_corpus is not None:
             return keys_of_corpus(self._given_corpus)
-        return keys_of_prompts(index_train_split(self.source, self.on_overlap))
+        return None if self._train_index is None else keys_of_prompts(self._train_index)
 
     def mix_sources(self, val: Sequence[Prompt]) -> None:
         """Sets up weighted sampling if the corpus has several sources, and logs their shares."""
@@ -608,14 +611,11 @@ def end_tokens(row: BatchRow) -> list[int]:
 
 
 def keys_of_corpus(corpus: Sequence[Pair]) -> Array | None:
-    """Returns the keys of its questions; None for token ids, and for a large corpus whose examples
-    are made on access."""
-    if not isinstance(corpus, list) and len(corpus) > MAX_EAGER:
+    """Returns the keys of its questions; None for token ids, and for a corpus that is no list,
+    since making its examples may be slow or random."""
+    if not isinstance(corpus, list | tuple) or any(map(has_token_ids, corpus)):
         return None
-    pairs = [corpus[i] for i in range(len(corpus))]
-    if any(map(has_token_ids, pairs)):
-        return None
-    return keys_of_prompts(index_prompts([to_prompt(pair) for pair in pairs]))
+    return keys_of_prompts(index_prompts([to_prompt(pair) for pair in corpus]))
 
 
 def sampling_step(corpus: Sequence[Pair]) -> int:
