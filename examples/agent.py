@@ -1,8 +1,8 @@
-"""Trains an agent of two calls: one writes a note, and the other reads nothing but that note.
+"""Trains an agent that calls the policy twice: to write a note, and to answer from it alone.
 
     python examples/agent.py    # SmolLM2-135M-Instruct, a few minutes on a CPU
 
-Only the second answer is checked. The first call learns what is worth writing down.
+Only the second call's answer is checked, so the first call learns what is worth writing down.
 """
 
 import random
@@ -16,7 +16,7 @@ PETS = ["cats", "dogs", "birds", "fish", "hens", "cows"]
 SETTINGS = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "template": "plain",
-    "apply_chat_template": False,  # the model continues each text
+    "apply_chat_template": False,  # The model simply continues each text.
     "lr": 2e-5,
     "responses_per_step": 32,
     "max_responses": 768,

@@ -2,9 +2,9 @@
 
     python examples/calculator.py
 
-The tiny policy has never seen a tool, so a few examples first show it both ways: to call the
-calculator, and to answer at once, which is mostly wrong. Reinforcement learning then teaches it to
-use the calculator. Larger models know the format of calls, and need only the second step.
+The tiny policy has never seen a tool, so supervised examples first show it two behaviours: calling
+the calculator, and answering at once, which is mostly wrong. Reinforcement learning then teaches it
+to use the calculator. Larger models know the format of tool calls, and need only the second stage.
 """
 
 import json
@@ -12,12 +12,12 @@ import random
 
 import rlzoo
 
-UPDATES = 250  # of supervised learning
-RESPONSES = 4096  # of reinforcement learning
+UPDATES = 250  # length of the supervised stage, in optimizer steps
+RESPONSES = 4096  # length of the RL stage, in responses
 
 
 def examples(count: int, seed: int = 0) -> list[dict[str, object]]:
-    """Conversations that end in a call of the calculator, or in an answer."""
+    """Returns supervised conversations that end in a calculator call or in an answer."""
     rows = []
     for i, pair in enumerate(random.Random(seed).sample(range(900**2), count)):
         a = 100 + pair // 900
@@ -50,10 +50,11 @@ if __name__ == "__main__":
         lr=2e-4,
         data="arithmetic",
         families=["long_sums"],
-        levels=[1],  # of two numbers
+        levels=[1],  # Level 1 has sums of two numbers.
         num_val=64,
         environment="calculator",
-        describe=False,  # the examples have shown it
+        # The prompt need not describe the tool, since the supervised examples have shown it.
+        describe=False,
         max_response_tokens=160,
         responses_per_step=256,
         max_responses=RESPONSES,

@@ -1,7 +1,8 @@
 """GRPO with experience replay: rlzoo run algo=examples.experience_replay.Replay data.num_train=256
 
 As in RLEP (arXiv:2507.07451), earlier correct responses join the group of their question. RLEP
-collects them with the policy of a first run and samples them; these are the latest of this run.
+collects them with the policy of a first run and samples from them. This example uses the latest
+correct responses of the current run.
 """
 
 from typing import Any
@@ -14,7 +15,8 @@ class Replay(GRPO):
     def __init__(self, *args: Any, num_replayed: int = 2, **options: Any) -> None:
         super().__init__(*args, **options)
         self.num_replayed = num_replayed
-        self.pool: dict[str, list[StoredResponse]] = {}  # by prompt id, the latest first
+        # The stored correct responses of each prompt id, latest first.
+        self.pool: dict[str, list[StoredResponse]] = {}
 
     def stored_responses(self, rollouts: Rollouts) -> list[StoredResponse]:
         replayed = [x for prompt in rollouts.prompts for x in self.pool.get(prompt.id, [])]

@@ -1,4 +1,4 @@
-"""GRPO on the best and the worst responses of each group, which are then standardized."""
+"""GRPO that trains only on each group's best and worst responses, standardized among themselves."""
 
 from typing import Any
 

@@ -34,7 +34,7 @@ ROLLOUT_STEPS = 24
 PROMPTS_PER_STEP = 16
 GROUP_SIZE = 8  # responses per prompt
 UPDATES_PER_STEP = 4  # optimizer steps on the responses of a rollout step
-VALIDATE_EVERY = 8  # rollout steps
+VALIDATE_EVERY = 8  # rollout steps between validations
 MAX_RESPONSE_TOKENS = 96
 TEMPERATURE = 1.0
 LEARNING_RATE = 1e-4
@@ -42,9 +42,9 @@ LEARNING_RATE = 1e-4
 
 @torch.no_grad()
 def generate(policy: PreTrainedModel, prompts: Sequence[Prompt], group_size: int) -> list[Tensor]:
-    """Token ids of `group_size` responses to each prompt, group after group.
+    """Returns the token ids of `group_size` responses to each prompt, group after group.
 
-    A response includes its end-of-sequence token. A single response is generated greedily.
+    A response includes its end-of-sequence token. With `group_size=1`, decoding is greedy.
     """
     width = max(len(prompt.token_ids) for prompt in prompts)
     input_ids = torch.zeros(len(prompts), width, dtype=torch.long)  # [P, width], padded on the left
@@ -68,7 +68,7 @@ def generate(policy: PreTrainedModel, prompts: Sequence[Prompt], group_size: int
 
 @torch.no_grad()
 def score(policy: PreTrainedModel, rows: Sequence[BatchRow]) -> list[Tensor]:
-    """Log-probs of each row's response tokens under the policy that generated them."""
+    """Returns the log-probs of each row's response tokens under the current policy."""
     logprobs = response_scores(policy, collate(rows), TEMPERATURE).logprobs  # [N, T]
     return [row[: len(r.response_ids)] for row, r in zip(logprobs, rows, strict=True)]
 
@@ -76,11 +76,11 @@ def score(policy: PreTrainedModel, rows: Sequence[BatchRow]) -> list[Tensor]:
 def training_rows(
     rows: Sequence[BatchRow], old_logprobs: Sequence[Tensor], rewards: Tensor, group_ids: Tensor
 ) -> list[BatchRow]:
-    """Adds advantages and old log-probs to N prompts with their responses.
+    """Adds advantages and old log-probs to N rows, each a prompt with one response.
 
     Args:
-        old_logprobs: N x [L] nats.
-        rewards: [N].
+        old_logprobs: N x [L] log-probs under the policy that generated the responses, in nats.
+        rewards: [N] the reward of each response.
         group_ids: [N], the same for all responses to one prompt.
     """
     advantages = group_advantages(rewards, group_ids).tolist()
@@ -89,7 +89,7 @@ def training_rows(
 
 
 def grpo_loss(policy: PreTrainedModel, rows: Sequence[BatchRow]) -> Tensor:
-    """[] clipped surrogate loss, averaged over all response tokens of an optimizer step."""
+    """Returns the clipped surrogate loss, averaged over all response tokens in `rows`."""
     batch = collate(rows)
     loss = clipped_surrogate_loss(
         response_scores(policy, batch, TEMPERATURE).logprobs,
@@ -121,7 +121,7 @@ def main() -> None:
     with MathReward() as math_reward:
 
         def reward(prompts: Sequence[Prompt], responses: Sequence[Tensor]) -> Tensor:
-            """[N] 1 for a correct final answer, else 0."""
+            """Returns [N] rewards: 1 for a correct final answer, otherwise 0."""
             texts = [response_text(tokenizer, response) for response in responses]
             return math_reward(prompts, texts, [False] * len(texts)).rewards
 

@@ -1,7 +1,8 @@
 """GRPO with hints: rlzoo run algo=examples.hints.Hinted sampler=uniform
 
-A question that no response solves gets a second group, which continues the first half of its
-written solution. BREAD (arXiv:2506.17211) also searches for the length of the hint.
+A question that no response solves gets a second group of responses, which continue from the first
+half of its written solution. BREAD (arXiv:2506.17211) also searches for the best length of the
+hint.
 """
 
 from rlzoo import GRPO
@@ -16,7 +17,8 @@ class Hinted(GRPO):
         hints = []
         for group, prompt in enumerate(rollouts.prompts):
             if prompt.solution and group not in solved:
-                # With an id of their own, hinted responses are compared only with each other.
+                # A new prompt id forms a new group, so hinted responses are compared only with each
+                # other.
                 prompts.append(generator.new_prompt(prompt, "hint"))
                 solution = generator.tokenizer.encode(prompt.solution, add_special_tokens=False)
                 hints.append(solution[: min(len(solution), self.max_response_tokens) // 2])

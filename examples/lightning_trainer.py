@@ -1,4 +1,4 @@
-"""GRPO with GVM's budgets in a plain Lightning Trainer.
+"""Trains GRPO with the GVM sampler in a plain Lightning Trainer.
 
     python examples/lightning_trainer.py
 

@@ -2,13 +2,14 @@
 
     python examples/openenv.py [ADDRESS]
 
-Without an address it starts a small server that speaks OpenEnv's protocol. An OpenEnv server keeps
-an episode as long as its WebSocket is open, so each response of a rollout step has a connection of
-its own. A server of the package `openenv` must allow as many: create_app(...,
-max_concurrent_envs=512).
+Without an address, the script starts a small server that speaks OpenEnv's protocol. An OpenEnv
+server keeps an episode as long as its WebSocket is open, so each response of a rollout step has its
+own connection. A server from the package `openenv` must allow that many connections:
+create_app(..., max_concurrent_envs=512).
 
-The tiny policy has never seen a tool, so it first learns the calls from games with random guesses.
-Both trainings are short: they show the connection, and make no strong player.
+The tiny policy has never seen a tool, so it first learns to call one from games with random
+guesses. Both training stages are short: they demonstrate the connection, and do not produce a
+strong player.
 """
 
 import json
@@ -65,7 +66,7 @@ class NumberGame:
 
 
 async def play(request: web.Request) -> web.WebSocketResponse:
-    """The server's side of an episode."""
+    """Handles one episode on the server, over one WebSocket connection."""
     connection = web.WebSocketResponse()
     await connection.prepare(request)
     number = guesses = 0
@@ -96,7 +97,7 @@ def start_server() -> str:
 
 
 def examples(games: int) -> list[dict[str, Any]]:
-    """Conversations up to each answer in games with random guesses."""
+    """Returns supervised examples: one for each turn of games played with random guesses."""
     rows = []
     for seed in range(games):
         choice = random.Random(f"example {seed}")
@@ -128,11 +129,13 @@ if __name__ == "__main__":
         max_prompt_tokens=512,
     )
     run = rlzoo.train(
-        "data/template=plain",  # the question alone, as in the examples
+        # The prompt is the question alone, as in the supervised examples.
+        "data/template=plain",
         model=start.policy_path,
         data=[{"question": f"{seed}.", "seed": seed} for seed in range(2000, 4000)],
         environment=NumberGame,
-        describe=False,  # the examples have shown it
+        # The prompt need not describe the tool, since the supervised examples have shown it.
+        describe=False,
         lr=3e-4,
         max_response_tokens=320,
         responses_per_step=128,

@@ -1,4 +1,4 @@
-"""Measures how often a model solves each question: 4 responses to each of 20."""
+"""Measures how often a model solves each of 20 questions, with 4 responses to each."""
 
 from pathlib import Path
 
@@ -13,10 +13,14 @@ from rlzoo.models.loading import TINY
 from rlzoo.models.tokenizer import load_tokenizer
 
 model = [f"model.path={TINY}", "model.dtype=float32", "engine=transformers"]
-cfg = configuration([*model, "eval=arithmetic", "max_response_tokens=48"])  # conf/evaluate.yaml
+# These arguments override the settings in conf/evaluate.yaml.
+cfg = configuration([*model, "eval=arithmetic", "max_response_tokens=48"])
 tokenizer = load_tokenizer(cfg.model.path)
 suite = ask("arithmetic", instantiate(cfg.eval.arithmetic), tokenizer)
 folder = Path("outputs/arithmetic")
-with candidate(cfg, tokenizer, ProgressBars()) as generator:  # loads model, engine and reward
-    generate_missing(generator, suite.prompts[:20], 4, folder, params=suite.params)  # resumable
-print(pass_rates(folder))  # correct and all responses to each question
+# `candidate` loads the model, the engine and the reward.
+with candidate(cfg, tokenizer, ProgressBars()) as generator:
+    # Only responses that the folder lacks are generated, so an interrupted run can resume.
+    generate_missing(generator, suite.prompts[:20], 4, folder, params=suite.params)
+# Prints the numbers of correct and of all responses for each question.
+print(pass_rates(folder))

@@ -1,4 +1,4 @@
-"""A subclass of GRPO trains a pretrained model with LoRA, vLLM, DeepSpeed and GVM's budgets.
+"""Trains a pretrained model with a subclass of GRPO, LoRA, vLLM, DeepSpeed and the GVM sampler.
 
     python examples/pretrained_model.py questions.jsonl
 

@@ -18,13 +18,14 @@ from rlzoo.learning.traits import Traits
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import RolloutBatch, Rollouts
 
-BETA = 0.05  # reward per nat
+BETA = 0.05  # scales a log-prob ratio to a reward, per nat
 
 
 class ImplicitRewards(PolicyAlgorithm):
     scores = ("old_logprobs", "ref_logprobs")
     credit_scores = ("ref_logprobs", "reward_model")
-    traits = Traits(has_separate_critic=True)  # for the forecast of memory
+    # Tells the memory estimate that a second model trains.
+    traits = Traits(has_separate_critic=True)
 
     def build_models(self) -> None:
         super().build_models()
@@ -42,7 +43,8 @@ class ImplicitRewards(PolicyAlgorithm):
         advantages = []
         for i, outcome in enumerate(leave_one_out_advantages(rollouts.rewards, rollouts.group_ids)):
             log_ratio = rollouts.scores["reward_model"][i] - rollouts.scores["ref_logprobs"][i]
-            returns = BETA * log_ratio.flip(0).cumsum(0).flip(0)  # from each token on
+            # Each token's return is the sum of the token rewards from there to the end.
+            returns = BETA * log_ratio.flip(0).cumsum(0).flip(0)
             advantages.append(outcome + returns)
         return advantages
 

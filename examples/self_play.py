@@ -2,8 +2,9 @@
 
     rlzoo run algo=examples.self_play.SelfPlay
 
-A variant keeps the answer of its question. Writing it earns a reward if some attempts solve it and
-some fail. The tiny policy runs this, but only a model that follows instructions can learn from it.
+A variant must have the same answer as its original question. Writing a variant earns a reward if
+some attempts solve it and some fail. The example runs with the tiny policy, but only a model that
+follows instructions can learn from it.
 """
 
 from rlzoo import GRPO
@@ -16,7 +17,7 @@ NUM_ATTEMPTS = 4
 
 
 def no_reward(completions: list[str], **columns: object) -> list[float]:
-    """The reward of a variant is not known until it has been attempted."""
+    """Returns placeholder zeros, since a variant's reward depends on the later attempts."""
     return [0.0] * len(completions)
 
 

@@ -2,8 +2,9 @@
 
     rlzoo run algo=examples.self_verification.SelfVerifying
 
-One response to each question becomes a new question, whose answer is the verifier's verdict. The
-tiny policy runs this, but only a model that follows instructions can learn from it.
+One response to each question becomes a new question that asks whether the response is correct. Its
+reference answer is the verifier's verdict. The example runs with the tiny policy, but only a model
+that follows instructions can learn from it.
 """
 
 from rlzoo import GRPO

@@ -1,5 +1,8 @@
-"""GPT-2 learns to write positive film comments: the reward is the probability that a classifier
-gives the label POSITIVE. It takes some minutes on two CPU cores."""
+"""Trains GPT-2 to write positive film reviews.
+
+The reward is the probability that a classifier gives the label POSITIVE. The run takes a few
+minutes on two CPU cores.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""GRPO that a teacher pulls towards itself."""
+"""GRPO with a KL penalty that pulls the policy towards a teacher model."""
 
 from typing import Any
 

@@ -1,7 +1,8 @@
 """Distillation with a policy gradient on each of the student's k most likely tokens.
 
-`TopKOPD` has the loss of thunlp/OPD, and with a teacher for each subject that of Open-MOPD.
-`DirectOPD` has that of Direct-OPD, whose script adds a KL penalty with an adaptive weight.
+`TopKOPD` implements the loss of thunlp/OPD. With a teacher for each subject, that is the loss of
+Open-MOPD. `DirectOPD` implements the loss of Direct-OPD, whose script also adds a KL penalty with
+an adaptive weight.
 """
 
 from typing import Any
@@ -13,7 +14,10 @@ from rlzoo.models.policy import load_frozen
 
 
 def top_k_loss(student: Tensor, rewards: Tensor, k: int | None) -> Tensor:
-    """[M] minus the mean of [M, V] rewards over the student's top k, with its policy gradient."""
+    """Returns [M] policy-gradient losses over the student's k most likely tokens.
+
+    Each loss is minus the student's expected reward over these tokens. `rewards` is [M, V].
+    """
     size = student.shape[-1]
     logprobs, tokens = student.topk(min(k or size, size))
     advantages = (logprobs.softmax(-1) * rewards.gather(-1, tokens)).detach()
@@ -32,9 +36,10 @@ class TopKOPD(OPD):
 
 
 class DirectOPD(TopKOPD):
-    """Rewards what RL has changed in the teacher; `teacher_base` is the teacher before its RL.
+    """Rewards the change that RL made in the teacher; `teacher_base` is the teacher before RL.
 
-    Its loss is no distance from a teacher, by which `lr="auto"` steers. Set `lr` to a number.
+    Set `lr` to a number: `lr="auto"` expects the loss to be a distance from the teacher, and this
+    one is not.
     """
 
     other_models = ("teacher_base",)

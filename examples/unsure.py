@@ -1,4 +1,4 @@
-"""GRPO whose credit goes where the policy was unsure."""
+"""GRPO that scales each token's advantage by its entropy, so uncertain tokens get more credit."""
 
 import torch
 from torch import Tensor
@@ -14,5 +14,6 @@ class Unsure(GRPO):
     def compute_advantages(self, rollouts: Rollouts) -> list[Tensor]:
         advantages = super().compute_advantages(rollouts)
         entropy = rollouts.scores["entropy"]
-        mean = torch.cat(entropy)[torch.cat(rollouts.masks)].mean()  # without the replies of tools
+        # The mean is over generated tokens only, without tool outputs.
+        mean = torch.cat(entropy)[torch.cat(rollouts.masks)].mean()
         return [a * e / mean for a, e in zip(advantages, entropy, strict=True)]

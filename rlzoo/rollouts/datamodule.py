@@ -1,4 +1,4 @@
-"""The prompts of each rollout step, their budgets, and the position in the data."""
+"""The data module, which holds the prompts, the inference engine and the reward."""
 
 import logging
 import os
@@ -79,7 +79,8 @@ from rlzoo.utils.values import (
 
 log = logging.getLogger(__name__)
 
-MAX_ANSWERS = 8192  # reference answers that are tried with the verifier
+# At most this many training prompts have their reference answers checked with the verifier.
+MAX_ANSWERS = 8192
 
 
 @default_hooks
@@ -89,79 +90,98 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         data = RolloutDataModule("questions.jsonl", reward="math", max_response_tokens=256)
         trainer.fit(GRPO("HuggingFaceTB/SmolLM2-135M-Instruct"), datamodule=data)
 
-    Tokenizer, prompts and engine are built in `setup`, for the model of the algorithm. Sizes that
-    are None then get the model's defaults (`rlzoo.models.defaults`), or less if the data has few
-    prompts or the model a short context.
+    Tokenizer, prompts and engine are built in `setup`, for the algorithm's model. Sizes left at
+    None then get the model's defaults (`rlzoo.models.defaults`), or smaller values if the data has
+    few prompts or the model has a short context.
 
-    An epoch has `prompts_per_epoch` prompts, not the whole data set. Their budgets sum to
-    `prompts_per_epoch * responses_per_prompt`, which makes a fixed number of rollout steps. The
-    order of prompts is seeded; prompts that do not fill an epoch are left out of that pass.
+    An epoch has `prompts_per_epoch` prompts, not the whole data set. A prompt's budget is its
+    number of responses. The budgets of an epoch sum to `prompts_per_epoch * responses_per_prompt`,
+    so every epoch has the same number of rollout steps. The order of prompts is seeded. Prompts at
+    the end of the data that do not fill an epoch are left out of that pass.
 
     Args:
         data: a file, a name on the Hugging Face hub or of conf/data; a `datasets.Dataset`, a
             DataFrame, a list of dicts or of prompts; or a `PromptSource`. A list or dict of these,
             or of `rlzoo.Source`, is a mixture (docs/data.md).
-        tokenizer: a loaded one, a directory or a hub name; None: the model's.
-        sampler: sets the number of responses of each prompt; an object or a name of conf/sampler.
-            A sampler among the Trainer's callbacks replaces it. None: equal numbers.
+        tokenizer: a loaded tokenizer, a directory or a hub name; None uses the model's.
+        sampler: sets how many responses each prompt gets; an object or a name of conf/sampler. A
+            sampler among the Trainer's callbacks replaces it. None gives all prompts the same
+            number.
         reward: a name of conf/reward, a function, a reward model, or a list of these whose rewards
-            are added up. None: "math", unless the data or the environment has its own.
+            are added up. None is "math", unless the data or the environment has its own reward.
         engine: "auto", "vllm", "transformers", another name of conf/engine, or an `Engine`.
         template: how a question becomes a prompt: a name of conf/data/template, or a dict of its
-            settings, such as `{"system": "Be brief."}`. None: the one of the data.
+            settings, such as `{"system": "Be brief."}`. None uses the data set's template.
         tools: functions that the policy can call.
         environment: a name of conf/environment, or a class whose public methods are tools or
             that has Gymnasium's `reset` and `step`.
         agent: a function `agent(client, **row)` that calls the policy (docs/agents.md).
-        model: the directory or hub name to build tokenizer and engine from; None: the algorithm's.
+        model: the directory or hub name of the model to build tokenizer and engine from; None uses
+            the algorithm's model.
         trust_remote_code: whether that model may run its own code.
-        prompts_per_epoch: prompts whose budgets are set together.
-        responses_per_prompt: the mean budget; TRL's `num_generations`.
-        responses_per_step: responses that one version of the policy generates, in whole groups.
-        refresh_every: the sampler sets budgets every so many rollout steps; None: once per epoch.
+        prompts_per_epoch: the number of prompts in an epoch. By default, the sampler sets their
+            budgets together.
+        responses_per_prompt: the mean number of responses to a prompt; TRL's `num_generations`.
+        responses_per_step: the responses of a rollout step, which one version of the policy
+            generates. Groups are not split between steps.
+        refresh_every: the number of rollout steps after which the sampler sets new budgets; None
+            sets them once per epoch.
         max_prompt_tokens: the length limit of a prompt.
         max_response_tokens: the length limit of a response.
-        on_too_long: whether a longer prompt is an "error", or is dropped ("drop").
+        on_too_long: whether a prompt over `max_prompt_tokens` is an "error", or is dropped
+            ("drop").
         on_overlap: "warn", "drop" or "error" for training prompts that are also in validation.
         temperature: the sampling temperature.
         top_p: nucleus sampling; 1 samples from all tokens.
-        top_k: samples from so many of the most probable tokens; 0 from all.
-        allow_truncated_sampling: required for `top_p` and `top_k`: the trainer's log-probs are
-            those of the full distribution, which biases ratios and gradients.
-        stop: texts that end a response; None: `stop_strings` of the model's generation_config.json.
+        top_k: samples only from this many of the most probable tokens; 0 samples from all.
+        allow_truncated_sampling: must be True to use `top_p` or `top_k`. They bias ratios and
+            gradients, since the trainer computes log-probs from the full distribution.
+        stop: texts that end a response; None uses `stop_strings` of the model's
+            generation_config.json.
         val_responses: responses per validation prompt, the k of avg@k.
-        val_temperature: the temperature of validation; 0 is greedy. None: that of training.
-        val_top_p: `top_p` of validation; None: that of training.
-        val_top_k: `top_k` of validation; None: that of training.
-        val_max_response_tokens: the length limit in validation; None: that of training.
+        val_temperature: the sampling temperature in validation; 0 is greedy, and None uses the
+            training value.
+        val_top_p: `top_p` in validation; None uses the training value.
+        val_top_k: `top_k` in validation; None uses the training value.
+        val_max_response_tokens: the response length limit in validation; None uses the training
+            value.
         prefetch: whether a rollout step is generated while the previous one trains.
-        max_staleness: rollout steps after the next one whose episodes are already under way, so
-            that no step waits for its slowest. 0 trains on-policy (docs/asynchronous.md).
-        partial_rollout_tokens: new tokens of a response in one rollout step; a longer one goes on
-            in the next step. None: every step waits for its longest response.
+        max_staleness: how many rollout steps beyond the next one are already being generated, so
+            that training does not wait for a step's slowest episode. 0 trains on-policy
+            (docs/asynchronous.md).
+        partial_rollout_tokens: the most tokens that a response gains in one rollout step; a longer
+            response continues in the next step. With None, every step waits for its longest
+            response.
         offload_trainer: whether the trainer's models and optimizer states move to host memory while
-            the engine generates; "auto": if the run fits only that way, or is clearly faster.
+            the engine generates. "auto" does so if the run fits only that way, or is clearly
+            faster.
         replay: a file or folder of recorded rollouts to train on instead of generating.
-        seed: seeds the order of prompts and the sampling; None: `seed_everything`'s seed, or 0.
+        seed: seeds the order of prompts and the sampling; None takes the seed of `seed_everything`,
+            or 0.
         settings: further settings of the chosen data, reward, engine or environment, such as
             `question_column="problem"` or `**{"engine.tensor_parallel": 2}`.
 
     Attributes:
-        rollout_step: rollout steps sampled in the run.
-        budgets: responses of each prompt, by its id; None before they are set.
+        rollout_step: the number of rollout steps that the run has sampled so far.
+        budgets: the number of responses for each prompt, by its id; None until the sampler sets
+            them.
         order: the order of the training prompts, and the run's position in it.
-        resolved: the settings that `setup` has built the parts from; None before.
+        resolved: the final settings from which `setup` built the components; None before `setup`.
 
     Raises:
         UserError: a value is invalid, or a setting belongs to the algorithm or the Trainer.
     """
 
     __signature__ = ClassSignature()
-    loop_class = "rlzoo.loop.RolloutLoop"  # that trains on this data
-    tokens_per_microbatch = AUTO_TOKENS  # that fit into memory beside the engine
-    forecast: Forecast | None = None  # of the run's memory
-    needs_offload = False  # whether the memory forecast has the trainer offloaded
-    has_images = False  # whether a prompt for training or validation has any
+    # The import path of the callback that runs the training loop on this data.
+    loop_class = "rlzoo.loop.RolloutLoop"
+    # The microbatch size, in tokens, that fits into memory beside the engine.
+    tokens_per_microbatch = AUTO_TOKENS
+    # The estimate of the run's memory use.
+    forecast: Forecast | None = None
+    # Whether the memory estimate calls for moving the trainer to host memory during generation.
+    needs_offload = False
+    has_images = False  # whether any training or validation prompt has images
     source: PromptSource
     tokenizer: PreTrainedTokenizerBase
 
@@ -211,7 +231,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             data = settings.pop("source")
         self.model = model
         self.trust_remote_code = trust_remote_code
-        self.prompts_per_epoch = cast(int, prompts_per_epoch)  # `set_sizes` replaces each None
+        # The sizes may be None here, but `set_sizes` replaces each None before they are used.
+        self.prompts_per_epoch = cast(int, prompts_per_epoch)
         self.responses_per_prompt = responses_per_prompt
         self.responses_per_step = cast(int, responses_per_step)
         self.refresh_every = refresh_every
@@ -244,7 +265,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         with local.owned_by(self._local_objects):
             self.builder = DataBuilder(RolloutDataModule, choices, tokenizer, settings)
         self.resolved: Resolved | None = None
-        self._saved_state: dict[str, Any] | None = None  # that is loaded before `setup`
+        # A state that was loaded before `setup` waits here, and `setup` applies it.
+        self._saved_state: dict[str, Any] | None = None
         built = choices.built()
         self.sampler: Sampler = sampler if isinstance(sampler, Sampler) else Uniform()
         self.reward: WeightedReward | None = reward if "reward" in built else None
@@ -263,11 +285,12 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
         if self.builder.has_prompts:
             self.builder.use_given_prompts(self)
-        elif type(self).__init__ is RolloutDataModule.__init__:  # a subclass saves its own
+        elif type(self).__init__ is RolloutDataModule.__init__:
+            # A subclass with its own constructor saves its own hyperparameters.
             self.hparams.update(self.builder.hyperparameters(self))
 
     def check_truncation(self) -> None:
-        """Raises a UserError if sampling leaves tokens out, unless the user has allowed it."""
+        """Raises a UserError for `top_p` or `top_k` without `allow_truncated_sampling`."""
         if (self.top_p, self.top_k) == (1, 0):
             return
         if not self.allow_truncated_sampling:
@@ -295,7 +318,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     allocator = renamed_attribute("sampler")
 
     def restrict(self, select: Callable[[Array], Array]) -> None:
-        """Trains on fewer prompts: `select` gets all indices and returns those to keep."""
+        """Limits training to a subset: `select` gets all prompt indices and returns some."""
         self.order.select = select
 
     def check_replay(self, sampler: Sampler) -> None:
@@ -306,7 +329,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
 
     def use_sampler(self, sampler: Sampler) -> None:
-        """Takes a sampler, which decides how often budgets are set."""
+        """Sets the sampler, and derives how many steps, prompts and responses it plans at once."""
         self.check_replay(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
@@ -350,8 +373,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return len(self.train_prompts) > 0
 
     def share_seeds(self) -> None:
-        """Gives all ranks the seeds of rank 0, since each of them orders the prompts, sets the
-        budgets and divides the responses for itself; collective."""
+        """Gives all ranks the seeds of rank 0. All ranks must call it.
+
+        Each rank orders the prompts, sets the budgets and divides the responses independently, so
+        the seeds must be equal.
+        """
         algo = None if self.trainer is None else self.trainer.lightning_module
         for part in (self, algo, callback_sampler(self.trainer) or self.sampler):
             share_seed(part)
@@ -361,7 +387,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return self.needs_offload if self.offload_trainer == "auto" else self.offload_trainer
 
     def log_arguments(self) -> None:
-        """Logs them under one name, because Lightning refuses names that the algorithm has too."""
+        """Logs the data module's hyperparameters under the single key "datamodule".
+
+        Logged separately, they would conflict with the algorithm's names, which Lightning refuses.
+        """
         trainer = cast(lightning.Trainer, self.trainer)
         if self.hparams and trainer.enable_autolog_hparams and not self._log_hyperparams:
             for logger in trainer.loggers:
@@ -370,7 +399,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # Prompts
 
     def load_prompts(self) -> None:
-        """Reads and encodes the prompts, once, and tells the environment how long they may grow."""
+        """Reads and tokenizes the prompts once, and sets the environment's context limit."""
         if self.environment is not None:
             lengths = (self.max_prompt_tokens, self.params.max_response_tokens)
             self.environment.max_context_tokens = context_tokens(*lengths, self.tokenizer)
@@ -382,7 +411,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         limit = self.params.max_response_tokens
         check_prompts(limits, [*train[:NUM_CHECKED], *val])
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
-        is_exact = longest <= self.max_prompt_tokens  # else only an upper bound
+        # Above the limit, `longest` is only an upper bound, from prompts that are not tokenized
+        # yet.
+        is_exact = longest <= self.max_prompt_tokens
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
         self._train_index = index_train_split(train, val, self.on_overlap)
@@ -404,24 +435,27 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     @property
     def source_weights(self) -> dict[str, float] | None:
-        """The weight of each source; None without sources, or if their shares follow the sizes."""
+        """The sampling weight of each data set in a mixture.
+
+        None if the data is not a mixture, or if each data set's share follows its size.
+        """
         return getattr(self.source, "source_weights", None)
 
     def training_keys(self) -> Array:
-        """Returns the keys by which test questions are found in the training data."""
+        """Returns hashes of the training prompts, to detect test questions among them."""
         if self.replay_files:
             return keys_of_rollouts(self.replay_files)
         reads_rows = self.environment is not None and self.environment.target is not None
         return keys_of_prompts(self._train_index or self.train_prompts.hashes, reads_rows)
 
     def test_prompts(self) -> list[Prompt]:
-        """The prompts of the test split, with their tokens."""
+        """Returns the tokenized prompts of the test split."""
         prompts = [*self.encode("test")]
         check_prompts(limits_of(self.tokenizer), prompts)
         return prompts
 
     def encode(self, split: str) -> LazyPrompts:
-        """The prompts of a split with their tokens. Lazy ones may be over the limit of length."""
+        """Returns a split's tokenized prompts. Lazily encoded ones may exceed the length limit."""
         arguments = split, self.tokenizer, self.max_prompt_tokens, self.on_too_long
         if isinstance(self.source, Mixture):
             return self.source.encode(*arguments)
@@ -431,7 +465,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     @property
     def val_params(self) -> SamplingParams:
-        """The sampling of the validation and test splits, and the defaults of suites."""
+        """The sampling parameters for validation and test, also the defaults of benchmarks."""
         sampling: dict[str, Any] = {
             "temperature": self.val_temperature,
             "top_p": self.val_top_p,
@@ -453,8 +487,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
 
     def reserve_context(self, prompt_tokens: int, response_tokens: int) -> None:
-        """Lets the engine take the sequences of a validation; those of training keep their limits.
-        To be called before the engine starts."""
+        """Reserves enough context in the engine for validation sequences of these lengths.
+
+        Call it before the engine starts. The length limits of training do not change.
+        """
         if writes_prompts(self.environment):
             prompt_tokens = max(prompt_tokens, self.max_prompt_tokens)
         tokens = context_tokens(prompt_tokens, response_tokens, self.tokenizer)
@@ -466,14 +502,17 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # Rollout steps
 
     def answers_to_check(self) -> list[Prompt]:
-        """Prompts whose reference answers are tried with the verifier: all, or a seeded choice."""
+        """Returns the prompts whose reference answers are checked with the verifier.
+
+        Of a large training set, this is a seeded sample.
+        """
         if len(self.train_prompts) <= MAX_ANSWERS:
             return [*self.train_prompts, *self.val_prompts]
         order = shuffled(len(self.train_prompts), self.seed, "golds")
         return [*self.train_prompts.create(np.sort(order[:MAX_ANSWERS])), *self.val_prompts]
 
     def group_sizes(self) -> list[int]:
-        """The usual number of responses to a prompt, then others that the reward may get."""
+        """Returns the group sizes that the reward may be called with, the usual one first."""
         usual = self.responses_per_prompt
         sizes = [usual, self.val_responses if self.val_prompts else usual]
         least, most = self.sampler.bounds(
@@ -483,12 +522,12 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return [size for size in dict.fromkeys(sizes) if size > 0]
 
     def replayed(self) -> Rollouts:
-        """The recorded rollouts of this rollout step."""
+        """Reads the recorded rollouts of the current rollout step from its `replay` file."""
         step = self.rollout_step
         return read_rollouts(self.replay_files[step], step, self.tokenizer)
 
     def exhausted(self) -> str | None:
-        """Why there is no next rollout step, if there is none."""
+        """Returns the reason why the data has no further rollout step, or None if it has one."""
         ended = self.replay_files and self.rollout_step >= len(self.replay_files)
         return f"the end of replay={self.replay}" if ended else None
 
@@ -515,7 +554,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     # Resume
 
-    if not TYPE_CHECKING:  # editors keep Lightning's signature
+    # Hidden from type checkers, so that editors keep showing Lightning's signature.
+    if not TYPE_CHECKING:
         load_from_checkpoint = loading_safely(lightning.LightningDataModule)
 
     def state_dict(self) -> dict[str, Any]:
@@ -544,7 +584,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         With `exact=False` (`resume=weights`), the validation prompts may differ. An override must
         call `super().load_state_dict`.
         """
-        if not self.builder.has_prompts and self.resolved is None:  # `load_from_checkpoint`
+        # `load_from_checkpoint` calls this before `setup`, so the state is kept for later.
+        if not self.builder.has_prompts and self.resolved is None:
             self._saved_state = state
             return
         upgrade_data_state(state)
@@ -578,7 +619,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             self.builder.restore_discount(self)
 
     def fingerprint(self) -> dict[str, Any]:
-        """Digests of the data, by which a resumed run recognizes them."""
+        """Returns hashes of the data, which a resumed run compares with the checkpoint's."""
         if not self._fingerprint:
             self._fingerprint = {
                 "train": hash_prompts(self.train_prompts),

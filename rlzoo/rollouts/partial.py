@@ -344,9 +344,7 @@ def record_costs(
 
 
 def replacements_of(ended: Sequence[Group], data: RolloutDataModule) -> list[Replacement]:
-    """Returns the round and data set of each group that dynamic sampling starts as a
-    replacement.
-    """
+    """Returns the round and data set of each replacement group under dynamic sampling."""
     sampler = data.sampler
     if not sampler.replaces or data.partial_rollout_tokens is None:
         return []

@@ -145,7 +145,7 @@ def unpack_column(packed: Any, lengths: list[int]) -> Sequence[Any]:
 
 
 def unpack_groups(packed: Mapping[str, Any], prompts: Mapping[str, Prompt]) -> list[Group]:
-    """The groups of `pack_groups`, with their prompts by id."""
+    """Rebuilds groups from `pack_groups`, and looks up their prompts by id in `prompts`."""
     names = [name for name in PartialResponse._fields if name in packed]
     rows = zip(*(unpack_column(packed[name], packed["lengths"]) for name in names), strict=True)
     responses = (PartialResponse(**dict(zip(names, row, strict=True))) for row in rows)

@@ -1,11 +1,11 @@
-"""One engine for the calls of several rollout steps, which outlive its weight syncs.
+"""Shares one engine among several rollout steps, whose requests continue across weight syncs.
 
     a thread for each step    submits requests to its `EngineClient`, and gets the responses
-    `SharedEngine`            hands the calls of all steps to the engine, older steps first
-    an interruption           stops the engine; a cut call keeps its tokens and waits again
+    `SharedEngine`            hands the requests of all steps to the engine, older steps first
+    an interruption           stops the engine; unfinished responses keep their tokens and requeue
 
-An engine in the trainer's process generates in the main thread, while that waits for a step. One in
-another process generates in a thread, also during updates.
+An engine in the trainer's process generates in the main thread, while training waits for a step. An
+engine in another process is driven by a background thread, and also generates during updates.
 """
 
 import heapq
@@ -32,24 +32,28 @@ from rlzoo.rewards.threads import in_background
 from rlzoo.rollouts.segments import PartialResponse, continued_request
 from rlzoo.rollouts.timing import timed_generate
 
-POLL_SECONDS = 0.02  # between two looks at a condition that sends no signal
-CLOSE_SECONDS = 5.0  # that the end of a run waits for the engine to stop
-STEP_PRIORITIES = 2**20  # values of `Request.priority` that each rollout step has
+# The interval for polling a condition that sends no signal when it changes.
+POLL_SECONDS = 0.02
+# How long the end of a run waits for the engine to stop.
+CLOSE_SECONDS = 5.0
+# Each rollout step has its own range of this many `Request.priority` values.
+STEP_PRIORITIES = 2**20
 
-Key = tuple[int, int]  # (request, index in it) of a response
+# Identifies a response by its request's index and its own index within that request.
+Key = tuple[int, int]
 
 
 class EngineClient:
-    """The requests of one rollout step, and their responses.
+    """Submits the requests of one rollout step to the shared engine, and collects responses.
 
     Args:
-        version: of the weights from which the `token_ages` of its responses count. Tokens of later
-            weights have negative ages.
+        version: the policy version from which the responses' `token_ages` are counted. Tokens
+            sampled by later weights have negative ages.
 
     Attributes:
-        news: set when there is a response, or anything else for the thread of the step.
-        num_tokens: that the engine has generated for it, also for calls that have not ended.
-        num_reread_tokens: that the engine has processed again after interruptions.
+        news: an event that wakes the step's thread when there is a response or other work.
+        num_tokens: the tokens generated for this client so far, including unfinished responses.
+        num_reread_tokens: the tokens that the engine had to process again after interruptions.
     """
 
     def __init__(self, shared: "SharedEngine", rollout_step: int, version: int) -> None:
@@ -63,7 +67,7 @@ class EngineClient:
         self.answered: deque[tuple[int, int, Response]] = deque()
 
     def submit(self, requests: Sequence[Request]) -> None:
-        """Queues requests, whose indices follow those of all earlier ones."""
+        """Queues requests. Their indices continue after those of all earlier requests."""
         calls = []
         for i, request in enumerate(requests, self.num_requests):
             priority = self.rollout_step * STEP_PRIORITIES + request.priority
@@ -73,7 +77,7 @@ class EngineClient:
         self.shared.enqueue(calls)
 
     def responses(self) -> Iterator[tuple[int, int, Response]]:
-        """The responses that have ended since the last call, each after its key."""
+        """Yields (request, index, response) for each response finished since the last call."""
         while self.answered:
             yield self.answered.popleft()
 
@@ -85,21 +89,22 @@ class EngineClient:
 
 @dataclass(order=True)
 class OpenResponse:
-    """One response that has not ended."""
+    """An unfinished response, which waits for the engine or is being generated."""
 
     priority: int
-    key: Key  # as its client counts
+    key: Key  # in the client's numbering of requests, not the engine's
     client: EngineClient = field(compare=False)
     request: Request = field(compare=False)
     partial: PartialResponse = field(compare=False)
 
 
 class SharedEngine:
-    """Generates the responses of all its clients with the engine's present weights.
+    """Generates the responses of all its clients with the engine's current weights.
 
     Attributes:
-        has_episodes: see `FollowUps`.
-        oldest_step: that is queued. The engine's priorities count from it, so they stay small.
+        has_episodes: whether a request may continue an earlier response; see `FollowUps`.
+        oldest_step: the index of the oldest queued rollout step. Priorities are passed to the
+            engine relative to it, so that they stay small.
     """
 
     def __init__(
@@ -110,8 +115,8 @@ class SharedEngine:
         self.engine = engine
         self.params = params
         self.clock = clock
-        self.waiting: list[OpenResponse] = []  # a heap
-        self.changed = threading.Condition()  # guards it
+        self.waiting: list[OpenResponse] = []  # a heap, ordered by priority
+        self.changed = threading.Condition()  # guards `waiting`
         self._background: Future[None] | None = None
         self._is_pausing = False
 
@@ -124,13 +129,13 @@ class SharedEngine:
             self.changed.notify_all()
 
     def dequeue(self, limit: float) -> list[OpenResponse]:
-        """The waiting calls that come first, at most `limit`."""
+        """Removes and returns up to `limit` waiting calls, in order of priority."""
         with self.changed:
             count = int(min(limit, len(self.waiting)))
             return [heapq.heappop(self.waiting) for _ in range(count)]
 
     def notify(self) -> None:
-        """Lets `serve` look at its condition at once."""
+        """Wakes `serve`, so that it checks its stop condition at once."""
         with self.changed:
             self.changed.notify_all()
 
@@ -139,8 +144,10 @@ class SharedEngine:
             self.changed.wait(POLL_SECONDS)
 
     def serve(self, until: Callable[[], bool]) -> None:
-        """Generates until a condition holds. An engine in another process then goes on until
-        `pause`."""
+        """Generates until `until()` is true.
+
+        An engine in another process then keeps generating until `pause` is called.
+        """
         if not capabilities(self.engine).runs_in_own_process:
             self._generate(until)
             return
@@ -153,7 +160,7 @@ class SharedEngine:
             self.pause()
 
     def pause(self) -> None:
-        """Interrupts an engine in another process, and raises its error if it has had one."""
+        """Interrupts an engine in another process, and raises any error that it has had."""
         if (background := self._interrupt()) is not None:
             background.result()
 
@@ -180,7 +187,8 @@ class SharedEngine:
             try:
                 timed_generate(self.engine, self.clock, [], *arguments)
             finally:
-                self.enqueue([*calls.running.values()])  # of which the engine has no token
+                # Requeue the calls for which the engine has returned no token.
+                self.enqueue([*calls.running.values()])
             if not calls.was_asked and not until():
                 raise UserError(
                     f"max_staleness: {type(self.engine).__name__}.generate has returned without"
@@ -190,17 +198,20 @@ class SharedEngine:
 
 
 class RunningCalls:
-    """The follow-ups of one call of `Engine.generate`, which lasts until a condition holds."""
+    """Feeds requests to one `Engine.generate` call as its `FollowUps`, until `until()` is true."""
 
     def __init__(self, shared: SharedEngine, until: Callable[[], bool]) -> None:
         self.shared = shared
         self.until = until
         self.version = shared.engine.version
         self.has_episodes = shared.has_episodes
-        # It is fixed for the call, since the engine compares new requests with running ones.
+        # This offset stays fixed during the call, since the engine compares the priorities of new
+        # requests with those of running ones.
         self.first_priority = shared.oldest_step * STEP_PRIORITIES
-        self.running: dict[Key, OpenResponse] = {}  # by the engine's keys
-        self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}  # of ended responses
+        self.running: dict[Key, OpenResponse] = {}  # keyed by the engine's (request, index)
+        # Maps the client's key of each finished response to the engine's key, so that a later turn
+        # can continue it.
+        self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}
         self.num_requests = 0
         self.was_asked = False
         self._was_interrupted = False
@@ -215,7 +226,10 @@ class RunningCalls:
         return not self.is_interrupted
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
-        """See `FollowUps`. It never lets running responses wait for tools."""
+        """Returns the next requests for the engine; see `FollowUps`.
+
+        It only blocks if no response is running, so generation never waits for tools.
+        """
         shared = self.shared
         self.was_asked = True
         may_wait = wait_for != "no" and not self.running
@@ -224,13 +238,14 @@ class RunningCalls:
                 shared.wait_for_change()
         if self.is_interrupted:
             return []
-        # An engine with `max_rows` serves its own queue in order of arrival, so calls wait here.
+        # An engine with `max_rows` serves its own queue in order of arrival, ignoring priorities.
+        # So calls beyond its free rows wait in rlzoo's queue instead.
         free_rows = (capabilities(shared.engine).max_rows or math.inf) - len(self.running)
         calls = shared.dequeue(max(0, free_rows))
         return [self._start([*group]) for _, group in itertools.groupby(calls, key=shared_prompt)]
 
     def _start(self, calls: Sequence[OpenResponse]) -> Request:
-        """The engine's request for calls that read the same tokens."""
+        """Builds one engine request for calls with the same input, and marks them as running."""
         for index, call in enumerate(calls):
             self.running[self.num_requests, index] = call
         self.num_requests += 1
@@ -248,7 +263,7 @@ class RunningCalls:
         return request.max_tokens or self.shared.params.max_response_tokens
 
     def add(self, request: int, index: int, segment: Response) -> None:
-        """The engine's `on_response`."""
+        """Receives a segment from the engine, and delivers or requeues its response."""
         call = self.running.pop((request, index))
         client = call.client
         client.num_tokens += len(segment.token_ids)
@@ -260,11 +275,16 @@ class RunningCalls:
         if self._was_interrupted and not call.partial.has_ended(params):
             self.shared.enqueue([call])
             return
-        if call.partial.length == length:  # else the engine has tokens beyond a stop string
+        # A response that was cut at a stop string cannot be continued in the engine, which holds
+        # the tokens beyond the cut.
+        if call.partial.length == length:
             self.engine_keys[client, call.key] = (request, index)
         client.deliver(call.key, call.partial)
 
 
 def shared_prompt(call: OpenResponse) -> object:
-    """Equal for calls that one request can hold: those of the same request that have no token."""
+    """Returns a key that is equal for calls that can share one engine request.
+
+    These are the calls of the same request that have no tokens yet.
+    """
     return call.client, call.key if call.partial.length else call.key[0]

@@ -7,8 +7,11 @@ from typing import NamedTuple
 
 from rlzoo.learning.microbatching import balance
 
-RESPONSE_SLICES = 16  # minimum per rank: more slices even out lengths, and prefill more prompts
-LONG_SLICE = 20  # generated tokens per prompt token, from which another prefill costs little
+# Groups are split until each rank can get at least this many slices. More slices even out the
+# response lengths, but each one prefills its prompt again.
+RESPONSE_SLICES = 16
+# From this many generated tokens per prompt token on, another prefill costs comparatively little.
+LONG_SLICE = 20
 
 
 class Slice(NamedTuple):
@@ -26,8 +29,11 @@ def share_whole_groups(
     num_ranks: int,
     rollout_step: int,
 ) -> list[list[Slice]]:
-    """`split_over_ranks` without splitting a group, for steps that are generated together. Each
-    step begins at another rank, so that all have work if a step has fewer groups than ranks."""
+    """Assigns whole groups to ranks, for rollout steps that are generated at the same time.
+
+    Unlike `split_over_ranks`, it never splits a group. Each step begins at a different rank, so
+    that all ranks have work even if a step has fewer groups than there are ranks.
+    """
     costs = [p + n * response_tokens for p, n in zip(prompt_tokens, budgets, strict=True)]
     shares = balance(costs, num_ranks)
     first = rollout_step * len(budgets)
@@ -44,16 +50,16 @@ def split_over_ranks(
 ) -> list[list[Slice]]:
     """Splits the responses of a request over ranks, balanced by expected tokens.
 
-    A group larger than 1 / RESPONSE_SLICES of a rank's work is split, so that no rank has all
-    responses of a prompt that turn out long. Each slice prefills its prompt again.
+    A group larger than 1 / RESPONSE_SLICES of a rank's work is split, so that no single rank gets
+    all responses of a prompt whose responses turn out long. Each slice prefills its prompt again.
 
     Args:
         prompt_tokens: [P] tokens of each prompt.
         budgets: [P] responses of each prompt, >= 1.
         response_tokens: expected tokens of a response, > 0.
-        num_ranks: >= 1.
-        splits_long_groups: also splits smaller groups, as far as their mean slice still generates
-            LONG_SLICE times the tokens of its prompt.
+        num_ranks: the number of ranks, >= 1.
+        splits_long_groups: also splits smaller groups, as long as a slice still generates, on
+            average, LONG_SLICE times as many tokens as its prompt has.
 
     Returns:
         The slices of each rank, in order. A single rank has whole groups.
@@ -62,7 +68,7 @@ def split_over_ranks(
     largest = math.fsum(costs) / (num_ranks * RESPONSE_SLICES)
     slices = []
     for prompt, (cost, n) in enumerate(zip(costs, budgets, strict=True)):
-        # A slice generates at least as many tokens as it prefills.
+        # Limit the number of slices, so that each generates at least as many tokens as it prefills.
         most = int(n * response_tokens / max(1, prompt_tokens[prompt]))
         count = math.ceil(cost / largest)
         if splits_long_groups:

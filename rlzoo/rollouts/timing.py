@@ -16,10 +16,13 @@ def timed_generate(
     on_response: OnResponse,
     follow_ups: FollowUps | None = None,
 ) -> list[list[Response]]:
-    """`Engine.generate`. The clock runs while the engine has unfinished responses and does not wait
-    for follow-ups."""
+    """Calls `Engine.generate`, and measures on `clock` how long the engine is busy.
+
+    The clock runs while the engine has unfinished responses and is not waiting for follow-ups.
+    """
     call = TimedCall(clock, on_response, follow_ups)
-    further = () if follow_ups is None else (call,)  # an engine may have no such parameter
+    # Follow-ups are only passed if there are any, since an engine may lack that parameter.
+    further = () if follow_ups is None else (call,)
     call.count(requests)
     try:
         return engine.generate(requests, params, version, call.add, *further)
@@ -28,7 +31,7 @@ def timed_generate(
 
 
 class TimedCall:
-    """Stands between an engine and its caller, and counts the unfinished responses."""
+    """Wraps an engine's callbacks to count unfinished responses, and starts or stops the clock."""
 
     def __init__(self, clock: EngineClock, on_response: OnResponse, follow_ups: Any) -> None:
         self.clock = clock
@@ -53,5 +56,5 @@ class TimedCall:
         return requests
 
     def __getattr__(self, name: str) -> Any:
-        """The other attributes of the follow-ups, some of which are optional."""
+        """Forwards all other attributes, some of them optional, to the wrapped follow-ups."""
         return getattr(self.follow_ups, name)

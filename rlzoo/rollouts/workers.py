@@ -1,4 +1,4 @@
-"""Workers generate and score this rank's part of a rollout step, without the other ranks."""
+"""Workers generate and score this rank's share of a rollout step, without communication."""
 
 import threading
 from collections import deque
@@ -18,20 +18,23 @@ from rlzoo.rollouts.shared_engine import CLOSE_SECONDS, EngineClient, SharedEngi
 from rlzoo.types import Rollouts
 from rlzoo.utils.ranks import rank_status, world
 
-CHECK_SECONDS = 0.1  # between two looks at the time limits of episodes
+# The interval at which the time limits of episodes are checked.
+CHECK_SECONDS = 0.1
 
 
 class Report(NamedTuple):
-    """What a worker has done."""
+    """A worker's progress, which the main thread sends to the other ranks."""
 
-    parts: list[RankRollouts]  # that it has finished since its last report
+    parts: list[RankRollouts]  # the rollouts finished since the last report
     is_done: bool
-    num_tokens: int  # that it has generated in all, also for responses that have not ended
-    num_reread_tokens: int = 0  # since its last report
+    # All tokens that the worker has generated, including those of unfinished responses.
+    num_tokens: int
+    # The tokens that the engine processed again after interruptions, since the last report.
+    num_reread_tokens: int = 0
 
 
 class Stopped(Exception):
-    """Ends the thread of a worker whose responses are given up."""
+    """Raised to end the thread of a worker that has been stopped."""
 
 
 class Worker(Protocol):
@@ -39,23 +42,25 @@ class Worker(Protocol):
 
     @property
     def future(self) -> Future[object]:
-        """Done when the worker has ended; it holds its error."""
+        """A future that completes when the worker ends, and holds any error."""
 
     def report(self) -> Report: ...
 
     def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
-        """Whole groups with their prompts, from the parts that all ranks have reported."""
+        """Combines the parts that all ranks have reported into whole groups with prompts."""
 
     def stop(self) -> None:
-        """Gives up the groups that have no reward yet. The worker never reports them."""
+        """Abandons the groups that have no reward yet. The worker never reports them."""
 
 
 class StepWorker:
-    """Has the engine to itself, whose weights must not change, and reports all responses at once.
-    The responses do not depend on timing.
+    """Generates a whole step with sole use of the engine, and reports all responses at once.
+
+    The engine's weights must not change meanwhile. The responses do not depend on timing.
 
     Args:
-        in_thread: False generates at once, in the calling thread.
+        in_thread: True generates in a background thread; False generates at once, in the calling
+            thread.
     """
 
     def __init__(
@@ -89,30 +94,31 @@ class StepWorker:
         return [merge_ranks(self.request, parts)]
 
     def stop(self) -> None:
-        """Ends the thread at its next response, without waiting long for that."""
+        """Makes the thread end at its next response, and waits briefly for that."""
         self.is_stopped = True
         wait([self.future], timeout=CLOSE_SECONDS)
 
 
 class Ended(NamedTuple):
-    """A response that waits for its reward."""
+    """A finished response that has not been scored yet."""
 
     response: Response
     conversation: Conversation | None
 
 
 class GroupWorker:
-    """Shares the engine with other rollout steps, and scores each group when it has ended.
+    """Generates a step on an engine shared with other steps, and scores each group as it ends.
 
-    One thread passes calls and responses between episodes and engine. A second one calls the
-    reward, with all groups that have ended since its last call.
+    One thread passes requests and responses between the episodes and the engine. A second thread
+    calls the reward, each time with all groups that have ended since its last call.
 
     Args:
-        request: whose slices are whole groups.
-        with_pilots: the ids of the prompts whose groups are not complete without their pilots.
+        request: the responses to generate. Each of its slices must be a whole group.
+        with_pilots: ids of the prompts that also have pilot responses. The rewards that compare
+            responses skip these groups until the pilots have joined them.
 
     Attributes:
-        num_ended: responses so far, for a progress bar.
+        num_ended: the number of finished responses so far, for a progress bar.
     """
 
     def __init__(
@@ -127,17 +133,21 @@ class GroupWorker:
         self.with_pilots = with_pilots
         self.num_ended = 0
         self.client = EngineClient(shared, request.rollout_step, request.version)
-        self.indices = [slice_.prompt for slice_ in request.slices[world()[0]]]  # of the prompts
+        # For each of this rank's groups, the index of its prompt in `request.prompts`.
+        self.indices = [slice_.prompt for slice_ in request.slices[world()[0]]]
         self.groups: list[dict[int, Ended]] = [{} for _ in self.indices]
-        self.ended_groups: SimpleQueue[int | None] = SimpleQueue()  # None: no more will come
+        # The indices of groups that are ready for scoring. None signals that no more will come.
+        self.ended_groups: SimpleQueue[int | None] = SimpleQueue()
         self.parts: deque[RankRollouts] = deque()
         self.is_stopped = False
-        self.publishing = threading.Lock()  # no part is added once `is_stopped` is set
+        # This lock ensures that nothing is added to `parts` once `is_stopped` is set.
+        self.publishing = threading.Lock()
         self.num_reported_rereads = 0
         self.episodes: Episodes | None = None
         self.stack = ExitStack()
         generator.check_reward()
-        if generator.environment is not None:  # in this thread, so that older steps come first
+        # The episodes begin in the calling thread, so that those of older steps begin first.
+        if generator.environment is not None:
             prompts = [request.prompts[i] for i in self.indices]
             arguments = (prompts, request.requests, request.params, self._add)
             episodes = generator.environment.begin(*arguments, notify=self.client.news.set)
@@ -145,7 +155,7 @@ class GroupWorker:
         self.future: Future[object] = in_background(self._run, "rlzoo-step")
         self.future.add_done_callback(lambda _: shared.notify())
 
-    # The main thread
+    # These methods run in the main thread.
 
     def report(self) -> Report:
         client = self.client
@@ -165,11 +175,14 @@ class GroupWorker:
             wait([self.future])
 
     def _stop_publishing(self) -> None:
-        """Comes before instances are closed: a reward that still runs would score a closed one."""
+        """Makes the worker discard any further scores.
+
+        Call it before the environments are closed, since a running reward would score a closed one.
+        """
         with self.publishing:
             self.is_stopped = True
 
-    # The thread of the step
+    # These methods run in the step's generation thread.
 
     def _run(self) -> None:
         scoring = in_background(self._score_all, "rlzoo-step-reward")
@@ -210,10 +223,11 @@ class GroupWorker:
         if len(self.groups[group]) == len(self.request.requests[group].seeds):
             self.ended_groups.put(group)
 
-    # The thread of the reward
+    # These methods run in the reward thread.
 
     def _score_all(self) -> None:
-        if not self.groups:  # a step without responses has rollouts too
+        # Without any groups, the worker must still report an empty `Rollouts`.
+        if not self.groups:
             self._publish(self._score([]))
         remaining = len(self.groups)
         while remaining:
@@ -245,7 +259,8 @@ class GroupWorker:
         table = scorer.table
         step = request.rollout_step
         rollouts = generator.scored_rollouts(indices, responses, table, scores, step, seconds=0.0)
-        rollouts.token_ages = rollouts.token_ages or []  # also without responses
+        # `token_ages` must be a list and not None, even if there are no responses.
+        rollouts.token_ages = rollouts.token_ages or []
         if self.episodes is not None:
             self.episodes.record(rollouts, keys)
         unparsed_references = [*table.unparsed_references]
@@ -253,5 +268,6 @@ class GroupWorker:
             rollouts.prompts = request.prompts
             unparsed_references += score_rank_groups(generator.reward, rollouts, self.with_pilots)
             rollouts.num_unparsed_references = len(unparsed_references)
-            rollouts.prompts = []  # every rank has them
+            # Cleared to keep the exchange small, since every rank has the prompts.
+            rollouts.prompts = []
         return rollouts, unparsed_references

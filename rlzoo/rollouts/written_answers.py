@@ -1,4 +1,4 @@
-"""The tokens of a text that an algorithm gives as the response to a prompt."""
+"""Tokenizes a text that an algorithm supplies as the response to a prompt."""
 
 import logging
 from contextlib import suppress
@@ -20,21 +20,26 @@ log = logging.getLogger(__name__)
 
 
 class WrittenAnswers:
-    """Applies the encoder of supervised training to prompts whose tokens are fixed.
+    """Tokenizes written answers as supervised training does, but keeps the prompt's tokens.
 
-    An answer ends with a token at which the engine stops, also if the chat template has another.
+    An answer ends with a token at which the engine stops, even if the chat template uses a
+    different one.
     """
 
     def __init__(self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase) -> None:
         self.tokenizer = tokenizer
         self.encoder = TargetEncoder(template, tokenizer, "last", "stop_token")
-        self.encoder.warn = log.debug  # its warnings name the settings of supervised training
+        # The encoder's warnings are hidden, since they name settings of supervised training.
+        self.encoder.warn = log.debug
         self.end_ids = end_ids_of(tokenizer)
         self.warn_once = WarnOnce(log)
 
     def encode(self, prompt: Prompt, text: str) -> list[int]:
-        """A text as the assistant's turn after a prompt; `encode_verbatim` if the chat template
-        cannot append it. The text of `prompt.solution` stands for its message, with thoughts."""
+        """Tokenizes a text as the assistant's turn after a prompt.
+
+        Falls back to `encode_verbatim` if the chat template cannot append the turn. If the text is
+        `prompt.solution`, the solution's original message is encoded, including its reasoning.
+        """
         if text != prompt.solution:
             prompt = replace(prompt, completion=None)
         try:
@@ -61,7 +66,10 @@ class WrittenAnswers:
         return answers[-1]
 
     def encode_turn(self, prompt: Prompt, message: Message) -> list[int] | None:
-        """The tokens of a message; None if the algorithm has chosen the tokens of the prompt.
+        """Returns the tokens of a message as the chat template writes it after the prompt.
+
+        Returns None if the prompt's tokens did not come from the template, because the algorithm
+        chose them.
 
         Raises:
             UserError: the chat template cannot append the message to the prompt.
@@ -84,11 +92,12 @@ class WrittenAnswers:
         token_ids, _ = encoder.tokenize(text, [len(context), len(text)])
         if token_ids[: len(prompt_ids)] == prompt_ids:
             return token_ids[len(prompt_ids) :]
-        # A token spans prompt and answer, as Qwen's "\n\n" does in an empty thought.
+        # The answer is tokenized alone if one token would span prompt and answer, as Qwen's double
+        # newline does in an empty thinking block.
         return tokenize([target], self.tokenizer)[0]
 
     def encode_verbatim(self, prompt: Prompt, text: str) -> list[int]:
-        """The tokens of a text that a policy has sampled, with an end token."""
+        """Tokenizes a text without the chat template, and adds an end token if it has none."""
         if prompt.opens_think:
             text = text.lstrip().removeprefix("<think>").lstrip()
         (token_ids,) = tokenize([text], self.tokenizer)
@@ -97,10 +106,11 @@ class WrittenAnswers:
 
     @cached_property
     def end_token(self) -> int:
-        """Of a model's end tokens, the one with which its chat template ends an answer."""
+        """The end token that the model's chat template puts after an answer."""
         chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": EXAMPLE}]
         following = list[int]()
-        with suppress(UserError):  # the template refuses this chat
+        # If the template rejects this chat, the tokenizer's EOS token is used.
+        with suppress(UserError):
             text = self.encoder.render(Prompt("", "", ""), chat)
             (following,) = tokenize([text.rpartition(EXAMPLE)[2]], self.tokenizer)
         return next((x for x in following if x in self.end_ids), int(self.tokenizer.eos_token_id))

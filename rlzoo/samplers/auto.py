@@ -1,4 +1,4 @@
-"""The default sampler: prompts with the highest expected reward variance per token."""
+"""The default sampler, which prefers prompts with a high reward variance per token."""
 
 import os.path
 from collections.abc import Sequence
@@ -14,32 +14,44 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
-NUM_FEATURES = 256  # hash buckets of tokens and token pairs
-DECAY = 0.95  # weight of an observation, per rollout step since
-MEMORY = 0.999  # This is the default of `Auto`'s `discount`.
-PRIOR_PRECISION = 0.5  # of each regression weight; of the constant, a hundredth of it
-NEWTON_STEPS = 20  # at most, of a fit
-MIN_VARIANCE = 1e-9  # of a prompt's reward, so that it has a logarithm
-MIN_SHARE = 0.1  # of the mean variance, where the linear regression predicts less
-GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples modulo 1 cover the unit interval evenly
+# The number of hash buckets for the counts of tokens and token pairs.
+NUM_FEATURES = 256
+# The regressions and `Auto.sums` multiply the weight of past observations by this factor in each
+# rollout step.
+DECAY = 0.95
+# The default of `Auto`'s `discount`. It decays slowly, since a prompt recurs once per pass.
+MEMORY = 0.999
+# The precision of the Gaussian prior on each regression weight. The intercept has a hundredth of
+# it.
+PRIOR_PRECISION = 0.5
+# The maximum number of Newton iterations in one fit of the logistic regression.
+NEWTON_STEPS = 20
+# A lower bound on a prompt's reward variance, so that its logarithm is finite.
+MIN_VARIANCE = 1e-9
+# A predicted variance is raised to at least this share of the mean prediction.
+MIN_SHARE = 0.1
+# Multiples of this number, modulo 1, cover the unit interval evenly. They replace random numbers.
+GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
 @checks_arguments
 class Auto(Uniform):
     """Chooses prompts with a high reward variance per generated token; each gets the same budget.
 
-    A regression on the prompt's tokens predicts its accept rate p and the length L of its
-    responses. The prediction of p is the mean of a Beta prior, which the prompt's own results
-    update. Prompts are sampled without replacement, with probabilities in proportion to
-    (E[p (1 - p)] / L)^power (Efraimidis and Spirakis, 2006). If the reward is only a number, the
-    variance of the rewards within a group takes the place of p (1 - p). This sampler has no paper.
+    A regression on the prompt's tokens predicts its accept rate p (the share of correct responses)
+    and the length L of its responses. The predicted p is the mean of a Beta prior, which the
+    prompt's own results update. Prompts are sampled without replacement, with probabilities in
+    proportion to (E[p (1 - p)] / L)^power (Efraimidis and Spirakis, 2006). If the reward does not
+    judge correctness, the variance of the rewards within a group replaces p (1 - p). This sampler
+    has no paper.
 
     Args:
         pool: number of candidates per chosen prompt.
-        power: larger values prefer the best candidates more strongly. A very large one takes only
-            these, and the policy forgets the others.
-        discount: weight of a prompt's own results, per rollout step since. They count for about
-            1 / (1 - discount) steps, which should be more than a pass over the data.
+        power: larger values prefer the best candidates more strongly. A very large value chooses
+            only the best, and the policy then forgets the others.
+        discount: the factor by which a prompt's past results lose weight in each rollout step. They
+            count for about 1 / (1 - discount) steps, which should be more than a pass over the
+            data.
     """
 
     per_step = True
@@ -49,13 +61,15 @@ class Auto(Uniform):
     ) -> None:
         self.pool = pool
         self.power = power
-        # With one candidate, every prompt is chosen. A subclass may still choose in other ways.
+        # With `pool=1`, every candidate is chosen, so the sampler filters nothing. A subclass may
+        # still filter in other ways.
         if pool == 1 and type(self) is Auto:
             self.chooses_prompts = False
         self.difficulty = Difficulty()
         self.memory = AcceptRateEstimates(discount)
-        self.probabilities: dict[str, float] = {}  # of the choice, by prompt id
-        self.sums = np.zeros((2, 3))  # see `updated_sums`
+        # The probability with which each chosen prompt was selected, by prompt id.
+        self.probabilities: dict[str, float] = {}
+        self.sums = np.zeros((2, 3))  # running sums for the metric `plan/gain`; see `updated_sums`
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:
         self.difficulty.learn_template(prompts)
@@ -66,9 +80,12 @@ class Auto(Uniform):
         value = np.maximum(variances, MIN_VARIANCE) / lengths
         gumbel_noise = -np.log(-np.log(np.arange(1, len(prompts) + 1) * GOLDEN_RATIO % 1))
         score = np.log(value) + gumbel_noise / self.power
-        order = np.argsort(-score.round(9), kind="stable")  # rounded: same on any machine
+        # Scores are rounded, so that the order is the same on every machine.
+        order = np.argsort(-score.round(9), kind="stable")
         best = order[:count]
-        if count < len(prompts):  # given the score of the first prompt that is not chosen
+        # Record each chosen prompt's probability of selection, given the score of the best prompt
+        # that was not chosen.
+        if count < len(prompts):
             margin = self.power * (np.log(value[best]) - score[order[count]])
             probabilities = -np.expm1(-np.exp(margin.clip(max=99)))
             ids = [prompts[i].id for i in best]
@@ -76,20 +93,24 @@ class Auto(Uniform):
         return [*map(int, np.sort(best))]
 
     def predict(self, prompts: Sequence[Prompt]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """a and b of the posterior Beta(a, b) of p, and response lengths, [P] each."""
+        """Returns a and b of each accept rate's Beta posterior, and the lengths; [P] each."""
         rates, lengths = self.difficulty.predict(prompts)
         return *self.memory.posterior([prompt.id for prompt in prompts], rates), lengths
 
     def observe(self, observation: Observation) -> None:
         self.sums = self.updated_sums(observation)
-        for prompt_id in observation.prompt_ids:  # with partial rollouts, others come later
+        # Only the observed prompts are removed, since with partial rollouts the others finish
+        # later.
+        for prompt_id in observation.prompt_ids:
             self.probabilities.pop(prompt_id, None)
         self.memory.observe(observation)
         self.difficulty.observe(observation)
 
     def updated_sums(self, observation: Observation) -> np.ndarray:
-        """[2, 3] sums over prompts of 1, reward variance and response length: of the chosen ones,
-        and of all that were offered, for which a chosen one counts 1 / (probability of its choice).
+        """Returns the [2, 3] decayed sums of prompt count, reward variance and response length.
+
+        Row 0 sums over the chosen prompts. Row 1 estimates the sums over all candidates, by
+        weighting each chosen prompt with 1 / (its probability of selection).
         """
         rows = [i for i, group in enumerate(observation.correct) if len(group) > 1]
         weights = [(1, 1 / self.probabilities.get(observation.prompt_ids[i], 1.0)) for i in rows]
@@ -101,7 +122,9 @@ class Auto(Uniform):
         columns = super().metrics(observation)
         count, variance, length = self.updated_sums(observation).T
         if variance.all():
-            chosen, offered = length / np.sqrt(variance * count)  # docs/formulas.md 9.6
+            # The cost of training on the chosen prompts and on all candidates; see docs/formulas.md
+            # 9.6.
+            chosen, offered = length / np.sqrt(variance * count)
             columns["plan/gain"] = float(offered / chosen)
         return columns
 
@@ -125,32 +148,42 @@ class Auto(Uniform):
 
 
 class Difficulty:
-    """Predicts accept rates (logistic regression), and response lengths and variances of rewards
-    without verdicts (linear regression).
+    """Predicts a prompt's accept rate, response length and reward variance from its tokens.
 
-    Regression weights have a Gaussian posterior. Old observations lose weight, so that without new
-    ones it returns to the prior, under which all prompts are equal.
+    Accept rates come from a logistic regression. Linear regressions predict the lengths, and the
+    variances if the reward does not judge correctness.
+
+    The regression weights have a Gaussian posterior. Old observations lose weight, so without new
+    ones the posterior returns to the prior, under which all prompts are equal.
     """
 
-    ARRAYS = ("precision", "weights", "gram", "moment", "variance_moment")  # of the state
+    # The names of the NumPy attributes that `state_dict` saves.
+    ARRAYS = ("precision", "weights", "gram", "moment", "variance_moment")
 
     def __init__(self) -> None:
         self.prior = np.full(NUM_FEATURES + 2, PRIOR_PRECISION)
         self.prior[0] /= 100
-        self.precision = np.diag(self.prior)  # of the regression of rates
+        # The posterior precision and mean of the logistic regression's weights.
+        self.precision = np.diag(self.prior)
         self.weights = np.zeros(NUM_FEATURES + 2)
-        self.gram = np.diag(self.prior)  # of the regression of lengths
+        # X^T X of the linear regressions, followed by X^T y for the lengths and for the variances.
+        self.gram = np.diag(self.prior)
         self.moment = np.zeros(NUM_FEATURES + 2)
         self.variance_moment = np.zeros(NUM_FEATURES + 2)
-        self.has_verdicts = True  # see `Observation`
+        self.has_verdicts = True  # whether the reward judges correctness
         self.now = 0
-        self.template: tuple[int, int] | None = None  # tokens before and after a question
-        self.source_templates: dict[str | None, tuple[int, int]] = {}  # the same in a mixture
+        # The numbers of template tokens before and after the question in a prompt.
+        self.template: tuple[int, int] | None = None
+        # Like `template`, but for each data set of a mixture.
+        self.source_templates: dict[str | None, tuple[int, int]] = {}
 
     def learn_template(self, prompts: Sequence[Prompt]) -> None:
-        """Finds, once, the tokens that all prompts start and end with, and ignores them. A long
-        template would otherwise hide the differences between questions."""
-        source = prompts[0].source if prompts else None  # a mixture offers one at a time
+        """Detects, once, the prefix and suffix that all prompts share, so features skip them.
+
+        A long template would otherwise hide the differences between questions.
+        """
+        # A mixture offers the prompts of one data set at a time, so the first prompt names it.
+        source = prompts[0].source if prompts else None
         if self.template is not None or source in self.source_templates:
             return
         ids = [prompt.token_ids for prompt in prompts]
@@ -163,18 +196,18 @@ class Difficulty:
                 self.source_templates[source] = before, after
 
     def features(self, prompts: Sequence[Prompt]) -> np.ndarray:
-        """`features` of the prompts without their templates."""
+        """Returns the feature vectors of the prompts, without their template tokens."""
         templates = (self.source_templates.get(p.source, self.template or (0, 0)) for p in prompts)
         return features(prompts, [*templates])
 
     def predict(self, prompts: Sequence[Prompt]) -> tuple[np.ndarray, np.ndarray]:
-        """[P] accept rates and [P] response lengths in tokens, at least 1."""
+        """Returns the predicted accept rates [P] and response lengths [P], at least 1 token."""
         x = self.features(prompts)
         lengths = np.maximum(x @ np.linalg.solve(self.gram, self.moment), 1.0)
         return logistic(x @ self.weights), lengths
 
     def variances(self, prompts: Sequence[Prompt]) -> np.ndarray:
-        """[P] variances of the rewards within a group, for rewards without verdicts."""
+        """Predicts each group's reward variance, [P], for rewards that judge no correctness."""
         x = self.features(prompts)
         variances = x @ np.linalg.solve(self.gram, self.variance_moment)
         return np.asarray(np.maximum(variances, MIN_SHARE * variances.mean()))
@@ -217,8 +250,8 @@ class Difficulty:
             residuals = num_correct - num_responses * rates
             gradient = x.T @ residuals + target - precision @ weights
             step = np.linalg.solve(hessian(rates), gradient)
-            # If all responses so far were correct or wrong, the curvature is near 0 and a full
-            # step is too long.
+            # Halve the step until the loss does not rise. If all responses so far were correct, or
+            # all wrong, the curvature is near 0 and a full Newton step overshoots.
             while (new := loss(weights + step)) > current + 1e-9 * (1 + abs(current)):
                 step /= 2
             weights = weights + step
@@ -245,12 +278,15 @@ def logistic(x: np.ndarray) -> np.ndarray:
 
 
 def features(prompts: Sequence[Prompt], templates: Sequence[tuple[int, int]]) -> np.ndarray:
-    """[P, NUM_FEATURES + 2] a constant, the log length of the question, and hashed token counts.
+    """Returns the feature vector of each prompt, [P, NUM_FEATURES + 2].
 
-    The counts are of tokens and neighbouring pairs; their square roots form a unit vector.
+    It holds a constant, the log length of the question, and hashed token counts.
+
+    Both single tokens and pairs of adjacent tokens are counted. The counts are scaled so that their
+    square roots, which are the features, form a unit vector.
 
     Args:
-        templates: [P] length of the template at the start and the end of each prompt, tokens.
+        templates: for each prompt, the numbers of template tokens at its start and at its end.
     """
     table = np.zeros((len(prompts), NUM_FEATURES + 2))
     for row, prompt, (before, after) in zip(table, prompts, templates, strict=True):

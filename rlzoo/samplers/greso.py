@@ -8,32 +8,37 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import Seed, ShareAbove0
 
-MIN_CHANCE = 0.01  # official code
-CHANCE_STEP = 0.01  # change of `chances` per rollout step; paper
+# The lower bound on the probabilities in `chances`, as in the authors' code.
+MIN_CHANCE = 0.01
+# The change of each probability in `chances` per rollout step, as in the paper.
+CHANCE_STEP = 0.01
 
 
 @checks_arguments
 class GRESO(Uniform):
     """Skips prompts whose responses were all correct or all wrong before (arXiv:2506.02177).
 
-    A prompt whose last z visits had such groups is used with probability c^z, a new prompt always.
-    c adapts separately for correct and for wrong groups, so that the share `target` of all groups
-    has no contrast: one third of these all correct, two thirds all wrong. Budgets are uniform.
+    A prompt whose last z groups were all correct, or all wrong, is used with probability c^z. A new
+    prompt is always used. c adapts separately for the two cases, so that the share `target` of all
+    groups falls into one of them: one third all correct, and two thirds all wrong. All chosen
+    prompts get the same number of responses.
 
     Args:
-        target: share of groups that are all correct or all wrong.
-        chance: initial c.
-        seed: of the choice of prompts; None is that of `seed_everything`, or else 0.
+        target: the desired share of groups that are all correct or all wrong.
+        chance: the initial value of the probability c.
+        seed: seeds the choice of prompts; None takes the seed of `seed_everything`, or 0.
     """
 
     def __init__(
         self, target: ShareAbove0 = 0.25, chance: ShareAbove0 = 0.5, seed: Seed | None = None
     ) -> None:
         self.targets = {"right": target / 3, "wrong": 2 * target / 3}
-        self.chances = dict.fromkeys(self.targets, chance)  # c
+        # The probability c for all-correct groups and for all-wrong groups.
+        self.chances = dict.fromkeys(self.targets, chance)
         self.seed = default_seed() if seed is None else seed
-        self.offered = 0  # calls of `choose`
-        self.visits: dict[str, tuple[str, int]] = {}  # prompt id -> "right" or "wrong", and z
+        self.offered = 0  # the number of `choose` calls so far, which seeds the next one
+        # Maps a prompt id to its current streak: "right" or "wrong", and the streak's length z.
+        self.visits: dict[str, tuple[str, int]] = {}
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:
         self.offered += 1
@@ -49,7 +54,7 @@ class GRESO(Uniform):
         counts = dict.fromkeys(self.targets, 0)
         for prompt_id, correct in zip(observation.prompt_ids, observation.correct, strict=True):
             if not correct:
-                continue  # no response with a reward that counts
+                continue  # All responses to this prompt were excluded.
             if any(correct) and not all(correct):
                 self.visits.pop(prompt_id, None)
                 continue

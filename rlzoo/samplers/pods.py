@@ -11,8 +11,9 @@ from rlzoo.utils.values import AtLeast2
 
 @checks_arguments
 class PODS(Uniform):
-    """Trains on the subset of each prompt's responses with the largest reward variance (PODS,
-    arXiv:2504.13818). Budgets are uniform.
+    """Trains on the subset of each prompt's responses with the largest reward variance.
+
+    This is PODS (arXiv:2504.13818). All prompts get the same number of responses.
 
     As in the paper, advantages are computed within the subset.
 
@@ -35,7 +36,8 @@ class PODS(Uniform):
             )
         return least, most
 
-    # Every prompt keeps some responses, so this override does not count as a choice of prompts.
+    # Every prompt keeps some responses, so `default_hooks` keeps this override from counting as a
+    # filter on prompts.
     @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         subset = torch.zeros(len(rollouts), dtype=torch.bool)
@@ -47,9 +49,11 @@ class PODS(Uniform):
 
 
 def max_variance_subset(rewards: Tensor, size: int) -> Tensor:
-    """[size] indices of the rewards [n] with the largest variance; all indices if there are fewer.
-    These are some of the lowest and some of the highest rewards (PODS Theorem 1). Ties go to the
-    most even split between both."""
+    """Returns the indices of the `size` rewards with the largest variance, or all if fewer.
+
+    The best subset consists of some of the lowest and some of the highest rewards (PODS Theorem 1).
+    Ties go to the most even split between the two ends.
+    """
     n = len(rewards)
     order = rewards.argsort(stable=True)
     if n <= size:

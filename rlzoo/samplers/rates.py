@@ -12,9 +12,12 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast0, AtLeast1, AtLeast2, ShareAbove0
 
-PRIOR_DECAY = 0.9  # of the observations behind the prior, per rollout step
-MAX_STRENGTH = 100.0  # a + b of the prior: responses that it counts for at most
-# `moments` of two prompts with two responses each and accept rates from Beta(1/2, 1/2)
+# The observations that the prior is fitted to lose weight by this factor in each rollout step.
+PRIOR_DECAY = 0.9
+# The upper bound on a + b of the Beta prior, which so counts for at most this many responses.
+MAX_STRENGTH = 100.0
+# The initial sums of `moments`. They correspond to two prompts with two responses each, and accept
+# rates from Beta(1/2, 1/2).
 INITIAL_MOMENTS = np.array([4.0, 2.0, 4.0, 1.5])
 
 
@@ -24,14 +27,17 @@ class AcceptRateEstimates:
     The prior is fitted to the recent results of all prompts, so that it describes a new prompt.
 
     Args:
-        discount: weight of a response per rollout step since, in (0, 1]: the policy has changed.
+        discount: the factor in (0, 1] by which past responses lose weight in each rollout step,
+            since the policy changes.
     """
 
     def __init__(self, discount: float) -> None:
         self.discount = discount
         self.now = 0
         self.rows: dict[str, int] = {}  # prompt id -> row in `table`
-        self.table = np.zeros((0, 3))  # correct, wrong, rollout step of the last response
+        # Each row holds a prompt's discounted numbers of correct and of wrong responses, and the
+        # rollout step of its last response.
+        self.table = np.zeros((0, 3))
         self.moments = INITIAL_MOMENTS.copy()
 
     def observe(self, observation: Observation) -> None:
@@ -52,7 +58,7 @@ class AcceptRateEstimates:
         self.table[rows] = np.stack([correct, wrong, np.full(len(rows), self.now)], axis=1)
 
     def discounted(self, rows: Sequence[int] | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Discounted numbers of correct and wrong responses, [P] each."""
+        """Returns the discounted numbers of correct and of wrong responses, [P] each."""
         correct, wrong, step = self.table[rows].T
         weight = self.discount ** (self.now - step)
         return weight * correct, weight * wrong
@@ -60,7 +66,10 @@ class AcceptRateEstimates:
     def posterior(
         self, prompt_ids: Sequence[str], means: np.ndarray | None = None
     ) -> tuple[np.ndarray, np.ndarray]:
-        """a and b of Beta(a, b), [P] each; `means` [P] replaces the mean of the prior."""
+        """Returns a and b of each prompt's posterior Beta(a, b), [P] each.
+
+        If `means` [P] is given, it replaces the mean of the prior.
+        """
         a, b = np.array(beta_parameters(self.moments))
         if means is not None:
             a, b = (a + b) * means, (a + b) * (1 - means)
@@ -71,12 +80,12 @@ class AcceptRateEstimates:
         return a + correct, b + wrong
 
     def mean(self, prompt_ids: Sequence[str]) -> np.ndarray:
-        """[P] E[p]."""
+        """Returns each prompt's expected accept rate E[p], [P]."""
         a, b = self.posterior(prompt_ids)
         return np.asarray(a / (a + b))
 
     def variance(self, prompt_ids: Sequence[str]) -> np.ndarray:
-        """[P] E[p (1 - p)], the variance of a reward of 0 or 1."""
+        """Returns E[p (1 - p)] for each prompt, [P], the variance of a 0/1 reward."""
         a, b = self.posterior(prompt_ids)
         return np.asarray(a * b / ((a + b) * (a + b + 1)))
 
@@ -98,9 +107,10 @@ class AcceptRateEstimates:
 def moments(
     num_correct: np.ndarray, num_responses: np.ndarray, count: np.ndarray | float = 1.0
 ) -> np.ndarray:
-    """[4] sums over prompts of n, h, n (n - 1) and h (h - 1), for h correct responses of n.
+    """Returns the sums over prompts of n, h, n (n - 1) and h (h - 1), as an array [4].
 
-    E[h] = n E[p] and E[h (h - 1)] = n (n - 1) E[p^2] hold for any n, also for 1 or 2.
+    A prompt has h correct responses out of n. The sums estimate the first two moments of p, since
+    E[h] = n E[p] and E[h (h - 1)] = n (n - 1) E[p^2] hold for any n, even for 1 or 2.
 
     Args:
         num_correct, num_responses: [P] h and n.
@@ -112,7 +122,7 @@ def moments(
 
 
 def beta_parameters(sums: np.ndarray) -> tuple[float, float]:
-    """a and b of the Beta distribution that has the first two moments of `moments`."""
+    """Fits a Beta distribution to the sums from `moments`, and returns its a and b."""
     num_responses, num_correct, pairs, correct_pairs = sums
     mean = num_correct / num_responses
     square = correct_pairs / pairs
@@ -124,11 +134,12 @@ def beta_parameters(sums: np.ndarray) -> tuple[float, float]:
 
 @checks_arguments
 class RateSampler(BoundedSampler):
-    """Base of samplers that need accept rates only; a subclass has `allocate`.
+    """Base class of samplers that only need accept rates. A subclass defines `allocate`.
 
     Args:
         n_min, n_max: smallest and largest budget of a prompt.
-        discount: see `AcceptRateEstimates`.
+        discount: the factor by which a prompt's past results lose weight in each rollout step; see
+            `AcceptRateEstimates`.
         pilots: responses to each prompt that are generated before budgets are set. With 0,
             estimates come from the rollouts of earlier epochs.
         reuse: whether the pilots train, see `Sampler`.
@@ -163,10 +174,11 @@ class RateSampler(BoundedSampler):
 
 @checks_arguments
 class Neyman(RateSampler):
-    """Budgets in proportion to the standard deviation of a prompt's reward: n ~ sqrt(E[p (1 - p)]).
+    """Gives each prompt responses in proportion to the standard deviation of its reward.
 
-    Neyman's allocation to strata (J. R. Stat. Soc. 97, 1934), with a Beta posterior of p. It is the
-    baseline of GVM, which also needs gradient norms.
+    The budget is n ~ sqrt(E[p (1 - p)]), with a Beta posterior of the accept rate p. This is
+    Neyman's allocation for stratified sampling (J. R. Stat. Soc. 97, 1934). It is the natural
+    baseline for GVM, which also needs gradient norms.
     """
 
     def __init__(
@@ -185,12 +197,12 @@ class Neyman(RateSampler):
 
 @checks_arguments
 class Knapsack(RateSampler):
-    """Budgets with the largest expected progress of mixed groups (Knapsack RL, arXiv:2509.25849).
+    """Distributes responses to maximize the expected progress (Knapsack RL, arXiv:2509.25849).
 
-    Maximizes the sum of (1 - p^n - (1 - p)^n) p (1 - p)^2: the probability of both correct and
-    wrong responses among n, times the value of such a group. The gain of a further response
-    decreases with n, so a priority queue replaces the paper's dynamic program. p is a posterior
-    mean, which is never 0 or 1.
+    Maximizes the sum over prompts of (1 - p^n - (1 - p)^n) p (1 - p)^2, for accept rate p and
+    budget n. That is the probability that a group has both correct and wrong responses, times the
+    value of such a group. The gain of a further response decreases with n, so a priority queue
+    replaces the paper's dynamic program. p is a posterior mean, which is never 0 or 1.
 
     Args:
         n_min, n_max: smallest and largest budget of a prompt.
@@ -222,11 +234,11 @@ class Knapsack(RateSampler):
 
 @checks_arguments
 class VIP(RateSampler):
-    """Budgets with the smallest summed variance of RLOO's gradient (VIP, arXiv:2602.01601).
+    """Distributes responses to minimize the variance of RLOO's gradient (VIP, arXiv:2602.01601).
 
-    Minimizes the sum of p (1 - p) / (n - 1). The gain of a further response decreases with n, so a
-    greedy choice is optimal. Departs from the paper: p has a Beta posterior, not a Gaussian process
-    over prompt embeddings.
+    Minimizes the sum over prompts of p (1 - p) / (n - 1), for accept rate p and budget n. The gain
+    of a further response decreases with n, so a greedy choice is optimal. Departs from the paper: p
+    has a Beta posterior, not a Gaussian process over prompt embeddings.
 
     Args:
         n_min, n_max: smallest and largest budget of a prompt; a group of one has no gradient.
@@ -256,16 +268,17 @@ class VIP(RateSampler):
 
 @checks_arguments
 class TwoRounds(RateSampler):
-    """A few responses for each prompt, then the rest in proportion to E[p (1 - p)].
+    """Generates a few responses to each prompt, then the rest in proportion to E[p (1 - p)].
 
-    This is the gain of a further response in the squared signal-to-noise ratio of a policy gradient
-    with a baseline (docs/formulas.md). All responses train; there are no pilots. This sampler has
-    no paper.
+    For a prompt with accept rate p, that is how much a further response raises the squared
+    signal-to-noise ratio of a policy gradient with a baseline (docs/formulas.md). All responses
+    train; there are no pilots. This sampler has no paper.
 
     Args:
         first: responses per prompt in the first round.
         n_max: largest budget of a prompt in both rounds together.
-        discount: see `AcceptRateEstimates`.
+        discount: the factor by which a prompt's past results lose weight in each rollout step; see
+            `AcceptRateEstimates`.
     """
 
     per_step = True

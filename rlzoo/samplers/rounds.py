@@ -26,7 +26,9 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
-COUNT_DECAY = 0.7  # per rollout step, so the share of mixed groups is that of about three steps
+# The counts of groups decay by this factor in each rollout step, so the estimated share of mixed
+# groups reflects about the last three steps.
+COUNT_DECAY = 0.7
 
 
 @checks_arguments
@@ -34,15 +36,16 @@ class Dynamic(Uniform):
     """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with uniform budgets.
 
     A prompt whose responses are all correct or all wrong is replaced by another prompt in the next
-    round of the rollout step. Its responses still count as generated. Without verdicts, a prompt is
-    replaced if its rewards are all equal.
+    round of the rollout step. Its responses still count as generated. If the reward does not judge
+    correctness, a prompt is replaced if its rewards are all equal.
 
     Args:
-        max_rounds: generation rounds of a rollout step. Prompts of the last round are not replaced.
-        oversample: generates the replacements in advance, so that a step has a single round. The
-            recent share of mixed groups decides their number, up to `max_rounds` times the step's
-            prompts in all. The first mixed groups in the order of the prompts train, however long
-            their responses are.
+        max_rounds: the maximum number of generation rounds in a rollout step. Prompts of the last
+            round are not replaced.
+        oversample: generates the replacements in advance, so that a step has a single round. Their
+            number follows the recent share of mixed groups (those with both correct and wrong
+            responses), up to `max_rounds` times the step's prompts in all. The first mixed groups
+            in the order of the prompts train, however long their responses are.
     """
 
     replaces = True
@@ -59,9 +62,13 @@ class Dynamic(Uniform):
         if oversample:
             self.max_oversampling = max_rounds
             self.baseline = "kept"
-        self._unanimous: set[str] = set()  # prompts of the last round
-        self._num_needed = 0  # mixed groups that fill a step; 0 until a step is oversampled
-        self._num_mixed = 1.0  # of the recent groups; the first step expects a half
+        # The prompts of the last round whose responses were all correct or all wrong.
+        self._unanimous: set[str] = set()
+        # The number of mixed groups that fill a step. It is 0 until a step is oversampled.
+        self._num_needed = 0
+        # Decayed counts of the mixed groups and of all groups. The initial values make the first
+        # step expect half of the groups to be mixed.
+        self._num_mixed = 1.0
         self._num_observed = 2.0
 
     def bounds(self, prompts: int, total: int) -> tuple[int, int]:
@@ -73,8 +80,11 @@ class Dynamic(Uniform):
         return super().bounds(prompts, total)
 
     def num_spare_prompts(self, num_prompts: int) -> int:
-        """The number of prompts until enough groups are mixed is negative binomial. A step takes
-        its mean plus one standard deviation."""
+        """Returns how many extra prompts are likely to give `num_prompts` mixed groups in all.
+
+        The number of prompts that this takes has a negative binomial distribution. A step uses its
+        mean plus one standard deviation.
+        """
         self._num_needed = num_prompts
         share = max(self._num_mixed / self._num_observed, 1 / self.max_oversampling)
         mean = num_prompts / share
@@ -129,11 +139,13 @@ class Dynamic(Uniform):
 
 @checks_arguments
 class Speed(BoundedSampler):
-    """Screens each prompt with a few responses and continues with those that have correct and
-    wrong ones (SPEED, arXiv:2506.09016).
+    """Screens each prompt with a few responses, and continues only if their results differ.
 
-    The other prompts do not train. `datamodule.responses_per_prompt` is the mean over all screened
-    prompts: lower it to screen more prompts than uniform budgets would use.
+    This is SPEED (arXiv:2506.09016).
+
+    Prompts whose screening responses are all correct or all wrong do not train.
+    `datamodule.responses_per_prompt` is the mean over all screened prompts: lower it to screen more
+    prompts than uniform budgets would use.
 
     Args:
         first: responses per prompt in the screening.
@@ -146,7 +158,8 @@ class Speed(BoundedSampler):
 
     def __init__(self, first: AtLeast2 = 4, n_max: AtLeast1 | None = 32) -> None:
         super().__init__(first, n_max)
-        self._mixed: set[str] = set()  # prompts of this rollout step with correct and wrong ones
+        # The prompts of this rollout step that have both correct and wrong responses.
+        self._mixed: set[str] = set()
 
     def allocate(self, prompt_ids: Sequence[str], total: int, round_: int = 0) -> list[int]:
         if round_ == 0:
@@ -170,19 +183,20 @@ class Speed(BoundedSampler):
 
 @checks_arguments
 class ReinforceAda(Sampler):
-    """Generates in rounds until a prompt has enough correct and wrong responses (Reinforce-Ada,
-    arXiv:2510.04996).
+    """Generates in rounds until a prompt has enough correct and wrong responses.
 
-    `group_size` responses of each prompt train, half of them correct if possible; advantages
-    compare them with all responses of the prompt. Responses that finished prompts do not need go to
-    the others. Those that no prompt needs are not generated.
+    This is Reinforce-Ada (arXiv:2510.04996).
+
+    `group_size` responses of each prompt train, half of them correct if possible. Their advantages
+    compare them with all responses to the prompt. The budget that finished prompts leave unused
+    goes to the other prompts. Responses that no prompt needs are not generated.
 
     Args:
-        until: `balance` stops at half a group of correct and half a group of wrong responses,
-            `positive` at one correct response.
+        until: when a prompt is finished. `balance` needs half a group of correct and half a group
+            of wrong responses; `positive` needs one correct response.
         group_size: responses per prompt that train.
         per_round: responses per prompt and round.
-        max_rounds: of a rollout step.
+        max_rounds: the maximum number of generation rounds in a rollout step.
     """
 
     per_step = True
@@ -199,7 +213,8 @@ class ReinforceAda(Sampler):
         self.group_size = group_size
         self.per_round = per_round
         self.max_rounds = max_rounds
-        self._correct = Counter[str]()  # in this rollout step
+        # Each prompt's numbers of correct and of wrong responses in this rollout step.
+        self._correct = Counter[str]()
         self._wrong = Counter[str]()
 
     def bounds(self, prompts: int, total: int) -> tuple[int, int]:
@@ -231,14 +246,18 @@ class ReinforceAda(Sampler):
             return correct > 0
         return min(correct, wrong) >= self.group_size // 2
 
-    # Every prompt keeps some responses, so this override does not count as a choice of prompts.
+    # Every prompt keeps some responses, so `default_hooks` keeps this override from counting as a
+    # filter on prompts.
     @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         return balanced_subset(successes(rollouts), rollouts.group_ids, self.group_size)
 
 
 def balanced_subset(correct: Tensor, group_ids: Tensor, size: int) -> Tensor:
-    """[N] bool, the first `size` rollouts of each group of which half are correct, if possible."""
+    """Returns an [N] mask of `size` responses per group, half of them correct if possible.
+
+    It takes the first correct and the first wrong responses.
+    """
     subset = torch.zeros_like(correct)
     for group in group_ids.unique():
         members = (group_ids == group).nonzero()[:, 0]
