@@ -92,7 +92,8 @@ class OpenResponse:
     """An unfinished response, which waits for the engine or is being generated."""
 
     priority: int
-    key: Key  # in the client's numbering of requests, not the engine's
+    # This key uses the client's numbering of requests, not the engine's.
+    key: Key
     client: EngineClient = field(compare=False)
     request: Request = field(compare=False)
     partial: PartialResponse = field(compare=False)

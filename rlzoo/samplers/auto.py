@@ -166,7 +166,8 @@ class Difficulty:
         # The posterior precision and mean of the logistic regression's weights.
         self.precision = np.diag(self.prior)
         self.weights = np.zeros(NUM_FEATURES + 2)
-        # X^T X of the linear regressions, followed by X^T y for the lengths and for the variances.
+        # The linear regressions solve the normal equations: `gram` is X^T X plus the prior, and
+        # `moment` and `variance_moment` are X^T y for the lengths and for the variances.
         self.gram = np.diag(self.prior)
         self.moment = np.zeros(NUM_FEATURES + 2)
         self.variance_moment = np.zeros(NUM_FEATURES + 2)

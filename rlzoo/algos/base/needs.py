@@ -2,7 +2,7 @@
 
 A constructor declares such a dependency with `Needs`:
 
-def __init__(self, kl_coef: float = 0.0, kl_in: Annotated[str, Needs("kl_coef")] = "loss")
+    def __init__(self, kl_coef: float = 0.0, kl_in: Annotated[str, Needs("kl_coef")] = "loss")
 """
 
 import inspect

@@ -114,7 +114,7 @@ def vocabulary_divergence(
 def split_comparisons(
     comparisons: Sequence[Comparison], divergence: Callable[..., Tensor], head: Head
 ) -> Iterator[Block]:
-    """Yields blocks of positions whose logits have the size of a tile."""
+    """Splits the comparisons into blocks of positions, so that few logits exist at a time."""
     for positions, models in comparisons:
         size = len((models[0].head or head).weight)
         for rows in block_slices(len(positions), size, head):
