@@ -1,4 +1,7 @@
-"""What an agent adds to the reward of its episode, or gives in its place (docs/agents.md)."""
+"""Handles rewards that an agent gives its own episode (docs/agents.md).
+
+Such a reward is added to the scores of the reward functions, or replaces them.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -12,21 +15,31 @@ from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.failures import worst_score
 from rlzoo.types import Rollouts
 
-BY_AGENT = -1.0  # in `ScoreTable.deciders`: no part scores the response
+# Marks a response in `ScoreTable.deciders` whose reward comes only from its agent. No reward
+# function scores such a response.
+BY_AGENT = -1.0
 
 
 class AgentOutcome(NamedTuple):
-    """How an agent has ended; the table has it in place of the instance of an environment."""
+    """The result of an agent's episode, which `ScoreTable.environments` stores.
+
+    It takes the place that an environment instance has in other episodes.
+    """
 
     reward: float
-    scores_text: bool = False  # whether the parts score its answer, and `reward` is added to theirs
-    is_aborted: bool = False  # see `Episode.is_aborted`
+    # Whether the reward functions score the agent's answer. `reward` is then added to their sum.
+    scores_text: bool = False
+    # Whether the agent ended without a result; see `Episode.is_aborted`.
+    is_aborted: bool = False
 
 
 def write_outcomes(
     table: ScoreTable, indices: Sequence[int], correct_above: float | None
 ) -> list[int]:
-    """Writes the rewards that agents gave into the table; the responses that parts must score."""
+    """Writes the rewards that agents gave into the table.
+
+    Returns the indices of the responses that the reward functions must still score.
+    """
     for i in indices:
         outcome = table.environments[i]
         if not isinstance(outcome, AgentOutcome) or outcome == AgentOutcome(0.0, scores_text=True):
@@ -45,9 +58,11 @@ def write_outcomes(
 
 
 def lower_aborted(rollouts: Rollouts) -> None:
-    """Makes each aborted episode of an agent or a game wrong, and gives it the lowest reward among
-    the rollouts, at most 0. Otherwise a policy whose rewards are negative would learn to crash its
-    agent, or to be cut off before its moves cost anything."""
+    """Marks aborted episodes of agents and games as wrong, and gives them the lowest reward.
+
+    That is the lowest reward among the rollouts, and at most 0. Otherwise a policy whose rewards
+    are negative would learn to crash its agent, or to be cut off before its moves cost anything.
+    """
     is_scored = rollouts.verdicts != Verdict.UNVERIFIABLE
     aborted = aborted_mask(rollouts) & is_scored
     if aborted.any():
@@ -57,13 +72,13 @@ def lower_aborted(rollouts: Rollouts) -> None:
 
 
 def aborted_mask(rollouts: Rollouts) -> Tensor:
-    """[N] bool; see `Episode.is_aborted`."""
+    """Returns the mask of aborted episodes, [N] bool; see `Episode.is_aborted`."""
     flags = [episode is not None and episode.is_aborted for episode in rollouts.episodes]
     return torch.tensor(flags, dtype=torch.bool)
 
 
 def reward_without_agent(rollouts: Rollouts) -> Tensor:
-    """[N] what the parts have added to the agent's own rewards; NaN for an aborted episode."""
+    """Returns each reward minus the agent's own reward, [N]; NaN for an aborted episode."""
     rewards = rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)
     return rewards.masked_fill(aborted_mask(rollouts), torch.nan)
 
@@ -71,15 +86,15 @@ def reward_without_agent(rollouts: Rollouts) -> Tensor:
 def comparable_scores(
     rollouts: Rollouts, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """The [N] scores of episodes for an algorithm that compares each part by itself.
+    """Prepares the [N] scores of episodes for an algorithm that normalizes each reward part.
 
-    As in the sum, a reward that the agent has not given is 0, and so are the parts that it has
-    replaced. An aborted episode has the worst score of every part. The agent's column is left out
-    if it gave no other episode a reward.
+    As in the weighted sum, the agent's score is 0 where it gave no reward, and the scores of the
+    parts are 0 where the agent's reward replaced them. An aborted episode gets the worst score of
+    every part. The agent's column is left out if only aborted episodes got a reward from the agent.
 
     Args:
-        scores: [N] for each part that counts, and for the agent; at least one.
-        weights: of the reward's parts; 1 if missing.
+        scores: an [N] column for each part that counts, and for the agent; at least one column.
+        weights: the weight of each part of the reward. A missing weight counts as 1.
     """
     columns = restore_only_column(rollouts.rewards, scores, weights)
     aborted = aborted_mask(rollouts)
@@ -100,8 +115,11 @@ def comparable_scores(
 def restore_only_column(
     rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """The [N] scores, also of responses that have only their reward. `WeightedReward.total` leaves
-    out a column that is the whole reward, and it does so for each rank and round separately."""
+    """Returns `scores`, filled in for responses that have only a total reward.
+
+    `WeightedReward.total` omits a column that makes up the whole reward. It decides this separately
+    for each rank and each round of generation, so some responses may lack the column.
+    """
     is_single_part = len(weights) == 1 and all(weights.values())
     name = next(iter(weights)) if is_single_part else AGENT
     has_no_score = torch.stack([*scores.values()]).isnan().all(0)

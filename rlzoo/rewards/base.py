@@ -21,23 +21,29 @@ class Verdict(IntEnum):
 
     WRONG = 0
     RIGHT = 1
-    UNVERIFIABLE = 2  # a limit was hit, or the reference answer cannot be compared with anything
+    # The verifier hit a limit, or the reference answer cannot be compared with anything.
+    UNVERIFIABLE = 2
 
 
-NO_VERDICT = -1  # among the verdicts that a reward returns: `is_correct` decides for this response
+# A reward may return this in place of a `Verdict`. `is_correct` then decides from the response's
+# score.
+NO_VERDICT = -1
 
 
 class Scores(NamedTuple):
-    """What a reward returns for N responses if it has more to say than a number for each.
+    """The result of a reward for N responses, if it returns more than a number for each.
 
     `verdicts` says which responses are correct, `answers` goes into the rollout files, and each
     entry of `parts` is logged as a metric.
     """
 
-    rewards: Tensor  # [N] float32, finite; NaN: does not apply
-    verdicts: Tensor  # [N] int8, values of Verdict; a reward may return None: `is_correct(rewards)`
-    answers: Sequence[str | None] = ()  # [N] the answer read from each response; (): all None
-    parts: Mapping[str, Tensor] = {}  # name -> [N] float32, unweighted; NaN: does not apply
+    rewards: Tensor  # [N] float32, finite; NaN where the reward does not apply
+    # [N] int8 values of `Verdict`. If a reward returns None here, `is_correct(rewards)` decides.
+    verdicts: Tensor
+    # [N] the answer that was extracted from each response. An empty sequence means None for all.
+    answers: Sequence[str | None] = ()
+    # Further unweighted scores by name, each [N] float32. NaN means that a score does not apply.
+    parts: Mapping[str, Tensor] = {}
 
 
 class Reward(Protocol):
@@ -114,16 +120,16 @@ class Reward(Protocol):
         """
 
 
-ROUNDING = 1e-6  # of float32
+ROUNDING = 1e-6  # tolerance for the rounding errors of float32
 
 
 def is_correct(rewards: Tensor, above: float | None = None) -> Tensor:
-    """[N] bool, which responses count as correct if a reward returns only numbers.
+    """Returns which responses count as correct if a reward gives only numbers, [N] bool.
 
     Algorithms and samplers read the result from `Rollouts.correct`.
 
     Args:
-        rewards: [N] the numbers. NaN is never correct.
+        rewards: [N] the reward of each response. NaN is never correct.
         above: a response is correct if its reward exceeds this value. With None, it needs at least
             the full reward of 1, as in RAFT (arXiv:2504.11343 section 3).
     """
@@ -131,7 +137,7 @@ def is_correct(rewards: Tensor, above: float | None = None) -> Tensor:
 
 
 def is_graded(rewards: Tensor, compares: bool = False) -> Tensor:
-    """[N] bool, whether each reward looks like a grade for correct or wrong: 1, 0, -1 or NaN.
+    """Returns whether each reward looks like a correct/wrong grade: 1, 0, -1 or NaN. [N] bool.
 
     Args:
         compares: whether the reward function reads the reference answer. Every multiple of 0.5,

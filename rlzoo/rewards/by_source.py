@@ -1,4 +1,4 @@
-"""The reward of a mixture whose sources have their own rewards (docs/data.md)."""
+"""The reward for a data mixture in which each source may have its own reward (docs/data.md)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -14,7 +14,8 @@ from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
 from rlzoo.types.sources import source_keys
 
-# The attributes of a `ScoreTable` that describe its responses
+# These attributes of a `ScoreTable` describe its responses. They are copied to the table of each
+# source.
 INPUTS = (
     *("texts", "truncated", "token_ids"),
     *("messages", "transcripts", "environments", "failed_episodes"),
@@ -22,18 +23,21 @@ INPUTS = (
 
 
 class RewardBySource(WeightedReward):
-    """Scores each response with the reward of its prompt's source, which sees no other responses.
+    """Scores each response with the reward of its source, one data set of a mixture.
 
-    Its parts are those of all rewards; the part `format` of the source `code` is `code.format`.
+    The reward of a source sees only the responses of that source.
+
+    This object has the parts of all these rewards. For example, the part `format` of the source
+    `code` is named `code.format`.
 
     Args:
-        default: for sources without their own reward, and for the suites of `eval=`.
-        rewards: by source.
-        trains_default: whether a source has the default.
+        default: the reward for sources that have none of their own, and for the suites of `eval=`.
+        rewards: maps the name of a source to its reward.
+        trains_default: whether any source of the training data uses the default reward.
 
     Attributes:
-        rewards: by source, with the default under None.
-        trained: those that training uses.
+        rewards: maps the name of a source to its reward, and None to the default reward.
+        trained: the rewards that are used in training.
 
     Raises:
         UserError: some rewards exclude truncated responses from training, others do not.
@@ -61,13 +65,18 @@ class RewardBySource(WeightedReward):
         super().__init__(
             parts, verdict=self.label(source, first.verdict), truncated=first.truncated
         )
-        self.max_unverifiable = default.max_unverifiable  # of a validation with all sources
+        # A validation that spans all sources uses the limit of the default reward.
+        self.max_unverifiable = default.max_unverifiable
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
         self.grouped = [self.label(s, name) for s, x in members for name in x.grouped]
 
     def split_stages(self) -> list[list[str]]:
-        """None yet: the parts of a source wait for the verdicts of that source only."""
+        """Returns empty stages, which `__init__` then fills from each source's reward.
+
+        The stages are not computed over all parts, because a part waits only for the verdicts of
+        its own source.
+        """
         return [[] for _ in Stage]
 
     @property
@@ -75,19 +84,19 @@ class RewardBySource(WeightedReward):
         return any(reward.measures_progress for reward in self.trained)
 
     def label(self, source: str | None, part: str) -> str:
-        """The name of a part of a source's reward among all parts."""
+        """Returns a part's name prefixed with its source, such as `code.format`."""
         key = "" if source is None else self.keys[source]
         return ".".join(filter(None, (key, part))) or "default"
 
     def split(self, prompts: Sequence[Prompt]) -> dict[str | None, list[int]]:
-        """The indices of the prompts of each reward that has any."""
+        """Groups the indices of the prompts by source, with None for the default reward."""
         indices: dict[str | None, list[int]] = {}
         for i, prompt in enumerate(prompts):
             indices.setdefault(prompt.source if prompt.source in self.keys else None, []).append(i)
         return indices
 
     def subtables(self, table: ScoreTable) -> dict[str | None, tuple[ScoreTable, list[int]]]:
-        """The table of each reward, and the indices of its responses in the whole table."""
+        """Returns each source's own score table, with its responses' indices in `table`."""
         if not table.subtables:
             for source, rows in self.split(table.prompts).items():
                 prompts = [table.prompts[i] for i in rows]
@@ -149,7 +158,7 @@ class RewardBySource(WeightedReward):
         return Scores(rewards, table.verdicts, table.answers, dict(table.values))
 
     def collect_problems(self, table: ScoreTable) -> None:
-        """Notes in a table what its sources' rewards have failed on or could not judge."""
+        """Copies failures, exclusions and missing verdicts from the subtables to `table`."""
         for source, (subtable, rows) in self.subtables(table).items():
             for name, count in subtable.failed.items():
                 table.failed[self.label(source, name)] = count
@@ -161,12 +170,18 @@ class RewardBySource(WeightedReward):
             table.sources_without_verdicts |= subtable.sources_without_verdicts
 
     def close(self) -> None:
-        for reward in self.rewards.values():  # all first, because they may share a part
+        # Abandon the running calls of all rewards before any part is closed, because rewards may
+        # share a part.
+        for reward in self.rewards.values():
             reward.calls.abandon()
         super().close()
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
-        """The reason of any reward: a small source must not fail unnoticed among the others."""
+        """Returns the first reason to stop the run that any source's reward gives.
+
+        Each source is checked separately, so that a small one cannot fail unnoticed among the
+        others.
+        """
         prompts = [rollouts.prompts[group] for group in rollouts.group_ids.tolist()]
         for source, rows in self.split(prompts).items():
             reward = self.rewards[source]
@@ -177,15 +192,17 @@ class RewardBySource(WeightedReward):
 
 
 def trained_rewards(reward: WeightedReward) -> list[WeightedReward]:
-    """The rewards of the sources, or the reward itself."""
+    """Returns the rewards that training uses: those of a mixture's sources, or `reward`."""
     return reward.trained if isinstance(reward, RewardBySource) else [reward]
 
 
 def mark_source_verdicts(rollouts: Rollouts, has_verdicts: dict[str | None, bool]) -> None:
-    """Says in some rollouts which sources have verdicts, as the first responses of each had them.
+    """Records in `rollouts` which sources' rewards tell correct responses from wrong ones.
+
+    The first responses of each source decide this for all later steps.
 
     Args:
-        has_verdicts: by source; gets those that are new.
+        has_verdicts: the decision for each source so far. New sources are added to it in place.
     """
     for prompt in rollouts.prompts:
         has_verdicts.setdefault(

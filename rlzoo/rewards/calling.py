@@ -23,8 +23,10 @@ from rlzoo.types import Prompt
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.values import Positive
 
-MAX_TIMEOUTS = 3  # calls of a part that never returned, after which it is not called again
-LOADED_CLASSIFIER = "rlzoo.rewards.classifier.LoadedClassifier"  # its module imports transformers
+# A reward function is not called again after this many of its calls have timed out.
+MAX_TIMEOUTS = 3
+# Given as an import path, because importing this class also imports transformers.
+LOADED_CLASSIFIER = "rlzoo.rewards.classifier.LoadedClassifier"
 
 
 class CallTimeout(Exception):
@@ -32,22 +34,31 @@ class CallTimeout(Exception):
 
 
 class Stage(IntEnum):
-    """When a part of the reward is called, and with which responses."""
+    """When a reward function is called during a rollout step, and with which responses."""
 
-    STREAMED = 0  # with a few at a time, while others are being generated
-    DEFERRED = 1  # with all that a rank has generated, once the engine has finished
-    GROUPED = 2  # with whole groups, after the ranks have exchanged their responses
+    # Gets a few responses at a time, while others are still being generated.
+    STREAMED = 0
+    # Gets all responses of this rank, once the inference engine has finished.
+    DEFERRED = 1
+    # Gets whole groups, after the ranks have exchanged their responses.
+    GROUPED = 2
 
 
 @dataclass
 class Part:
-    """A reward function in the sum. Its fields are keys of its node beside those of its target."""
+    """One reward function of a weighted sum, with its weight and its time limit.
 
-    reward: Callable[..., Any]  # see `Reward`; or a function of TRL or verl
+    In a configuration, these fields stand beside the arguments of the function's `_target_`.
+    """
+
+    # A function that follows the `Reward` protocol, or a reward function of TRL or verl.
+    reward: Callable[..., Any]
     weight: Annotated[float, Effect.REWARDS] = 1.0
-    # Wall time of a call; not used if the reward `limits_itself`.
+    # The wall-time limit of one call. It is not used if the reward sets `limits_itself`.
     seconds: Annotated[Positive, Effect.NOTHING] = 600.0
-    by_group: bool = False  # one group a call; also if the reward has this attribute
+    # Whether each call gets exactly one group. The reward's own attribute `by_group` also sets
+    # this.
+    by_group: bool = False
     num_timeouts: int = field(default=0, init=False)
 
     def __post_init__(self) -> None:
@@ -58,12 +69,13 @@ class Part:
                 "A reward must be callable, and return a number for each response, got"
                 f" {self.reward!r}."
             )
-        # The reward without the arguments that were configured for it
+        # Unwrap a `functools.partial`, which holds the arguments from the configuration.
         self.function = self.reward.func if isinstance(self.reward, partial) else self.reward
         try:
             self.declaration = read_declaration(self.reward, self.by_group)
             self.adapted = adapt(self.reward, self.declaration, self.name)
-        except (TypeError, ValueError) as error:  # the latter for functions written in C
+        except (TypeError, ValueError) as error:
+            # `inspect.signature` raises ValueError for functions written in C.
             raise UserError(
                 f"The reward {self.name} cannot be called: {error}. A reward takes `prompts, texts,"
                 " truncated`, or `completions` as in TRL, or `solution_str` as in verl."
@@ -83,7 +95,7 @@ class Part:
 
     @property
     def name(self) -> str:
-        """Module and name of the function or class, for messages."""
+        """The module and name of the reward function or class, for messages."""
         named: Any = (
             self.function if hasattr(self.function, "__qualname__") else type(self.function)
         )
@@ -91,7 +103,7 @@ class Part:
 
     @property
     def stage(self) -> Stage:
-        """The earliest stage in which the part can be called."""
+        """The earliest `Stage` of a rollout step in which this function can be called."""
         if self.declaration.by_response:
             return Stage.DEFERRED if self.declaration.after_generation else Stage.STREAMED
         return Stage.DEFERRED if self.declaration.takes_environments else Stage.GROUPED
@@ -99,21 +111,27 @@ class Part:
     def call(
         self, arguments: Sequence[object], keywords: Mapping[str, object]
     ) -> tuple[object, list[str]]:
-        """What the reward returns, and its `unparsed_references`. It runs in a thread that is
-        abandoned after `seconds`.
+        """Calls the reward, and returns its result and its `unparsed_references`.
+
+        Unless the reward limits its own time, the call runs in a thread that is abandoned after
+        `seconds`.
 
         Raises:
-            CallTimeout: no result in time, or `MAX_TIMEOUTS` earlier calls had none.
+            CallTimeout: the call did not return in time, or `MAX_TIMEOUTS` earlier calls did not.
         """
 
         def call() -> tuple[object, list[str]]:
             returned = self.adapted(*arguments, **accepted(self.adapted, keywords))
-            return returned, [*declared(self.reward, "unparsed_references", ())]  # of this thread
+            # `unparsed_references` is thread-local, so it must be read in the thread that made the
+            # call.
+            return returned, [*declared(self.reward, "unparsed_references", ())]
 
         limits_itself = self.declaration.limits_itself
         if limits_itself and self.reward is self.function:
             return call()
-        if limits_itself:  # a configured function may rely on the thread's `signal`
+        # A function from the configuration may enforce its limit with `signal.alarm`. That works in
+        # a thread of `in_background`.
+        if limits_itself:
             return in_background(call, "rlzoo-reward-part").result()
         if self.num_timeouts >= MAX_TIMEOUTS:
             raise CallTimeout
@@ -121,17 +139,20 @@ class Part:
         try:
             return future.result(self.seconds)
         except TimeoutError:
-            if future.done():  # raised by the reward, such as by a request to a server
+            # The reward itself raised the TimeoutError, for example in a request to a server.
+            if future.done():
                 raise
             self.num_timeouts += 1
             raise CallTimeout from None
 
 
 def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
-    """What a reward returned for N responses, as Scores; None becomes NaN.
+    """Validates a reward's result for N responses and returns it as `Scores`.
+
+    A score of None becomes NaN.
 
     Args:
-        name: of the reward.
+        name: the name of the reward, for error messages.
     """
     verdicts: Any = None
     scores = returned if isinstance(returned, Scores) else Scores(returned, verdicts)
@@ -172,51 +193,69 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
 
 @dataclass(eq=False)
 class ScoreTable:
-    """N responses of a rollout step with the scores that they have so far."""
+    """N responses of a rollout step, with the scores that they have received so far."""
 
-    prompts: Sequence[Prompt]  # [N] of each response
+    prompts: Sequence[Prompt]  # [N] the prompt of each response
     step: int = 0  # optimizer steps taken by the weights that generated the responses
-    is_training: bool = False  # whether they are for training, not for a validation or evaluation
+    is_training: bool = False  # False in a validation or an evaluation
 
     def __post_init__(self) -> None:
         count = len(self.prompts)
         self.texts = [""] * count
         self.truncated = [False] * count
-        self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count  # empty if unknown
-        # Of a policy with tools: what follows the prompt, twice, and the environment
+        # The token ids of each response, or an empty tensor if they are unknown.
+        self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
+        # The next three are set only for a policy with tools. They hold the conversation after the
+        # prompt as messages and as text, and the instance of the environment.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
-        self.transcripts: list[str | None] = [None] * count  # all tokens as text
+        self.transcripts: list[str | None] = [None] * count  # all tokens of the episode, decoded
         self.environments: list[Any] = [None] * count
-        self.failed_episodes = [False] * count  # known only when whole groups are scored
+        # Whether each episode's environment failed. This is known only once whole groups are
+        # scored.
+        self.failed_episodes = [False] * count
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
-        # The index of the part that gave the verdict
+        # For each response, the index in `WeightedReward.deciding` of the part that gave the
+        # verdict. It is infinite until a part has given one.
         self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
-        # By a failure of something else than the policy: an outage, or a part that `excludes`
+        # Marks responses that do not train through no fault of the policy: a service had an outage,
+        # or a reward with the attribute `excludes` gave no score.
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
-        self.values: dict[str, Tensor] = {}  # by part: [N] float32, NaN without a score
-        self.failed: Counter[str] = Counter()  # by part: responses that it failed on
-        self.failed_parts: list[list[str]] = [[] for _ in range(count)]  # of each response
-        self.errors: dict[tuple[str, str], str] = {}  # by part and exception: the first message
-        self.unparsed_references: list[str] = []  # prompt id of each response it concerns
-        self.has_verdicts = True  # see `Rollouts.has_verdicts`
+        # Maps each reward part to its scores, [N] float32. NaN means that there is no score.
+        self.values: dict[str, Tensor] = {}
+        # Counts, for each reward part, the responses on which it failed.
+        self.failed: Counter[str] = Counter()
+        # For each response, the names of the reward parts that failed on it.
+        self.failed_parts: list[list[str]] = [[] for _ in range(count)]
+        # The first error message for each pair of reward part and exception type.
+        self.errors: dict[tuple[str, str], str] = {}
+        # The prompt id of each response whose reference answer could not be parsed.
+        self.unparsed_references: list[str] = []
+        # False if the reward gives only scores, and calls no response correct or wrong; see
+        # `Rollouts.has_verdicts`.
+        self.has_verdicts = True
         self.sources_without_verdicts = set[str | None]()
-        # By source with its own reward: its responses, and their indices in this table
+        # In a data mixture, maps each source that has its own reward to a table of its responses
+        # and to their indices in this table.
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
 
     @property
     def ungraded_mask(self) -> Tensor | None:
-        """See `Rollouts.ungraded_mask`."""
+        """The mask of excluded responses, or None if there are none.
+
+        See `Rollouts.ungraded_mask`.
+        """
         return self.excluded if self.excluded.any() else None
 
     def column(self, name: str) -> Tensor:
-        """[N] float32, the unweighted scores of a part."""
-        # With precision=bf16-true, a pass in another thread changes torch's default dtype.
+        """Returns the unweighted scores of a reward part, [N] float32; all NaN at first."""
+        # The dtype is explicit, because with precision=bf16-true a pass of the model in another
+        # thread changes torch's default dtype.
         unscored = torch.full((len(self.prompts),), torch.nan, dtype=torch.float32)
         return self.values.setdefault(name, unscored)
 
     def keep(self, indices: Sequence[int]) -> None:
-        """Removes all other responses, which no part may have scored."""
+        """Keeps only the responses at `indices`. The others must not have been scored."""
         rows = torch.tensor(indices, dtype=torch.long)
         texts = ("texts", "messages", "transcripts", "answers")
         failures = ("failed_episodes", "failed_parts")
@@ -236,7 +275,7 @@ class ScoreTable:
 
 
 def close(instance: Any) -> None:
-    """Closes an object that has a method for it. An exception is only logged."""
+    """Calls an object's `close` method if it has one. An exception is only logged."""
     if callable(method := getattr(instance, "close", None)):
         with warn_on_error(f"{type(instance).__name__}.close"):
             wait_for(method())

@@ -1,4 +1,4 @@
-"""Checks a reward before the first responses are scored: its parts and the reference answers."""
+"""Checks the reward functions and the reference answers before any real response is scored."""
 
 import logging
 from collections.abc import Sequence
@@ -28,8 +28,10 @@ from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.types.sources import naming_source
 
-MAX_CHECKED = 256  # reference answers
-FORMATTED = (  # in the formats that rewards ask for, after the opening tag
+# At most this many reference answers are checked before training.
+MAX_CHECKED = 256
+# Test responses in the formats that format rewards ask for, without the opening `<think>` tag.
+FORMATTED = (
     "\nSo it is 7.\n</think>\n<answer>\n\\boxed{7}\n</answer>",
     "So it is 7.</think><answer>\\boxed{7}</answer>",
 )
@@ -43,15 +45,18 @@ def try_reward(
     environment: Any = None,
     group_sizes: Sequence[int] = GROUP_SIZES,
 ) -> None:
-    """Calls custom parts once, with the environment of a policy that has tools, and checks
-    reference answers from the whole data set.
+    """Tries the user's reward functions on made-up responses, and checks reference answers.
+
+    The answers are sampled from the whole data set. For a policy with tools, the functions get
+    instances of `environment`.
 
     Args:
-        group_sizes: the usual number of responses to a prompt, then others that the run may have.
+        group_sizes: the usual number of responses to a prompt, followed by other group sizes that
+            may occur in the run.
 
     Raises:
-        UserError: a part fails, or more than `reward.max_unverifiable` of the answers cannot be
-            parsed.
+        UserError: a reward function fails, or the share of reference answers that cannot be parsed
+            exceeds `reward.max_unverifiable`.
     """
     if isinstance(reward, RewardBySource):
         for source, indices in reward.split(prompts).items():
@@ -66,12 +71,13 @@ def try_reward(
 def try_sum(
     reward: WeightedReward, prompts: Sequence[Prompt], environment: Any, group_sizes: Sequence[int]
 ) -> None:
-    """`try_reward` for the reward of one source."""
+    """Runs the checks of `try_reward` on the reward of a single data source."""
     check_rows(reward, prompts)
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     is_agent = getattr(environment, "may_give_reward", False)
     if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
-        group_sizes = [group_sizes[0], group_sizes[0] - 1]  # if one ends without an answer
+        # A group is one response smaller if one of its agents ends without an answer.
+        group_sizes = [group_sizes[0], group_sizes[0] - 1]
     check_parts(reward, checked, environment, group_sizes)
     if len(reward.parts) > 1:
         warn_of_guess(reward)
@@ -98,7 +104,7 @@ def try_sum(
 
 
 def check_any_answer(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
-    """Raises a UserError if a match with the reference answer decides, and no prompt has one."""
+    """Raises a UserError if the reward matches reference answers, but no prompt has one."""
     part = reward.parts[reward.verdict]
     is_match = part.function in (leading_number, strict_match)
     if is_match and prompts and not any(prompt.answer for prompt in prompts):
@@ -109,7 +115,7 @@ def check_any_answer(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
 
 
 def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
-    """Raises a UserError if any prompt lacks a column that a judge reads."""
+    """Raises a UserError if any prompt lacks a data column that an LLM judge needs."""
     for part in reward.parts.values():
         if check_row := getattr(part.function, "check_row", None):
             for prompt in prompts:
@@ -117,17 +123,24 @@ def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
 
 
 def warn_of_guess(reward: WeightedReward) -> None:
-    """Asks for `reward.verdict` if the choice of that part rests on names, code or order."""
+    """Asks the user to set `reward.verdict` if rlzoo guessed which part decides correctness.
+
+    Such a guess rests on the names, the code or the order of the functions.
+    """
     functions = {name: part.reward for name, part in reward.parts.items()}
     if not reward.is_verdict_named and is_guess(functions, reward.deciding):
         announce_choice(reward.parts, reward.verdict, reward.parts[reward.verdict].name)
 
 
 def describe_verdict(reward: WeightedReward) -> str:
-    """Says which part of a sum decides whether a response is correct, and how to choose another."""
+    """Returns a log message that names the reward part that decides correctness.
+
+    The message also says how to choose another part.
+    """
     part = reward.parts[reward.verdict]
     name = reward.verdict
-    # Users choose the math verifier as `math`, or by default, and never write its key.
+    # Users choose the math verifier as `math` or by default, so they do not know the key of its
+    # part.
     if type(part.function) is MathReward:
         name = f"math (reward/{reward.verdict} in metrics.csv)"
     sentences = [f"The reward {name} decides which responses are correct."]
@@ -144,8 +157,12 @@ def check_parts(
     environment: Any = None,
     group_sizes: Sequence[int] = GROUP_SIZES,
 ) -> None:
-    """Calls custom parts with made-up responses: two whole groups, or one response to each of
-    three prompts if a part gets no groups. Then tries the lazy policies on these prompts."""
+    """Calls the user's reward functions with made-up responses, to find errors early.
+
+    A function that scores whole groups gets two groups. Any other gets one response to each of
+    three prompts. Then `try_lazy_policies` tests on these prompts whether responses that do no work
+    count as correct.
+    """
     has_tools = environment is not None
     table = made_up_table(prompts[:3], 1, has_tools)
     instances = []
@@ -181,7 +198,7 @@ def warn_of_relative_scores(reward: WeightedReward) -> None:
 
 
 def check_get_reward(reward: WeightedReward, instances: Sequence[Any], environment: Any) -> None:
-    """Warns if an environment has a reward that no part of the sum reads."""
+    """Warns if the environment computes a reward that none of the reward functions reads."""
     if not instances or not hasattr(instances[0], "get_reward"):
         return
     if not any("get_reward" in part.declaration.guess.words for part in reward.parts.values()):
@@ -199,7 +216,10 @@ def check_get_reward(reward: WeightedReward, instances: Sequence[Any], environme
 def score_texts(
     reward: WeightedReward, name: str, prompt: Prompt, texts: Sequence[str], group_size: int
 ) -> Tensor:
-    """[len(texts)] the scores of a part for made-up responses that count as correct."""
+    """Scores made-up responses with one reward part, and returns [len(texts)] scores.
+
+    The part is told that all of them are correct.
+    """
     num_added = -len(texts) % group_size if name in reward.grouped else 0
     table = ScoreTable([prompt] * (len(texts) + num_added))
     for i, text in enumerate([*texts, *[texts[0]] * num_added]):
@@ -210,7 +230,11 @@ def score_texts(
 
 
 def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a function of verl scores the reference answer in the usual formats like nothing."""
+    """Warns if a verl function scores correct answers no higher than an empty response.
+
+    The reference answer is tried in the usual formats. Such a function may expect the prompt before
+    the response.
+    """
     formats = (
         "",
         r"\boxed{{{}}}",
@@ -230,8 +254,10 @@ def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_si
 
 
 def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a part only rewards responses that begin with `<think>`, which the prompt has."""
-    openings = ("", "[think]", "<think>")  # the second one is as long as the third
+    """Warns if a reward wants responses to begin with `<think>`, which ends the prompt."""
+    # `[think]` is a control with the length of `<think>`, so that a length reward is not mistaken
+    # for a tag reward.
+    openings = ("", "[think]", "<think>")
     texts = [opening + text for text in FORMATTED for opening in openings]
     scores = score_texts(reward, name, prompt, texts, group_size)
     without, other, tagged = scores.view(-1, len(openings)).unbind(1)

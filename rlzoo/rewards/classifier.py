@@ -1,4 +1,4 @@
-"""A text classifier or a reward model of transformers as reward (docs/rewards.md)."""
+"""Uses a text classifier or a reward model from transformers as the reward (docs/rewards.md)."""
 
 import logging
 import threading
@@ -23,12 +23,17 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# A call changes the settings of its tokenizer and model, and the device has room for one pass.
+# Only one call runs at a time. A call changes the settings of its tokenizer and model, and the
+# device has room for only one forward pass.
 _one_call = threading.Lock()
 
 
 def load_part(source: str, load: Callable[[], Any]) -> Any:
-    """`explain_errors` for the model or the tokenizer of a reward, which may run no code."""
+    """Loads a reward's model or tokenizer, and turns loading errors into UserErrors.
+
+    It extends `explain_errors` with advice for models that need remote code, which rlzoo does not
+    run for a reward.
+    """
     try:
         return explain_errors(source, load)
     except UserError as error:
@@ -43,7 +48,9 @@ def load_part(source: str, load: Callable[[], Any]) -> Any:
 
 @checked
 class Classifier:
-    """The probability of a label, or the score of a reward model, which has a single output.
+    """Scores responses with a classifier's probability of a label, or with a reward model.
+
+    A reward model has a single output, and that output is the score.
 
     The model reads prompt and response as one text, or as a conversation if its tokenizer has a
     chat template.
@@ -52,7 +59,7 @@ class Classifier:
         model: a directory or hub name of a model for sequence classification.
         label: the label whose probability is the reward. A reward model needs none.
         only_response: whether the model reads the response without its prompt.
-        batch_size: texts that are scored at once; fewer if they are long.
+        batch_size: the number of texts that are scored at once; fewer if they are long.
         device: "auto" is the GPU if there is one.
 
     Raises:
@@ -60,8 +67,11 @@ class Classifier:
     """
 
     by_response = True
-    after_generation = True  # it shares the GPU with the engine, and its batches decide rounding
-    limits_itself = True  # an error, such as a full GPU, ends the run
+    # Scoring waits for the end of generation. The model shares the GPU with the inference engine,
+    # and the rounding of its scores depends on how texts are batched.
+    after_generation = True
+    # With this attribute, an error such as running out of GPU memory ends the run.
+    limits_itself = True
     ignores_answer = True
     label_hint = "Set reward.label to the one whose probability is the reward."
 
@@ -106,7 +116,8 @@ class Classifier:
     def use_model(self, model: Any, tokenizer: Any, label: str | None) -> None:
         self.model = model.eval()
         self.tokenizer = tokenizer
-        self.tokenizer.truncation_side = "left"  # the end of a response says most
+        # Truncate long texts at the start, since the end of a response matters most.
+        self.tokenizer.truncation_side = "left"
         self.label = self.find_label(label)
         limits = longest_sequence(self.model.config), self.tokenizer.model_max_length
         self.max_tokens = min(limit for limit in limits if limit is not None)
@@ -114,20 +125,25 @@ class Classifier:
 
     @staticmethod
     def device_bytes(settings: Mapping[str, Any], on_gpu: bool) -> float:
-        """Bytes that the model of these settings takes on a training device, with a forward pass; 0
-        if it is unknown."""
+        """Estimates the bytes that the model and one forward pass take on a training device.
+
+        Returns 0 if the size is unknown.
+        """
         if on_gpu and settings.get("device") == "cpu":
             return 0
-        with suppress(UserError, OSError, ValueError), torch.device("meta"):  # loading reports them
+        # Errors are ignored here, because they are reported when the model is loaded.
+        with suppress(UserError, OSError, ValueError), torch.device("meta"):
             config = AutoConfig.from_pretrained(settings["model"], trust_remote_code=False)
             model = AutoModelForSequenceClassification.from_config(config, trust_remote_code=False)
             widest = max(max(m.weight.shape) for m in model.modules() if isinstance(m, nn.Linear))
-            layer = 4 * PREFILL_TOKENS * widest  # gate, its activation, the other branch, product
+            # A gated MLP holds four tensors at once: the gate, its activation, the other branch and
+            # their product.
+            layer = 4 * PREFILL_TOKENS * widest
             return float((2 if on_gpu else 4) * (model.num_parameters() + layer))
         return 0
 
     def find_label(self, label: str | None) -> int:
-        """The index of a label by its name."""
+        """Returns the index of the model's output for `label`."""
         names = {int(index): str(name) for index, name in self.model.config.id2label.items()}
         if len(names) == 1:
             return 0
@@ -158,17 +174,20 @@ class Classifier:
         return scores
 
     def memory_advice(self, num_texts: int) -> str:
-        """What helps if a batch of so many texts does not fit."""
+        """Returns advice for the case that a batch of `num_texts` runs out of memory."""
         smaller = f"reward.batch_size={num_texts // 2}, or " if num_texts > 1 else ""
         return f"Set {smaller}reward.device=cpu."
 
     def close(self) -> None:
-        """Waits for the pass of an abandoned call: torch aborts a process that exits during one."""
+        """Waits until the forward pass of an abandoned call has ended.
+
+        torch aborts a process that exits during a forward pass.
+        """
         with _one_call:
             pass
 
     def encode(self, prompt: Prompt, text: str) -> list[int]:
-        """The tokens of a prompt and its response, at most `max_tokens`."""
+        """Tokenizes a prompt with its response, truncated to `max_tokens`."""
         text = without_special_tokens(self.tokenizer, text)
         is_chat = bool(self.tokenizer.chat_template)
         if is_chat:
@@ -191,9 +210,10 @@ class Classifier:
 
     @torch.no_grad()
     def score(self, rows: Sequence[list[int]]) -> Tensor:
-        """[B] scores of texts, given as tokens."""
+        """Runs the model on B tokenized texts, and returns their scores, [B]."""
         ends = {row[-1] for row in rows}
-        # Decoders take the last token that differs from the padding for the end of a text.
+        # Decoder models read the score at the last token that is not padding. So the pad id must
+        # differ from the last token of every text.
         candidates = (self.tokenizer.pad_token_id, *range(len(ends) + 1))
         pad = next(token for token in candidates if token is not None and token not in ends)
         self.model.config.get_text_config().pad_token_id = pad
@@ -203,7 +223,7 @@ class Classifier:
         device = self.model.device
         outputs = self.model(input_ids=ids.to(device), attention_mask=mask.to(device))
         logits: Tensor = outputs.logits.float().cpu()
-        if logits.shape[1] == 1:  # a reward model
+        if logits.shape[1] == 1:  # A single output means a reward model.
             return logits[:, 0]
         is_multi_label = self.model.config.problem_type == "multi_label_classification"
         shares = logits.sigmoid() if is_multi_label else logits.softmax(1)
@@ -211,11 +231,12 @@ class Classifier:
 
 
 class LoadedClassifier(Classifier):
-    """A `Classifier` of a model that the program has loaded; `reward=model` creates one.
+    """A `Classifier` for a model that the user has already loaded; `reward=model` creates one.
 
     Args:
         model: a model for sequence classification. It keeps its device and its precision.
-        tokenizer: None loads the one in the directory or repository of the model, as TRL does.
+        tokenizer: the model's tokenizer. None loads it from the model's directory or repository, as
+            TRL does.
     """
 
     label_hint = (
@@ -251,7 +272,8 @@ class LoadedClassifier(Classifier):
             )
         self.only_response = only_response
         self.batch_size = batch_size
-        self.use_model(model, deepcopy(tokenizer), label)  # which changes how it truncates
+        # Copy the user's tokenizer, because `use_model` changes its truncation side.
+        self.use_model(model, deepcopy(tokenizer), label)
 
     def memory_advice(self, num_texts: int) -> str:
         smaller = f", or pass reward=LoadedClassifier(model, batch_size={num_texts // 2})"

@@ -1,8 +1,8 @@
-"""What rewards need to be called from several threads, and to be closed meanwhile.
+"""Lets several threads call a reward, and lets the reward be closed while they do.
 
-With `max_staleness`, each queued rollout step calls the reward from a thread of its own. A run does
-not wait for these calls at its end: closing the reward abandons all work that began before, in
-whichever thread it goes on. Work that begins later, such as another run, is not affected.
+With `max_staleness`, each queued rollout step calls the reward from its own thread. A run does not
+wait for these calls at its end. Instead, closing the reward abandons all work that began earlier,
+in any thread. Work that begins later, such as another run, is not affected.
 """
 
 import threading
@@ -13,30 +13,37 @@ from contextvars import ContextVar
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
-POLL_SECONDS = 0.05  # after which a call that waits looks whether it has been abandoned
+# A waiting call checks at this interval whether it has been abandoned.
+POLL_SECONDS = 0.05
 
-# Of a background thread: when the first thread of its work was created, by time.monotonic_ns()
+# In a background thread, the `time.monotonic_ns()` at which its work began: the creation of the
+# first thread for that work.
 _began: ContextVar[int | None] = ContextVar("rlzoo_began", default=None)
-# Whether any reward whose call this thread works for has abandoned it
+# One function for each reward call that this thread works for. Each returns whether that call has
+# been abandoned.
 _checks: ContextVar[tuple[Callable[[], bool], ...]] = ContextVar("rlzoo_checks", default=())
 
 
 class Abandoned(BaseException):
-    """Ends a call of a reward that has been closed. No `Exception`, since no part has failed."""
+    """Raised inside a running reward call after the reward has been closed.
+
+    It is not an `Exception`, so that it does not count as a failure of the reward function.
+    """
 
 
 class Calls:
-    """The calls of one reward."""
+    """Tracks whether the running calls of one reward have been abandoned."""
 
     def __init__(self) -> None:
-        self.abandoned_at = 0  # by time.monotonic_ns()
+        # Calls that began before this `time.monotonic_ns()` are abandoned.
+        self.abandoned_at = 0
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """The context of a call, in which `is_abandoned` applies to it.
+        """Wraps one call of the reward, so that `is_abandoned` applies to that call.
 
         Raises:
-            Abandoned: at the start or at the end.
+            Abandoned: the call is found abandoned on entering or on leaving the context.
         """
         began = _began.get() or time.monotonic_ns()
         token = _checks.set((*_checks.get(), lambda: began < self.abandoned_at))
@@ -48,14 +55,16 @@ class Calls:
             _checks.reset(token)
 
     def abandon(self) -> None:
-        """Abandons the work that has begun, unless this thread is part of such work: a reward
-        function may close a reward that it uses again."""
+        """Abandons all calls that have begun, unless a background thread calls this.
+
+        The exception is for a reward function that closes another reward and then uses it again.
+        """
         if _began.get() is None:
             self.abandoned_at = time.monotonic_ns()
 
 
 def is_abandoned() -> bool:
-    """Whether nobody waits any more for the reward that this thread computes."""
+    """Returns whether this thread works for a reward call whose result is not needed."""
     return any(check() for check in _checks.get())
 
 
@@ -65,7 +74,7 @@ def raise_if_abandoned() -> None:
 
 
 def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
-    """The target of a new thread that is abandoned together with the work of this one."""
+    """Wraps a new thread's target, so that it is abandoned together with the current work."""
     began = _began.get() or time.monotonic_ns()
     checks = _checks.get()
 
@@ -78,7 +87,7 @@ def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
 
 
 class OfLastCall(Generic[T]):
-    """An attribute with a list that describes an object's last call. Each thread has its own."""
+    """A descriptor for a thread-local list, which holds details of an object's last call."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.key = f"_{name}_by_thread"

@@ -1,6 +1,6 @@
-"""Which parts of a sum decide whether a response is correct, if `reward.verdict` names none.
+"""Chooses the reward parts that decide correctness if `reward.verdict` is not set.
 
-Imports nothing heavy, because the command line reads it before it imports torch.
+Imports nothing heavy, because the command line uses this module before it imports torch.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -10,14 +10,18 @@ from rlzoo.rewards.declaration import gives_verdicts, guess_about, is_verifier
 
 
 def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> list[str]:
-    """The parts that decide about a response, of which the first that scores it counts.
+    """Returns the names of the reward parts that decide correctness, in order of priority.
 
-    Verifiers come first, then the parts that declare verdicts. Without the latter, parts that seem
-    to read a column follow. If there are none of these: `named`, else all that may give verdicts.
+    For each response, the first of these parts that scores it decides.
+
+    Verifiers come first, then the parts that set `gives_verdicts`. If no part sets it, the parts
+    that seem to read a data column follow instead. If there are none of these, the result is
+    `named`, or else all parts that may give verdicts.
 
     Args:
-        rewards: functions, classes or objects with `__call__`; None if unknown.
-        named: parts that decide in a reward of conf/reward.
+        rewards: maps each part's name to its function, class or callable object, or to None if that
+            is unknown.
+        named: the parts that a built-in reward in conf/reward names as deciding.
     """
     candidates = {name: x for name, x in rewards.items() if gives_verdicts(x) is not False}
     verifiers = [name for name, x in candidates.items() if is_verifier(x)]
@@ -35,11 +39,15 @@ def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> l
 
 
 def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
-    """Whether `deciding_parts` has chosen these parts by names, code or order. It has not if the
-    first declares verdicts, is the only verifier, or is the only part that reads a column, which
-    its parameters name."""
+    """Returns whether `deciding_parts` had to guess from names, code or order.
+
+    It is no guess if the first part sets `gives_verdicts`, is the only verifier, or is the only
+    part that reads a data column and names that column as a parameter.
+    """
     verifiers = [name for name in deciding if is_verifier(rewards[name])]
-    rivals = {  # a reward of conf/reward may have a verifier that is only logged
+    # A verifier that does not decide is not a rival: a reward in conf/reward may include one only
+    # to log it.
+    rivals = {
         name: x
         for name, x in rewards.items()
         if gives_verdicts(x) is not False and (name in deciding or not is_verifier(x))

@@ -1,6 +1,6 @@
-"""What a reward is, as its parameters and attributes declare it (docs/rewards.md).
+"""Reads the properties that a reward declares by its parameters and attributes (docs/rewards.md).
 
-Imports nothing heavy, because the command line reads it before it imports torch.
+Imports nothing heavy, because the command line uses this module before it imports torch.
 """
 
 import inspect
@@ -19,27 +19,35 @@ from rlzoo.rewards.inspection import (
     missing_arguments,
 )
 
-# Attributes that describe one `__call__`: a subclass with its own does not inherit them
+# These attributes describe a particular `__call__`. A subclass that overrides `__call__` does not
+# inherit them.
 OF_CALL = {"by_response", "after_generation", "by_group", "ignores_answer", "accepts_made_up"}
 
 
 @dataclass(frozen=True)
 class Declaration:
-    """All that rlzoo knows of a reward before it calls it. `rlzoo.rewards.base.Reward` describes
-    the attributes of the same names."""
+    """The properties of a reward that rlzoo knows before calling it.
+
+    `rlzoo.rewards.base.Reward` describes the attributes of the same names.
+    """
 
     convention: Convention
-    takes_lists: bool  # False: one response a call
+    takes_lists: bool  # False if the function takes one response per call
     by_response: bool
     by_group: bool
-    compares: bool  # whether it asks which responses form a group
+    # Whether the reward asks which responses form a group, with `by_group` or `group_ids`.
+    compares: bool
     after_generation: bool
-    gives_verdicts: bool | None  # None: undeclared, so that `guess` and its first scores decide
+    # None if the reward does not declare this. `guess` and the reward's first scores then decide.
+    gives_verdicts: bool | None
     is_relative: bool
-    knows_validation: bool  # whether it takes `is_training`, and so may validate in another way
-    reads_messages: bool | None  # None: as the data has its prompts
+    # Whether the reward takes `is_training`, and so may score differently in a validation.
+    knows_validation: bool
+    # With None, the reward gets messages or text, whichever form the data's prompts have.
+    reads_messages: bool | None
     takes_environments: bool
-    reads_episodes: bool  # whether it gets more of an episode than the final answer
+    # Whether the reward gets more of an episode than the final answer.
+    reads_episodes: bool
     wrong: float
     excludes: bool
     limits_itself: bool
@@ -48,24 +56,30 @@ class Declaration:
 
     @property
     def takes_any_group_size(self) -> bool:
-        """False for a function of another framework that may cut its lists into equal groups."""
+        """Whether the reward can handle groups of different sizes.
+
+        A function for another framework may not, because it may cut its lists into groups of equal
+        size.
+        """
         return self.convention == "rlzoo" or self.compares
 
     @property
     def none_is_wrong(self) -> bool:
-        """Whether a response for which it returns None trains if another part scores it, as in
-        TRL."""
+        """Whether a score of None counts as wrong if another part scores the response.
+
+        Such a response then trains, as in TRL.
+        """
         return self.convention == "trl"
 
 
 def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
-    """The declaration of a function or of an object with `__call__`.
+    """Reads the properties of a reward function or callable object into a `Declaration`.
 
     Args:
-        by_group: the setting of its part.
+        by_group: the value of `Part.by_group`, from the configuration.
 
     Raises:
-        TypeError, ValueError: it has no signature.
+        TypeError, ValueError: the reward has no signature.
     """
     parameters = inspect.signature(reward).parameters
     convention = convention_of(reward)
@@ -75,9 +89,11 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
     is_relative = bool(declared(reward, "is_relative"))
     by_response = bool(declared(reward, "by_response", not takes_lists))
     limits_itself = bool(declared(reward, "limits_itself"))
-    keywords = guess.words | parameters.keys()  # it may take them from `**kwargs`
+    # Words in the function's code count too, because it may read an argument from `**kwargs`.
+    keywords = guess.words | parameters.keys()
     of_episodes = accepted(reward, dict.fromkeys(("messages", "transcripts", "environments")))
-    gets_conversation = convention in ("trl", "verl")  # in place of the response
+    # Functions for TRL and verl get the whole conversation in place of the response.
+    gets_conversation = convention in ("trl", "verl")
     return Declaration(
         convention=convention,
         takes_lists=takes_lists,
@@ -100,7 +116,7 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
 
 
 def declared(reward: Any, name: str, default: Any = None) -> Any:
-    """An attribute of a reward, or of what it wraps."""
+    """Returns an attribute of a reward or of a function that it wraps, or else `default`."""
     for layer in layers(reward):
         if name not in OF_CALL:
             if hasattr(layer, name):
@@ -116,7 +132,7 @@ def declared(reward: Any, name: str, default: Any = None) -> Any:
 
 
 def layers(reward: Any) -> Iterator[Any]:
-    """A reward, then each one inside of it by `functools.partial` or `functools.wraps`."""
+    """Yields a reward, then each function that it wraps by `functools.partial` or `wraps`."""
     while reward is not None:
         yield reward
         is_partial = isinstance(reward, partial)
@@ -124,24 +140,31 @@ def layers(reward: Any) -> Iterator[Any]:
 
 
 def gives_verdicts(reward: Any) -> bool | None:
-    """Whether the scores of a reward say which responses are correct; None if it does not say."""
+    """Returns whether a reward declares that its scores mean correct or wrong.
+
+    The result is None if the reward does not declare this.
+    """
     value = False if declared(reward, "is_relative") else declared(reward, "gives_verdicts")
     return None if value is None else bool(value)
 
 
 def is_verifier(reward: Any) -> bool:
-    """Whether a reward checks reference answers, as `math` and `code` do."""
+    """Returns whether a reward checks reference answers, as `math` and `code` do."""
     return declared(reward, "check_prompts") is not None
 
 
 def guess_about(reward: Any) -> Guess:
-    """The guesses about a function, a class or an object; none if it cannot be called."""
+    """Guesses from a reward's parameters and code which data it reads.
+
+    The `Guess` is empty if the reward is a model or cannot be called.
+    """
     if is_model(reward) or not callable(reward):
         return Guess()
     function = partial(reward.__call__, None) if inspect.isclass(reward) else reward
     try:
         required = missing_arguments(function, TRL_ARGUMENTS)
-    except (TypeError, ValueError):  # written in C
+    except (TypeError, ValueError):
+        # A function written in C has no signature.
         return Guess()
     guess = guess_reward(reward, convention_of(function), required, TRL_ARGUMENTS)
     return guess._replace(may_compare=False) if declared(reward, "ignores_answer") else guess

@@ -1,4 +1,4 @@
-"""The score of a response on which a part of the reward has failed. A failure never gains."""
+"""Scores the responses on which a reward function failed, so that a failure is never rewarded."""
 
 from collections.abc import Mapping
 
@@ -6,12 +6,14 @@ from torch import Tensor
 
 
 def failure_column(part: str) -> str:
-    """The column beside a part's scores that is 1 for the responses on which it failed."""
+    """Returns the name of the column that is 1 for the responses on which a part failed."""
     return f"{part}/failed"
 
 
 def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> Tensor:
-    """[N] the scores of a part, with its worst one for each failure, and 0 if that is worse.
+    """Returns a reward part's [N] scores, with its worst score in place of each failure.
+
+    A failure gets 0 if that is worse than all of the part's scores.
 
     NaN remains where the part does not apply.
     """
@@ -23,6 +25,6 @@ def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> T
 
 
 def worst_score(scores: Tensor, weight: float) -> Tensor:
-    """[] the one of some scores [N] that gives the lowest reward, where NaN counts as 0."""
+    """Returns the score that gives the lowest weighted reward, [N] -> []. NaN counts as 0."""
     numbers = scores.nan_to_num(0.0)
     return numbers.min() if weight > 0 else numbers.max()

@@ -1,6 +1,6 @@
 """Calls reward functions of TRL, ms-swift, verl and OpenRLHF as those frameworks do.
 
-The names of a function's parameters tell which one it was written for (docs/rewards.md).
+The names of a function's parameters tell which framework it was written for (docs/rewards.md).
 """
 
 import asyncio
@@ -35,17 +35,18 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-VERL_KEYS = ("score", "acc", "pred")  # These are the reward, the verdict and the answer.
+# In the dict that a verl function returns, these keys hold the reward, the verdict and the answer.
+VERL_KEYS = ("score", "acc", "pred")
 
 
 def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> Callable[..., Any]:
-    """A reward function of any framework, with the interface of `Reward`.
+    """Wraps a reward function of any supported framework in the interface of `Reward`.
 
     Args:
-        name: of the function, for messages.
+        name: the name of the function, for messages.
 
     Raises:
-        TypeError: it cannot be called as in any of them.
+        TypeError: the function's signature fits none of the frameworks.
     """
     parameters = inspect.signature(function).parameters
     singular = {*ONE_RESPONSE} & parameters.keys()
@@ -67,15 +68,18 @@ def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> 
 
 @dataclass
 class TextForm:
-    """Whether a function of TRL gets prompts and completions as messages or as text."""
+    """Tracks whether a TRL function gets prompts and completions as messages or as text."""
 
-    name: str  # of the function
-    as_chats: bool | None  # see `conversations`
-    is_guessed: bool  # until a guess has been announced
+    name: str  # the function's name, for log messages
+    # True passes messages, False text, and None follows the data; see `conversations`.
+    as_chats: bool | None
+    # True if the function does not declare `reads_messages`, until rlzoo has logged its guess.
+    is_guessed: bool
 
     def call(self, function: Callable[[bool | None], Any]) -> Any:
-        """Calls a function with `as_chats`, and again with True if it turns out to need it."""
-        is_guessed = self.is_guessed  # a call in another thread may change it meanwhile
+        """Calls `function(as_chats)`, and retries with True if its error asks for messages."""
+        # Read once, because a call in another thread may change the attribute meanwhile.
+        is_guessed = self.is_guessed
         try:
             result = function(self.as_chats)
         except Exception as error:
@@ -105,8 +109,9 @@ def call_trl(
 ) -> Scores:
     """Calls a function of TRL, which returns a number or None for each response.
 
-    Its keywords are the columns of the data, prompts and completions (`conversations`),
-    trainer_state, log_extra, log_metric, and completion_ids and environments if there are any.
+    The function's keyword arguments are the columns of the data, prompts and completions
+    (`conversations`), trainer_state, log_extra and log_metric. It also gets completion_ids and
+    environments if there are any.
     """
     logged: dict[str, Tensor] = {}
 
@@ -130,7 +135,8 @@ def call_trl(
         "log_metric": log_metric,
     }
     keywords |= named_images(function, prompts)
-    keywords = named_group_ids(function, group_ids) | keywords  # a column may have the name
+    # A data column named `group_ids` takes precedence.
+    keywords = named_group_ids(function, group_ids) | keywords
     if token_ids:
         keywords["completion_ids"] = [ids.tolist() for ids in token_ids]
     if any(instance is not None for instance in environments):
@@ -145,7 +151,10 @@ def call_trl(
 
 
 def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dict[str, list[Any]]:
-    """The PIL `images` of each prompt, or its first `image`, if a function has that parameter."""
+    """Returns the arguments `images` and `image`, if a function has these parameters.
+
+    `images` holds the PIL images of each prompt, and `image` the first of them.
+    """
     names = {"image", "images"} & inspect.signature(function).parameters.keys()
     if not names:
         return {}
@@ -155,7 +164,7 @@ def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dic
         "images": images,
         "image": [next(iter(x), None) for x in images],
     }
-    # Without images, a column of the data may have the name.
+    # If no prompt has images, keep a data column that has the same name.
     return {x: columns[x] for x in names if decoded or not any(p.row.get(x) for p in prompts)}
 
 
@@ -165,10 +174,11 @@ def conversations(
     messages: Sequence[list[dict[str, Any]] | None],
     as_chats: bool | None = None,
 ) -> dict[str, list[Any]]:
-    """`prompts` and `completions` as TRL has them: lists of messages, or text.
+    """Returns `prompts` and `completions` in TRL's format: lists of messages, or text.
 
     Args:
-        as_chats: whether they are messages; None: if the data has messages or the policy has tools.
+        as_chats: whether to return messages. With None, they are returned if the data has messages
+            or the policy has tools.
     """
     questions = list[Any]()
     completions = list[Any]()
@@ -187,15 +197,19 @@ def conversations(
 
 
 def reference(prompt: Prompt) -> Any:
-    """The reference answer; None if the row has none, since every response contains ""."""
+    """Returns the reference answer, or None if the prompt has none.
+
+    An empty string would be unsafe, because every response contains it.
+    """
     return None if prompt.reference == "" else prompt.reference
 
 
 def ground_truth(prompt: Prompt) -> Any:
-    """What verl passes as `ground_truth`, unchanged: text, a number, a list or an object."""
+    """Returns verl's `ground_truth` of a prompt unchanged: text, a number, a list or a dict."""
     column = prompt.row.get("ground_truth")
     default = column if isinstance(column, Mapping | list) else reference(prompt)
-    nested = prompt.row.get("reward_model") or prompt.row.get("reward_spec")  # the latter of SkyRL
+    # SkyRL's data uses the name `reward_spec`.
+    nested = prompt.row.get("reward_model") or prompt.row.get("reward_spec")
     return nested.get("ground_truth", default) if isinstance(nested, Mapping) else default
 
 
@@ -211,9 +225,9 @@ def call_verl(
 ) -> Scores:
     """Calls a function of verl for each response, or once with lists if it takes `solution_strs`.
 
-    It returns a number, or a dict with `score` and optionally `acc`, whether the response is
-    correct, and `pred`, its answer. Further numbers are logged. With tools a response is the whole
-    conversation, as in verl.
+    The function returns a number, or a dict with `score` and optionally `acc` (whether the response
+    is correct) and `pred` (its answer). Further numbers in the dict are logged. With tools, the
+    response is the whole conversation, as in verl.
     """
     calls = []
     names = inspect.signature(function).parameters
@@ -228,7 +242,8 @@ def call_verl(
                 "ground_truth": ground_truth(prompt),
                 "extra_info": {
                     **(row.get("extra_info") or row),
-                    "num_turns": 2 * num_answers,  # with the question and the replies of tools
+                    # The count includes the question and the replies of tools.
+                    "num_turns": 2 * num_answers,
                     "rollout_reward_scores": {},
                 },
             }
@@ -250,8 +265,10 @@ def call_verl(
 
 
 def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
-    """Returns an [N] column for each key of verl's results that rlzoo does not read and that has
-    numbers. It is NaN where a result has none."""
+    """Collects the other numbers in a verl function's results, as an [N] column per key.
+
+    The keys in `VERL_KEYS` are left out. A column is NaN where a result lacks its key.
+    """
     columns: dict[str, list[float]] = {}
     for i, result in enumerate(results):
         for key, value in result.items():
@@ -272,9 +289,9 @@ def call_openrlhf(
     *,
     group_ids: Sequence[int],
 ) -> Scores:
-    """Calls a function of OpenRLHF, which reads each response after its prompt.
+    """Calls a function of OpenRLHF, which gets each response appended to its prompt.
 
-    It returns numbers, or a dict with `rewards` and optionally `extra_logs`.
+    The function returns numbers, or a dict with `rewards` and optionally `extra_logs`.
     """
     questions = [prompt.full_question for prompt in prompts]
     columns = {
@@ -292,16 +309,19 @@ def call_openrlhf(
 
 
 def named_group_ids(function: Callable[..., Any], group_ids: Sequence[int]) -> dict[str, Any]:
-    """The keyword `group_ids` if a function has that parameter. Other frameworks do not pass it, so
-    a function that passes its `**kwargs` on may not expect it."""
+    """Returns the argument `group_ids`, but only if the function names that parameter.
+
+    Other frameworks do not pass it, so a function that forwards its `**kwargs` may not expect it.
+    """
     is_named = "group_ids" in inspect.signature(function).parameters
     return {"group_ids": list(group_ids)} if is_named else {}
 
 
 def call_all(function: Callable[..., Any], calls: Sequence[Mapping[str, Any]]) -> list[Any]:
-    """The results of calls with keywords; coroutines run concurrently."""
+    """Calls a function once for each dict of keywords. Async calls run concurrently."""
     if missing := missing_arguments(function, calls[0]):
-        named = getattr(function, "func", function)  # without configured arguments
+        # Unwrap a `functools.partial` to get the function's name.
+        named = getattr(function, "func", function)
         raise UserError(
             f"The reward {getattr(named, '__name__', type(named).__name__)} needs"
             f" {', '.join(missing)}, which the data lacks. There are: {', '.join(calls[0])}."

@@ -1,7 +1,8 @@
-"""Parts of a reward besides the verifier of answers, each a function.
+"""Built-in reward functions, such as format rewards and length penalties.
 
 Each has the interface of `rlzoo.rewards.base.Reward` and scores every response independently. NaN
-means that it does not apply. Weights are set in the configuration (docs/rewards.md).
+means that a function does not apply to a response. Weights are set in the configuration
+(docs/rewards.md).
 """
 
 import math
@@ -26,7 +27,8 @@ F = TypeVar("F", bound=Callable[..., object])
 Prompts = Sequence[Prompt]
 Texts = Sequence[str]
 Truncated = Sequence[bool]
-Range = tuple[float, float]  # reward of an empty response, and of one with max_length tokens
+# The reward of an empty response, and the reward of a response with `max_length` tokens.
+Range = tuple[float, float]
 _FORMULAS = re.compile(r"\$[^$]*\$|\\[A-Za-z]+")
 _HASHES = re.compile(r"#### (-?[0-9.,]+)")
 
@@ -39,7 +41,7 @@ def by_response(function: F) -> F:
 
 @by_response
 def boxed(prompts: Prompts, texts: Texts, truncated: Truncated) -> list[float]:
-    r"""1 if a response has a closed `\boxed{...}`, else 0."""
+    r"""Gives 1 if a response has a closed `\boxed{...}`, else 0."""
     return [float(bool(closed_boxes(text))) for text in texts]
 
 
@@ -47,17 +49,17 @@ def boxed(prompts: Prompts, texts: Texts, truncated: Truncated) -> list[float]:
 def environment(
     prompts: Prompts, texts: Texts, truncated: Truncated, *, environments: Sequence[Any]
 ) -> list[float]:
-    """What the environment of each response returns from `get_reward`."""
+    """Returns the value of `get_reward` from the environment of each response."""
     return [wait_for(instance.get_reward()) for instance in environments]
 
 
 @by_response
 def think_tags(prompts: Prompts, texts: Texts, truncated: Truncated) -> list[float]:
-    """1 if a response has `</think>` on a line of its own exactly once, else 0.
+    """Gives 1 if a response has `</think>` on a line of its own exactly once, else 0.
 
-    As in open-rs (arXiv:2503.16219, src/open_r1/rewards.py). The opening tag is not required,
-    because it may be part of the prompt template. Tags of other models count too; special tokens
-    need no line of their own.
+    This follows open-rs (arXiv:2503.16219, src/open_r1/rewards.py). The opening tag is not
+    required, because it may be part of the prompt template. Other models' tags for the end of
+    thinking count too, and special tokens need no line of their own.
     """
     return [float(len(ENDS_ON_LINE.findall(text)) == 1) for text in texts]
 
@@ -74,10 +76,10 @@ def cosine(
     right: Range = (1.0, 0.5),
     wrong: Range = (-1.0, -0.5),
 ) -> list[float]:
-    """Half a cosine over a response's length, for correct and wrong ones (arXiv:2502.03373).
+    """Scales the reward with the response's length, along half a cosine (arXiv:2502.03373).
 
-    Short correct responses get more than long ones, short wrong responses less. Constant beyond
-    `max_length` tokens. NaN for unverifiable responses.
+    Short correct responses get more than long ones, and short wrong responses get less than long
+    ones. The reward is constant beyond `max_length` tokens, and NaN for unverifiable responses.
     """
     shares = [min(1.0, length / max_length) for length in lengths]
     return _cosine_by_verdict(shares, verdicts, right, wrong)
@@ -94,13 +96,14 @@ def cosine_as_released(
     right: Range = (1.0, 0.5),
     wrong: Range = (0.0, -0.5),
 ) -> list[float]:
-    """`cosine` as in the code of open-rs (arXiv:2503.16219, src/open_r1/rewards.py), which trained
-    Open-RS3 and differs from the paper.
+    """Computes the `cosine` reward as the code of open-rs does, which differs from its paper.
 
-    Lengths are characters, though the limit is meant in tokens. The cosine continues beyond the
-    limit, so a correct response of twice the limit gets as much as an empty one. Long wrong
-    responses get less than short ones. open-rs gives 1 if the reference answer does not parse; this
-    function gives NaN.
+    That code trained Open-RS3 (arXiv:2503.16219, src/open_r1/rewards.py).
+
+    Lengths are counted in characters, though the limit is meant in tokens. The cosine continues
+    beyond the limit, so a correct response of twice the limit gets as much as an empty one. Long
+    wrong responses get less than short ones. open-rs gives 1 if the reference answer does not
+    parse; this function gives NaN.
     """
     shares = [len(text) / max_length for text in texts]
     return _cosine_by_verdict(shares, verdicts, right, wrong)
@@ -114,7 +117,7 @@ def _cosine_by_verdict(
 
 
 def half_cosine(share: float, first: float, last: float) -> float:
-    """Half a cosine wave with the value `first` at share 0 and `last` at share 1."""
+    """Interpolates along half a cosine wave, from `first` at share 0 to `last` at share 1."""
     return last + (first - last) * (1 + math.cos(math.pi * share)) / 2
 
 
@@ -128,20 +131,21 @@ def soft_overlong(
     max_length: AtLeast1,
     buffer: ShareAbove0 = 0.2,
 ) -> list[float]:
-    """`soft_overlong_penalty` with a buffer that is a share of `max_length`."""
+    """Applies DAPO's `soft_overlong_penalty`, with `buffer` as a share of `max_length`."""
     tokens = max(1, round(buffer * max_length))
     return soft_overlong_penalty(torch.tensor(lengths), max_length, tokens).tolist()
 
 
 def soft_overlong_penalty(lengths: Tensor, max_length: int, buffer: int) -> Tensor:
-    """[N] penalty in [-1, 0] for responses near the length limit (DAPO, arXiv:2503.14476 Eq. 13).
+    """Returns DAPO's penalty for responses near the length limit, [N] in [-1, 0].
 
-    0 up to max_length - buffer tokens, then falling linearly to -1 at max_length.
+    The penalty is 0 up to max_length - buffer tokens, and then falls linearly to -1 at max_length
+    (arXiv:2503.14476 Eq. 13).
 
     Args:
-        lengths: [N] response tokens.
-        max_length: limit, tokens.
-        buffer: tokens before the limit over which the penalty grows; 0 is no penalty.
+        lengths: [N] the number of tokens of each response.
+        max_length: the length limit, in tokens.
+        buffer: the number of tokens before the limit over which the penalty grows; 0 turns it off.
     """
     if buffer == 0:
         return lengths.float() * 0
@@ -152,13 +156,16 @@ def soft_overlong_penalty(lengths: Tensor, max_length: int, buffer: int) -> Tens
 def repetition(
     prompts: Prompts, texts: Texts, truncated: Truncated, *, ngram: AtLeast1 = 3
 ) -> list[float]:
-    """Minus the share of word n-grams that repeat an earlier one in the response, in [-1, 0]
-    (arXiv:2502.03373; open-r1 uses 3 words). `split_words` says what a word of Chinese is."""
+    """Penalizes a response by the share of its word n-grams that repeat an earlier one.
+
+    The score is in [-1, 0] (arXiv:2502.03373; open-r1 uses 3 words). `split_words` defines what
+    counts as a word in Chinese.
+    """
     return [-repeated_share(split_words(text.lower()), ngram) for text in texts]
 
 
 def repeated_share(words: Sequence[str], ngram: int) -> float:
-    """Share of n-grams that repeat an earlier one; 0 if there are none."""
+    """Returns the share of n-grams that repeat an earlier one, or 0 if there are no n-grams."""
     ngrams = list(zip(*(words[start:] for start in range(ngram)), strict=False))
     return 1 - len(set(ngrams)) / len(ngrams) if ngrams else 0.0
 
@@ -167,10 +174,12 @@ def repeated_share(words: Sequence[str], ngram: int) -> float:
 def language(
     prompts: Prompts, texts: Texts, truncated: Truncated, *, script: Text = "latin"
 ) -> list[float]:
-    """Share of a response's letters that belong to a script; NaN without letters.
+    """Gives the share of a response's letters that belong to a writing system, such as Latin.
 
-    Formulas between dollar signs and LaTeX commands do not count. Follows the language consistency
-    reward of DeepSeek-R1 (arXiv:2501.12948 section 2.3.2), which counts words.
+    A response without letters gets NaN.
+
+    Formulas between dollar signs and LaTeX commands do not count. This follows the language
+    consistency reward of DeepSeek-R1 (arXiv:2501.12948 section 2.3.2), which counts words.
 
     Args:
         script: the first word of the letters' Unicode names: latin, cjk, cyrillic, arabic, ...
@@ -200,10 +209,11 @@ def check_script(script: str) -> None:
 
 @by_response
 def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
-    """1 if the last number right after `#### ` is spelled like the reference answer, else 0.
+    """Gives 1 if the number after the last `#### ` is spelled like the reference answer.
 
-    Equals the score of verl's GSM8K examples (verl/utils/reward_score/gsm8k.py). Commas do not
-    matter, but `#### $18`, `####18`, `#### 18.` and `#### 18.00` are wrong if 18 is correct.
+    Other responses get 0. This equals the score of verl's GSM8K examples
+    (verl/utils/reward_score/gsm8k.py). Commas do not matter, but `#### $18`, `####18`, `#### 18.`
+    and `#### 18.00` are wrong if 18 is correct.
     """
     matches = [_HASHES.findall(text) for text in texts]
     answers = [numbers[-1].replace(",", "") if numbers else None for numbers in matches]
@@ -214,7 +224,7 @@ def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores
 
 @by_response
 def leading_number(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
-    """1 if the digits that a response begins with are the reference answer, else 0."""
+    """Gives 1 if the digits that a response begins with are the reference answer, else 0."""
     matches = [re.match(r"\s*([0-9]+)", text) for text in texts]
     answers = [match[1] if match else None for match in matches]
     correct = torch.tensor([a in p.accepted_answers for a, p in zip(answers, prompts, strict=True)])

@@ -26,25 +26,33 @@ from rlzoo.rewards.concurrency import POLL_SECONDS, raise_if_abandoned
 from rlzoo.rewards.worker import MAX_SLOWDOWN, NO_LIMITS
 from rlzoo.utils.signals import stop_signals_blocked
 
-Task = tuple[Any, ...]  # arguments of the grader's function `grade`
-_BATCH = 16  # tasks in a message, which costs about as much as the shortest task
-_START_SECONDS = 120.0  # imports take a second, but many on a busy machine with a cold disk
+Task = tuple[Any, ...]  # the arguments of one call of the grader module's `grade` function
+# Tasks are sent to workers in batches of up to this size, because a message costs about as much as
+# the shortest task.
+_BATCH = 16
+# The timeout for starting workers. Imports normally take a second, but much longer on a busy
+# machine with a cold disk cache.
+_START_SECONDS = 120.0
 
 
 def workers_for(processes: int) -> int:
-    """Workers of each of several processes on a machine: its available cores, shared equally; at
-    least 1, at most 16."""
+    """Returns the number of workers for each of `processes` training processes on a machine.
+
+    They share the available cores equally. Each gets at least 1 worker and at most 16.
+    """
     return min(16, max(1, available_cores() // processes))
 
 
 @dataclass(eq=False)
 class Worker:
-    """A worker process and the tasks that it has not reported yet."""
+    """A worker process, and the tasks whose results it has not sent yet."""
 
     pid: int
     connection: Connection
-    batch: deque[int] = field(default_factory=deque)  # indices of its tasks, in order
-    deadline: float = 0.0  # of the first in `batch`, by time.monotonic()
+    # The indices of the worker's unfinished tasks, in order.
+    batch: deque[int] = field(default_factory=deque)
+    # The `time.monotonic()` by which the first task in `batch` must be finished.
+    deadline: float = 0.0
     num_reported: int = 0
 
     def send(self, batch: list[int], tasks: list[Task], seconds: float) -> None:
@@ -53,16 +61,16 @@ class Worker:
         try:
             self.connection.send((seconds, tasks))
         except (BrokenPipeError, ConnectionResetError):
-            pass  # it died, which the pool notices when it reads reports
+            pass  # The worker died. The pool notices this when it reads the results.
 
     def kill(self) -> None:
-        """Ends the process and drops its unread reports."""
+        """Kills the worker process and discards its unread results."""
         try:
             while self.connection.poll():
                 self.connection.recv_bytes()
             os.kill(self.pid, signal.SIGKILL)
         except (EOFError, ConnectionResetError, ProcessLookupError):
-            pass  # it has ended, and another process may have its pid by now
+            pass  # The worker has already ended, and another process may have its pid by now.
         self.connection.close()
 
 
@@ -72,8 +80,9 @@ class TaskBatch:
     def __init__(self, tasks: Sequence[Task]) -> None:
         self.tasks = tasks
         self.reports: list[bytes | None] = [None] * len(tasks)
-        self.waiting = deque(range(len(tasks)))  # indices of the tasks that no worker has
-        self.workers: list[Worker] = []  # that have its tasks; only its thread uses them
+        self.waiting = deque(range(len(tasks)))  # indices of the tasks that are not assigned yet
+        # The workers that hold tasks of this call. Only the calling thread uses them.
+        self.workers: list[Worker] = []
 
     @property
     def num_open(self) -> int:
@@ -81,14 +90,15 @@ class TaskBatch:
 
 
 class WorkerServer:
-    """The process that forks workers, so that a new worker takes milliseconds.
+    """A process that forks the workers, so that starting a new one takes only milliseconds.
 
     Args:
         grader, variables: see `WorkerPool`.
-        memory_mb: MiB by which each worker may grow.
+        memory_mb: the MiB by which each worker may grow.
 
     Raises:
-        UserError: it did not start. It gave the reason, or its own message is on stderr.
+        UserError: the server did not start. The error has the server's reason, or else the server
+            has printed it to stderr.
     """
 
     def __init__(
@@ -102,17 +112,22 @@ class WorkerServer:
             for name, text in os.environ.items()
             if variables is None or name in variables
         }
-        # With -P and -m, neither the working directory nor rewards/ is on sys.path, whose math.py
-        # would hide Python's own, and the main program is not imported again.
+        # With -P and -m, neither the working directory nor rewards/ is on sys.path; the package
+        # rewards/math could hide Python's own `math`. The main program is not imported again
+        # either.
         command = [sys.executable, "-P", "-m", "rlzoo.rewards.worker"]
-        with remote, stop_signals_blocked():  # a killed worker would lose its task
+        # Workers inherit the blocked stop signals. A worker that such a signal killed would lose
+        # its task.
+        with remote, stop_signals_blocked():
             self._process = subprocess.Popen(
                 [*command, str(remote.fileno()), str(memory_mb), grader],
                 pass_fds=[remote.fileno()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
-                env=environment | {"PYTHONPATH": path, "PYTHONHASHSEED": "0"},  # same results
-                start_new_session=True,  # a terminal's Ctrl-C reaches the main program only
+                # A fixed hash seed makes the results reproducible.
+                env=environment | {"PYTHONPATH": path, "PYTHONHASHSEED": "0"},
+                # In a new session, so that Ctrl-C in a terminal reaches only the main program.
+                start_new_session=True,
             )
         try:
             problem = self._receive()
@@ -128,7 +143,7 @@ class WorkerServer:
             raise UserError(problem)
 
     def fork(self) -> Worker:
-        """A new worker.
+        """Forks a new worker process and returns it.
 
         Raises:
             EOFError, OSError: the server has ended.
@@ -156,32 +171,37 @@ class WorkerPool:
 
     The processes start at the first task. `close`, or leaving the context manager, ends them; a
     later task starts them again. They also end when the main program is killed. Calls from several
-    threads share the workers: a free one takes tasks of the oldest call that has some left.
+    threads share the workers. A free worker takes tasks from the oldest call that still has some.
     """
 
-    # A module with `start()`, called once before workers are forked, and `grade(*task)`, which
-    # returns bytes. `start` returns a message if the machine cannot run it, else None.
+    # The name of a module with two functions. `start()` is called once before workers are forked,
+    # and returns an error message if the machine cannot run the module, or else None.
+    # `grade(*task)` runs a task and returns bytes.
     grader: str
     _: KW_ONLY
     num_workers: int
-    # Processor time of a task, which on a busy machine may take `MAX_SLOWDOWN` times as long
+    # The CPU time limit of a task. On a busy machine, its wall time may be `MAX_SLOWDOWN` times as
+    # long.
     seconds: float
     memory_mb: int  # MiB by which a worker may grow
-    recycle_after: int  # tasks after which a worker is replaced
-    batch: int = _BATCH  # most tasks that a worker gets at once
-    variables: tuple[str, ...] | None = None  # of the environment, that workers have; None: all
+    recycle_after: int  # A worker is replaced after this many tasks.
+    batch: int = _BATCH  # the maximum number of tasks that a worker gets at once
+    # The names of the environment variables that workers inherit; None passes all.
+    variables: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
         self._lock = threading.Condition()  # notified when a worker is free or a call has ended
         self._owner = os.getpid()
         self._server: WorkerServer | None = None
         self._workers: list[Worker] = []
-        self._calls: list[TaskBatch] = []  # that run, the oldest first
+        self._calls: list[TaskBatch] = []  # the running calls, oldest first
 
     def run(
         self, tasks: Sequence[Task], on_progress: Callable[[int], None] = lambda done: None
     ) -> list[bytes | None]:
-        """What `grade` returned for each task, in order; None if it reached a limit.
+        """Runs the tasks in the workers, and returns their results from `grade`, in order.
+
+        The result is None for a task that reached a limit.
 
         Args:
             on_progress: called with the number of finished tasks.
@@ -212,14 +232,14 @@ class WorkerPool:
         """Starts the workers now.
 
         Raises:
-            UserError, OSError: they cannot be started.
+            UserError, OSError: the workers cannot be started.
         """
         with self._lock:
             self._forget_parent()
             self._start_workers()
 
     def close(self) -> None:
-        """Ends the worker processes, once no call runs; a later call starts them again."""
+        """Waits for running calls and ends the workers. A later call starts them again."""
         with self._lock:
             self._forget_parent()
             self._lock.wait_for(lambda: not self._calls)
@@ -232,7 +252,7 @@ class WorkerPool:
         self.close()
 
     def _send(self, call: TaskBatch) -> None:
-        """Gives waiting tasks of a call to free workers, unless an older call has some too."""
+        """Sends a call's waiting tasks to free workers, unless an older call is waiting too."""
         with self._lock:
             if call is not next((other for other in self._calls if other.waiting), None):
                 return
@@ -247,11 +267,10 @@ class WorkerPool:
                     worker.deadline = self._deadline()
 
     def _receive(self, call: TaskBatch) -> None:
-        """Waits for reports, then removes workers that died, exceeded a limit or are due for
-        replacement.
+        """Waits for results, and removes workers that died, hit a limit or must be recycled.
 
-        Reports are read before deadlines are checked, so that a delay in this process stops no
-        task.
+        Results are read before deadlines are checked, so that a delay in this process does not make
+        a task time out.
         """
         if not call.workers:
             with self._lock:
@@ -268,7 +287,7 @@ class WorkerPool:
                 continue
             with self._lock:
                 if not is_alive:
-                    worker.batch.popleft()  # the task it was working on has no report
+                    worker.batch.popleft()  # The task that it was working on keeps the result None.
                     call.waiting.extendleft(reversed(worker.batch))
                 if not is_alive or worker.num_reported >= self.recycle_after:
                     self._remove(worker)
@@ -276,7 +295,7 @@ class WorkerPool:
                 self._lock.notify_all()
 
     def _cancel(self, call: TaskBatch) -> None:
-        """Ends the workers of a call, whose reports must not reach another one."""
+        """Kills the workers of a cancelled call, so that their results reach no other call."""
         with self._lock:
             if self._calls == [call]:
                 self._stop()
@@ -288,7 +307,7 @@ class WorkerPool:
         return [worker for worker in self._workers if worker not in busy]
 
     def _read_reports(self, worker: Worker, reports: list[bytes | None]) -> bool:
-        """Reads the reports of a worker; False if it died before the end of its batch."""
+        """Reads a worker's results. Returns False if it died before finishing its batch."""
         try:
             while worker.batch and worker.connection.poll():
                 report = worker.connection.recv_bytes()
@@ -306,11 +325,11 @@ class WorkerPool:
         return True
 
     def _deadline(self) -> float:
-        """When a task that begins now must be finished, however busy the machine is."""
+        """Returns the wall-clock deadline for a task that begins now."""
         return time.monotonic() + MAX_SLOWDOWN * self.seconds
 
     def _forget_parent(self) -> None:
-        """After a fork, the workers and calls belong to the parent process."""
+        """Drops the workers and calls after a fork, since they belong to the parent process."""
         if self._owner != os.getpid():
             self._server = None
             self._workers = []
@@ -319,14 +338,16 @@ class WorkerPool:
 
     def _start_workers(self) -> None:
         for worker in [w for w in self._free_workers() if w.connection.poll()]:
-            self._remove(worker)  # an idle worker sends nothing, so its pipe was closed
+            # An idle worker sends nothing, so a readable pipe means that the worker has ended.
+            self._remove(worker)
         while len(self._workers) < self.num_workers:
             if self._server is None:
                 self._server = WorkerServer(self.grader, self.memory_mb, self.variables)
                 atexit.register(self.close)
             try:
                 worker = self._server.fork()
-            except (EOFError, OSError):  # the server was killed, and its workers with it
+            except (EOFError, OSError):
+                # The server was killed, and its workers with it. Start a new server.
                 self._server.close()
                 self._server = WorkerServer(self.grader, self.memory_mb, self.variables)
                 worker = self._server.fork()

@@ -1,5 +1,7 @@
-"""Turns a table of scores into a record for each response and back, so that its scoring can
-continue on another rank or in a later rollout step."""
+"""Converts a `ScoreTable` to one record for each response, and back.
+
+This lets the scoring of a response continue on another rank or in a later rollout step.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -13,7 +15,7 @@ from rlzoo.types.score_records import ScoreRecord
 
 
 def to_records(table: ScoreTable) -> list[ScoreRecord]:
-    """[N] the responses of a table with their scores so far, without instances of environments."""
+    """Returns a record of each response and its scores so far, without its environment."""
     columns = {name: values.tolist() for name, values in table.values.items()}
     verdicts = table.verdicts.tolist()
     deciders = table.deciders.tolist()
@@ -35,7 +37,7 @@ def to_records(table: ScoreTable) -> list[ScoreRecord]:
 
 
 def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequence[str]) -> None:
-    """Gives a new table the scores of the records of its responses.
+    """Restores the scores in `records` into a new table of the same responses.
 
     Args:
         parts: the names of the reward's parts.
@@ -57,7 +59,10 @@ def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequen
 
 
 def plain_data(value: Any) -> Any:
-    """A value that a checkpoint may hold. Other objects, which a tool may return, become text."""
+    """Converts a value to plain types that a checkpoint can hold.
+
+    Other objects, which a tool may return, become text.
+    """
     if isinstance(value, Mapping):
         return {plain_data(key): plain_data(item) for key, item in value.items()}
     if type(value) in (list, tuple):

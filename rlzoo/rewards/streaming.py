@@ -18,12 +18,14 @@ from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.utils.thread_device import on_same_gpu
 
-# Finished responses wait this long for others, because each call has a fixed cost and the thread
-# takes time from the engine. They do not wait once generation is complete.
+# A finished response waits this long so that it can be scored together with others. Each reward
+# call has a fixed cost, and the thread takes time from the inference engine. There is no wait once
+# generation is complete.
 _GATHER_SECONDS = 0.25
-_REPORT_SECONDS = 0.05  # between updates of the progress bar
+_REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 
-Conversation = tuple[list[dict[str, Any]], Any]  # messages after the prompt, and the environment
+# The messages after the prompt, and the instance of the environment.
+Conversation = tuple[list[dict[str, Any]], Any]
 Finished = tuple[int, Tensor, bool, Conversation | None]
 
 
@@ -31,27 +33,29 @@ Finished = tuple[int, Tensor, bool, Conversation | None]
 class StreamingScorer:
     """Decodes and scores responses in a thread as they finish.
 
-    Parts of the reward that score each response independently (`WeightedReward.streamed`) are
-    called in the thread, with all responses that finished since the last call. How responses are
-    split into calls depends on timing; their scores do not. Deferred parts are called once, in
-    `scores`. Parts that get whole groups are left to `rlzoo.rollouts.groups.score_groups`.
+    The thread calls the reward parts that score each response independently
+    (`WeightedReward.streamed`), with all responses that finished since the last call. How responses
+    are split into calls depends on timing; their scores do not. Parts that wait for the end of
+    generation are called once, in `scores`. Parts that need whole groups are left to
+    `rlzoo.rollouts.groups.score_groups`.
 
     Use it as a context manager: leaving it ends the thread.
     """
 
     reward: WeightedReward
-    decode: Callable[[Tensor], str]  # token ids to text
-    prompts: Sequence[Prompt]  # [N] of each expected response
-    before_scoring: Callable[[], None] = lambda: None  # called in the thread
-    step: int = 0  # optimizer steps taken by the weights that generate
+    decode: Callable[[Tensor], str]  # turns token ids into text
+    prompts: Sequence[Prompt]  # [N] the prompt of each expected response
+    # A hook that the thread calls once, before it scores any response.
+    before_scoring: Callable[[], None] = lambda: None
+    step: int = 0  # optimizer steps taken by the weights that generate the responses
     stop_strings: Sequence[str] = ()
-    is_training: bool = False  # see `ScoreTable`
+    is_training: bool = False  # False in a validation or an evaluation
 
     def __post_init__(self) -> None:
         self.table = ScoreTable(self.prompts, self.step, self.is_training)
         self.num_received = 0
         self.num_scored = 0
-        # The arguments of `add` for each response; None at the end
+        # Holds the arguments of `add` for each finished response. None marks the end.
         self._finished: SimpleQueue[Finished | None] = SimpleQueue()
         self._is_cancelled = False
         self._error: BaseException | None = None
@@ -77,11 +81,12 @@ class StreamingScorer:
         """Adds a finished response.
 
         Args:
-            conversation: if the policy has tools, its messages after the prompt, of which the last
-                one is scored, and the environment.
+            conversation: for a policy with tools, the messages after the prompt and the instance of
+                the environment. The last message is scored.
 
         Raises:
-            Exception: raised by the reward in the meantime; generation should stop.
+            Exception: the reward has raised this in the thread since the last call. Generation
+                should stop.
         """
         if self._error is not None:
             raise self._error
@@ -91,13 +96,15 @@ class StreamingScorer:
     def scores(
         self, advance: Callable[[int], None] = lambda n: None, added: Sequence[int] | None = None
     ) -> Scores:
-        """The scores of all N responses in the order of `prompts`; waits for missing ones.
+        """Waits for the thread, and returns the scores of all N responses in prompt order.
 
-        If parts need whole groups, rewards and verdicts are 0 until these are scored.
+        If any reward part needs whole groups, all rewards and verdicts are 0 here. They are filled
+        in when the groups are scored.
 
         Args:
             advance: called with the number of newly scored responses.
-            added: the indices of the responses to score, if the others have not ended.
+            added: the indices of the responses to score, if the others have not finished
+                generating.
 
         Raises:
             Exception: raised by the reward.
@@ -139,11 +146,12 @@ class StreamingScorer:
 
                 indices = [index for index, *_ in batch]
                 self.reward.score(self.table, indices, self.reward.streamed, report)
-        except BaseException as error:  # raised again in the thread that generates
+        except BaseException as error:
+            # `add` or `scores` raises the error again, in the thread that generates.
             self._error = error
 
     def _write_texts(self, index: int, text: str, conversation: Conversation | None) -> None:
-        """Writes a response into the table as rewards read it."""
+        """Stores a response in the table in the form that reward functions read."""
         table = self.table
         if conversation is None:
             table.texts[index] = without_stop(text, self.stop_strings)
@@ -157,11 +165,15 @@ class StreamingScorer:
         table.texts[index] = answer
         table.messages[index] = messages
         table.environments[index] = environment
-        if not isinstance(environment, AgentOutcome):  # whose tokens are no conversation
+        # An agent's episode gets no transcript, because its tokens do not form one conversation.
+        if not isinstance(environment, AgentOutcome):
             table.transcripts[index] = text.removesuffix(generated[-1]["content"][len(answer) :])
 
     def _next_batch(self) -> list[Finished]:
-        """The next response with all that finish soon after it; empty at the end."""
+        """Waits for the next response, and returns it with all that finish soon after it.
+
+        The list is empty once all responses have been returned.
+        """
         batch = []
         response = self._finished.get()
         deadline = time.monotonic() + _GATHER_SECONDS
@@ -171,13 +183,13 @@ class StreamingScorer:
                 response = self._finished.get(timeout=max(0.0, deadline - time.monotonic()))
             except Empty:
                 return batch
-        self._finished.put(None)  # for the next call
+        # Put the end marker back, so that the next call sees it too.
+        self._finished.put(None)
         return batch
 
 
 def increments(advance: Callable[[int], None]) -> Callable[[int], None]:
-    """A function that is called with the number done so far, and calls `advance` with the rest
-    since its last call."""
+    """Returns a progress callback that takes totals, and passes their increments to `advance`."""
     last = 0
 
     def report(done: int) -> None:

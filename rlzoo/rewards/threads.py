@@ -1,13 +1,14 @@
 """Runs rewards and tools in threads as if they were in the main thread.
 
-TRL and verl call them there, so that many limit their time with `signal.alarm`, which Python allows
-in the main thread alone. Here a timer raises what the handler raises. And the numbers of `random`
-can come from a generator of the call, since threads share that of the module.
+TRL and verl call reward functions in the main thread, so many of them limit their time with
+`signal.alarm`. Python allows that only in the main thread. Here a timer emulates the alarm, and
+raises the handler's exception in the calling thread. A call can also get its own generator for
+`random`, because all threads share the module's generator.
 
-For this, functions of `signal` and `random` are replaced while such a thread runs. In all other
+To do this, functions of `signal` and `random` are replaced while such a thread runs. In all other
 threads the replacements call the originals. A module that has imported one of them by name, as in
-`from signal import alarm`, keeps the original. An alarm does not ring in a coroutine, and a
-blocking call such as `time.sleep` finishes before its exception is raised.
+`from signal import alarm`, keeps the original. An alarm does not fire in a coroutine, and a
+blocking call such as `time.sleep` finishes before the alarm's exception is raised.
 """
 
 import asyncio
@@ -27,26 +28,28 @@ from rlzoo.rewards.concurrency import as_same_work
 from rlzoo.utils.event_loops import LoopThread
 from rlzoo.utils.thread_device import on_same_gpu
 
-RANDOM = ("random", "getrandbits", "gauss", "seed", "getstate", "setstate")  # others call these
+# Only these functions of `random` need to be replaced, because the others call them.
+RANDOM = ("random", "getrandbits", "gauss", "seed", "getstate", "setstate")
 T = TypeVar("T")
 
 
 class Alarm:
-    """A further base of the exception that the handler of a thread's `signal.alarm` has raised."""
+    """A mixin that marks an exception as raised by the handler of an emulated `signal.alarm`."""
 
 
 class State(threading.local):
     in_background = False
-    handler: Any = None  # of SIGALRM
+    handler: Any = None  # this thread's handler for SIGALRM
     timer: threading.Timer | None = None
 
 
 class Replacements:
-    """The functions of `signal` and `random` that are replaced while a call needs them."""
+    """Replaces functions of `signal` and `random` for as long as any call needs that."""
 
     def __init__(self) -> None:
         self.calls: set[object] = set()
-        # By owner and name; None if the owner has the function from its class
+        # The original functions by (owner, name). The value is None if the owner inherits the
+        # function from its class.
         self.originals: dict[tuple[Any, str], Any] = {}
         self.lock = threading.RLock()
 
@@ -73,7 +76,7 @@ class Replacements:
                 self.restore()
 
     def restore(self) -> None:
-        """Puts the originals back, also if calls that were abandoned still run."""
+        """Restores the original functions, even if abandoned calls are still running."""
         with self.lock:
             for (owner, name), original in self.originals.items():
                 if original is None:
@@ -95,19 +98,22 @@ def in_background(
     """Runs a call in a daemon thread, which does not keep the process alive if it hangs.
 
     Args:
-        name: of the thread.
-        generator: of its random numbers; None for that of the process.
+        name: the name of the thread.
+        generator: the generator that `random` uses in this thread; None keeps the process's
+            generator.
     """
     future: Future[T] = Future()
 
     def run() -> None:
         _state.in_background = True
-        with suppress(InvalidStateError):  # the future was cancelled
+        # InvalidStateError means that the future was cancelled.
+        with suppress(InvalidStateError):
             try:
                 with replaced_functions(generator):
                     result = call()
                 future.set_result(result)
-            except BaseException as error:  # raised again by `future.result`
+            except BaseException as error:
+                # `future.result` raises the error again in the caller.
                 future.set_exception(error)
 
     threading.Thread(target=on_same_gpu(as_same_work(run)), name=name, daemon=True).start()
@@ -115,20 +121,26 @@ def in_background(
 
 
 def wait_for(result: Any) -> Any:
-    """The result of a call, also if it is a coroutine."""
+    """Returns `result`, or runs it to completion and returns its value if it is a coroutine."""
     if inspect.iscoroutine(result):
         return LoopThread.shared("rlzoo-reward-loop").submit(result).result()
     return result
 
 
 def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
-    """`LoopThread.shared` under its released name, for which the caller named its own process."""
+    """Returns the event loop of `LoopThread.shared`, under its name in released versions.
+
+    Callers of those versions pass their own process id, which is ignored.
+    """
     return LoopThread.shared(thread).loop
 
 
 @contextmanager
 def replaced_functions(generator: random.Random | None) -> Iterator[None]:
-    """For the whole of a thread or a task, whose `random` then uses the generator."""
+    """Replaces functions of `signal` and `random` while a thread or an async task runs.
+
+    In that thread or task, `random` then uses `generator`. The context must span all of it.
+    """
     _generator.set(generator)
     call = object()
     replacements.begin(call)
@@ -141,8 +153,12 @@ def replaced_functions(generator: random.Random | None) -> Iterator[None]:
 def by_thread(
     owner: Any, name: str, function: Callable[..., Any] | None = None
 ) -> Callable[..., Any]:
-    """The replacement of a function. In threads of `in_background` it calls `function`, or else the
-    method of the generator of the thread or task."""
+    """Returns a replacement for `owner.name` whose behaviour depends on the calling thread.
+
+    In threads of `in_background` it calls `function`, if one is given. Otherwise it calls the
+    method `name` of the thread's or task's random generator, or the original if there is no such
+    method.
+    """
     original = getattr(owner, name)
 
     def call(*arguments: Any, **keywords: Any) -> Any:
@@ -154,7 +170,7 @@ def by_thread(
 
 
 def handle(number: int, handler: Any) -> Any:
-    """`signal.signal` in a thread."""
+    """Emulates `signal.signal` in a background thread."""
     if number != signal.SIGALRM:
         raise ValueError("signal only works in the main thread")
     previous = _state.handler
@@ -163,7 +179,7 @@ def handle(number: int, handler: Any) -> Any:
 
 
 def ring_in(*arguments: float) -> int:
-    """`signal.alarm(seconds)` or `signal.setitimer(which, seconds)` in a thread."""
+    """Emulates `signal.alarm(seconds)` and `signal.setitimer(which, seconds)` in a thread."""
     if _state.timer is not None:
         _state.timer.cancel()
     seconds = arguments[:2][-1]
@@ -175,11 +191,12 @@ def ring_in(*arguments: float) -> int:
 
 
 def ring(thread: int, handler: Any) -> None:
-    """Raises in a thread what a handler raises."""
+    """Calls a SIGALRM handler, and raises the handler's exception in `thread`."""
     try:
         handler(signal.SIGALRM, None)
     except BaseException as error:
-        # Python creates the exception from a class, without arguments.
+        # Python raises in another thread by instantiating a class without arguments. So a subclass
+        # binds the arguments.
         base = type(error)
         create = partialmethod(type(error).__init__, *error.args)
         raise_in_thread(thread, type(base.__name__, (base, Alarm), {"__init__": create}))

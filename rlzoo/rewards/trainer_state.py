@@ -1,4 +1,4 @@
-"""What a reward function of TRL gets as `trainer_state`."""
+"""The object that a TRL reward function gets as its argument `trainer_state`."""
 
 import math
 import os
@@ -9,7 +9,7 @@ from rlzoo.utils.ranks import world
 
 
 class RunLength(NamedTuple):
-    """The length of a training run and of its parts, in optimizer steps."""
+    """The lengths of a rollout step, an epoch and the whole run, in optimizer steps."""
 
     rollout_step: int
     epoch: int
@@ -20,8 +20,8 @@ class RunLength(NamedTuple):
 class TrainerState:
     """The fields of `transformers.TrainerState` that follow from the step and the settings.
 
-    Logs, counters and best scores are missing: a reward that read them would depend on when it is
-    called, so that a run could not be repeated.
+    Logs, counters and best scores are left out. A reward that read them would depend on when it is
+    called, so a run would not be reproducible.
     """
 
     global_step: int  # optimizer steps taken by the weights that generated the responses
@@ -62,7 +62,10 @@ class TrainerState:
         return os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")) == "0"
 
     def __getattr__(self, name: str) -> NoReturn:
-        """Explains a missing field. Python also calls this if a property raises AttributeError."""
+        """Raises an AttributeError that explains why a field is missing.
+
+        Python also calls this method if a property raises AttributeError.
+        """
         if hasattr(TrainerState, name):
             raise AttributeError(
                 f"trainer_state.{name} is only known in a training run that ends at"

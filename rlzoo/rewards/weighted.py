@@ -35,9 +35,11 @@ from rlzoo.utils.targets import Node, build, target_of
 from rlzoo.utils.values import Share, plain_value
 from rlzoo.utils.warn_once import WarnOnce
 
-UNNAMED = ""  # the part of a reward that is a single function
-MIN_COUNT = 10  # fewer responses without a reward never stop a run
-RETRY_SECONDS = 1.0  # a call that failed within this time is repeated with fewer responses
+UNNAMED = ""  # the name of the only part, if a reward is a single function
+# A run is never stopped for fewer than this many responses without a reward.
+MIN_COUNT = 10
+# A reward call that fails within this time is retried on each half of its responses.
+RETRY_SECONDS = 1.0
 Progress = Callable[[int], None]
 
 log = logging.getLogger(__name__)
@@ -45,16 +47,18 @@ log = logging.getLogger(__name__)
 
 @checked
 class WeightedReward:
-    """Calls the parts of a reward and adds up their scores times their weights; NaN adds nothing.
+    """Calls several reward functions, its parts, and returns their weighted sum.
+
+    A score of NaN adds nothing to the sum.
 
     A part fails if it raises, exceeds its time limit or returns invalid scores. The affected
-    responses then get the part's worst score (`counted_scores`). After an outage they are
-    unverifiable instead. The first error of each kind is logged, and the run continues until
-    `reason_to_stop` returns a reason.
+    responses then get the part's worst score (`counted_scores`). After an outage of a network or
+    server, they are unverifiable instead. The first error of each kind is logged, and the run
+    continues until `reason_to_stop` returns a reason.
 
     Args:
-        parts: each part by its name: a `Part`, or a node with `_target_`, the target's arguments
-            and the fields of `Part`. A part that is None is left out.
+        parts: maps each name to a `Part`, or to a configuration node with `_target_`, the target's
+            arguments and the fields of `Part`. A part that is None is left out.
         verdict: the name of the part that decides correctness. This part is called before parts
             that take `verdicts`. In a list of names, the first part that scores a response decides.
         truncated: how to treat a response that was cut off at the length limit: "score" grades it
@@ -69,7 +73,8 @@ class WeightedReward:
         on_verifier_trouble: "ignore" lets the run continue beyond `max_unverifiable`.
 
     Attributes:
-        streamed, deferred, grouped: the parts of each `Stage`, in the order of their calls.
+        streamed, deferred, grouped: the names of the parts that are called in each `Stage`, in call
+            order.
     """
 
     def __init__(
@@ -91,23 +96,30 @@ class WeightedReward:
                 f" Name one of: {', '.join(self.parts) or 'none'}."
             )
         self.verdict = self.deciding[0]
-        self.is_verdict_named = isinstance(verdict, str)  # `deciding_parts` returns a list
+        # A string means that the user named the part. The automatic choice of `deciding_parts` is a
+        # list.
+        self.is_verdict_named = isinstance(verdict, str)
         self.truncated = truncated
         self.correct_above = correct_above
         self.whole_text = whole_text
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
         self.streamed, self.deferred, self.grouped = self.split_stages()
-        self.compared = set[str]()  # deciding parts that have returned no verdicts
-        self.found_relative = set[str]()  # parts that `try_reward` has seen to only rank a group
+        # The deciding parts that returned only scores, so that a threshold gave their verdicts.
+        self.compared = set[str]()
+        # The parts that `try_reward` found to only rank the responses within a group.
+        self.found_relative = set[str]()
         self.warn_once = WarnOnce(log)
-        self.tokenizer: Any = None  # see `connect`
+        self.tokenizer: Any = None  # the policy's tokenizer, set by `connect`
         self.run_length: RunLength | None = None  # set by the training loop
-        self.has_totals = False  # whether `total` was called
+        self.has_totals = False  # whether `total` has been called yet
         self.calls = Calls()
 
     def split_stages(self) -> list[list[str]]:
-        """The names of the parts of each `Stage`. A part that takes verdicts waits for them."""
+        """Returns the names of the parts to call in each `Stage`.
+
+        A part that takes `verdicts` is not called before the parts that give them.
+        """
         stages: list[list[str]] = [[] for _ in Stage]
         verdict_stage = Stage.STREAMED
         for name in dict.fromkeys([*self.deciding, *self.parts]):
@@ -128,13 +140,16 @@ class WeightedReward:
 
     @property
     def call_order(self) -> list[str]:
-        """The names of all parts."""
+        """The names of all parts, in the order in which they are called."""
         return [*self.streamed, *self.deferred, *self.grouped]
 
     @property
     def measures_progress(self) -> bool:
-        """False if all parts only compare the responses of a group, also in a validation, whose
-        mean reward is then the same for any policy."""
+        """Whether the mean reward of a validation can show that the policy improves.
+
+        It cannot if all parts only rank the responses within a group, even in a validation. The
+        mean is then the same for any policy.
+        """
         return not all(
             (part.declaration.is_relative and not part.declaration.knows_validation)
             or name in self.found_relative
@@ -143,7 +158,10 @@ class WeightedReward:
         )
 
     def connect(self, tokenizer: Any) -> None:
-        """Takes the policy's tokenizer, without which `whole_text` has questions as text."""
+        """Stores the policy's tokenizer, which `whole_text` needs to decode prompts.
+
+        Without it, the plain question stands in for the prompt.
+        """
         self.tokenizer = tokenizer
 
     def __call__(
@@ -153,7 +171,7 @@ class WeightedReward:
         truncated: Sequence[bool],
         token_ids: Sequence[Tensor] = (),
     ) -> Scores:
-        """Scores of N responses; see `Reward`. A part that needs tokens fails without them."""
+        """Scores N responses; see `Reward`. A part that needs `token_ids` fails without them."""
         table = ScoreTable(prompts)
         table.texts = list(texts)
         table.truncated = list(truncated)
@@ -172,11 +190,12 @@ class WeightedReward:
         names: Sequence[str],
         on_progress: Progress = lambda done: None,
     ) -> None:
-        """Calls parts with some of a table's responses and writes their scores into the table.
-        Several threads may call it at once, each with a table of its own.
+        """Scores the responses at `indices` with some parts, and writes to the table.
+
+        Several threads may call this at once, each with its own table.
 
         Args:
-            names: of the parts.
+            names: the names of the parts to call.
             on_progress: called with the number of responses that a part has scored so far.
 
         Raises:
@@ -201,11 +220,11 @@ class WeightedReward:
     def score_whole_groups(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls a part with groups side by side, or with one at a time.
+        """Calls a part that needs whole groups, with all groups at once or one per call.
 
-        What is left of a failed episode neither votes nor is ranked. A function of another
-        framework that does not ask for groups still gets it, because it may cut its lists into
-        groups of equal size. That episode does not train either.
+        A failed episode is left out, so that it neither votes nor is ranked. But a function for
+        another framework that does not ask for groups still gets it, because the function may cut
+        its lists into groups of equal size. The episode does not train in either case.
         """
         if self.parts[name].declaration.takes_any_group_size:
             table.excluded[[i for i in indices if table.failed_episodes[i]]] = True
@@ -221,14 +240,16 @@ class WeightedReward:
             self.score_part(table, members, name, report)
             num_done += len(members)
             on_progress(num_done)
-        if name in self.deciding and self.truncated == "wrong":  # it needs them for whole groups
+        # The part had to see the truncated responses, because it needs whole groups. So they are
+        # marked as wrong only afterwards.
+        if name in self.deciding and self.truncated == "wrong":
             cut_off = [i for i in indices if table.truncated[i]]
             rank = self.deciding.index(name)
             table.deciders[[i for i in cut_off if table.deciders[i] == rank]] = torch.inf
             self.write_wrong(table, cut_off, name)
 
     def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
-        """Gives responses the score that a part has for a wrong one."""
+        """Marks responses as wrong, and gives them the part's score for a wrong response."""
         zeros = torch.zeros(len(indices), dtype=torch.float32)
         wrong = zeros + self.parts[name].declaration.wrong
         self.write(table, indices, name, Scores(wrong, zeros.char()))
@@ -236,8 +257,11 @@ class WeightedReward:
     def score_part(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls one part. If it scores each response independently, only those that it fails on
-        stay without its score."""
+        """Calls one reward part on the responses at `indices`, and records any failure.
+
+        If a part that scores responses independently fails quickly, it is retried on smaller
+        batches. Then only the responses that cause the failure get no score.
+        """
         raise_if_abandoned()
         part = self.parts[name]
         started = time.monotonic()
@@ -284,8 +308,10 @@ class WeightedReward:
         self.write(table, indices, name, scores)
 
     def transcript(self, table: ScoreTable, i: int) -> str | None:
-        """What a function of verl reads in place of a response: with `whole_text` the prompt and
-        the response, with tools the conversation."""
+        """Returns the text that a verl function gets in place of response `i`, or None.
+
+        With `whole_text`, that is the prompt and the response. With tools, it is the conversation.
+        """
         if not self.whole_text:
             return table.transcripts[i]
         prompt = table.prompts[i]
@@ -294,7 +320,7 @@ class WeightedReward:
         return f"{text}{table.transcripts[i] or table.texts[i]}"
 
     def write(self, table: ScoreTable, indices: Sequence[int], name: str, scores: Scores) -> None:
-        """Writes the scores that a part gave some responses into the table."""
+        """Writes one part's scores into the table, and its verdicts if it is a deciding part."""
         rows = torch.tensor(indices, dtype=torch.long)
         table.column(name)[rows] = scores.rewards.float()
         for inner, values in scores.parts.items():
@@ -322,7 +348,7 @@ class WeightedReward:
             table.answers[i] = answer or table.answers[i]
 
     def is_verdict(self, name: str, prompts: Sequence[Prompt], scores: Scores) -> Tensor:
-        """[N] bool, whether the rewards of a part say which responses are correct."""
+        """Returns whether each score of a part can be read as correct or wrong, [N] bool."""
         declaration = self.parts[name].declaration
         if declaration.gives_verdicts is not None:
             return torch.full((len(prompts),), declaration.gives_verdicts)
@@ -331,12 +357,15 @@ class WeightedReward:
         return is_graded(scores.rewards, guess.reads_answer) | has_answer
 
     def suspend(self, table: ScoreTable) -> list[ScoreRecord]:
-        """[N] what `resume` needs of a table whose groups are yet to be scored; logs failures."""
+        """Returns N records from which `resume` can continue scoring, and logs failures.
+
+        It is used for a table whose whole groups have not been scored yet.
+        """
         self.log_failures(table)
         return to_records(table)
 
     def resume(self, table: ScoreTable, records: Sequence[ScoreRecord]) -> None:
-        """Gives a new table the scores that its responses had in `suspend`."""
+        """Restores the scores that `suspend` saved into a new table."""
         load_scores(table, records, [*self.parts])
 
     def log_failures(self, table: ScoreTable) -> None:
@@ -348,7 +377,7 @@ class WeightedReward:
             )
 
     def total(self, table: ScoreTable) -> Scores:
-        """The weighted sums, once all parts have scored all responses; logs failures of parts."""
+        """Returns the weighted sums, once all parts have scored. Logs failures of parts."""
         self.log_failures(table)
         self.warn_of_unused_parts(table)
         undecided = table.deciders.isinf()
@@ -371,7 +400,9 @@ class WeightedReward:
         table.verdicts[table.excluded] = int(Verdict.UNVERIFIABLE)
         columns = {name: table.column(name) for name in self.parts} | table.values
         rewards = self.weighted_sum(columns, len(table.prompts))
-        if len(self.parts) == 1:  # its failures are unverifiable, and do not train
+        # A single part needs no failure column: its failed responses are unverifiable and do not
+        # train.
+        if len(self.parts) == 1:
             table.values.pop(failure_column(self.verdict), None)
         if not self.has_totals:
             self.announce_guesses(table)
@@ -379,12 +410,13 @@ class WeightedReward:
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
         is_by_agent = bool((table.deciders == BY_AGENT).all())
-        if len(table.values) == 1 or is_by_agent:  # the only part is the reward itself
+        # A single column is not reported separately, because it makes up the whole reward.
+        if len(table.values) == 1 or is_by_agent:
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
-        """[N] the rewards of `count` responses, from the scores of the parts that have any."""
+        """Returns the rewards of `count` responses, [N], from the score columns that exist."""
         zeros = torch.zeros(count, dtype=torch.float32)
         rewards = columns.get(AGENT, zeros).nan_to_num(0.0)
         for name, part in self.parts.items():
@@ -393,8 +425,11 @@ class WeightedReward:
         return rewards
 
     def recount_failures(self, rollouts: Rollouts) -> None:
-        """Gives failures the worst score among rollouts that were scored separately: a group may
-        span ranks and rounds."""
+        """Recomputes the rewards of failures with the worst score among all `rollouts`.
+
+        This is needed because a group may have been scored in pieces, on several ranks or in
+        several rounds of generation.
+        """
         names = [name for name in map(failure_column, self.parts) if name in rollouts.parts]
         if not names:
             return
@@ -405,7 +440,10 @@ class WeightedReward:
         rollouts.parts = {**rollouts.parts, **failures}
 
     def warn_of_unused_parts(self, table: ScoreTable) -> None:
-        """Names a reward other than the default verifier if an agent has replaced it."""
+        """Warns if the user's reward is never called because the agent gives its own.
+
+        There is no warning for the default verifier.
+        """
         chosen = [x.name for x in self.parts.values() if not x.declaration.limits_itself]
         if chosen and (table.deciders == BY_AGENT).all() and table.column(AGENT).any():
             self.warn_once(
@@ -415,7 +453,10 @@ class WeightedReward:
             )
 
     def announce_guesses(self, table: ScoreTable) -> None:
-        """Prints a declaration for deciding parts whose first scores are no plain grades."""
+        """Logs the guess of `gives_verdicts` for parts whose first scores are not 1, 0 or -1.
+
+        This concerns only deciding parts that do not declare the attribute.
+        """
         self.has_totals = True
         for name in sorted(self.compared):
             part = self.parts[name]
@@ -423,11 +464,11 @@ class WeightedReward:
                 announce_guess(part.name, "gives_verdicts", table.has_verdicts)
 
     def warn_of_low_rewards(self, table: ScoreTable) -> None:
-        """Names the limit for a correct response if rewards differ, but none reaches it."""
+        """Warns if scores vary, but none reaches the threshold for a correct response."""
         for name in sorted(self.compared):
             part = self.parts[name]
             rewards = table.column(name)
-            levels = rewards[rewards.isfinite()].unique().tolist()  # sorted
+            levels = rewards[rewards.isfinite()].unique().tolist()  # in ascending order
             guess = part.declaration.guess
             is_accuracy = part.declaration.gives_verdicts or (guess.columns and not guess.is_loose)
             if is_accuracy and len(levels) > 1 and levels[-1] > 0:
@@ -440,7 +481,10 @@ class WeightedReward:
                 )
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
-        """Why a run must not train on a rollout step, or None. The same on every rank."""
+        """Returns why the run must stop before training on a rollout step, or None.
+
+        The result is the same on every rank.
+        """
         num_unverifiable = int((rollouts.verdicts == Verdict.UNVERIFIABLE).sum())
         for name, count in rollouts.failed.items():
             if self.exceeds_limit(count, len(rollouts)):
@@ -474,7 +518,7 @@ class WeightedReward:
         )
 
     def message(self, name: str, error: Exception) -> str:
-        """Why a part gave no scores, as a sentence."""
+        """Returns a sentence that says why a part failed to give scores."""
         part = self.parts[name]
         if isinstance(error, UserError):
             return str(error)
@@ -497,7 +541,7 @@ class WeightedReward:
 
 
 def make_part(name: str, part: Any) -> Part:
-    """A part from its node."""
+    """Builds a `Part` from its configuration node."""
     if isinstance(part, Part):
         return part
     if not isinstance(part, Mapping) or "_target_" not in part:
@@ -506,15 +550,17 @@ def make_part(name: str, part: Any) -> Part:
             f" my_rewards.short, weight: 0.5}}, got {part!r:.60}."
         )
     node = part if isinstance(part, dict) else plain_value(part)
-    node = {"_convert_": "all"} | node  # lists, for code that does not know OmegaConf
+    # Pass plain lists and dicts, because the reward's code may not handle OmegaConf containers.
+    node = {"_convert_": "all"} | node
     settings = {key: node.pop(key) for key in ("weight", "seconds", "by_group") if key in node}
     return Part(make_reward(node), **settings)
 
 
 def make_reward(node: Node) -> Callable[..., Any]:
-    """The reward that a node names: an instance of its class, or the function itself.
+    """Builds the reward that a configuration node names: a class instance or a function.
 
-    A function that does not score responses (`is_reward_function`) is called to create the reward.
+    A function that does not score responses (`is_reward_function`) is treated as a factory, and is
+    called to create the reward.
     """
     target = target_of(node)
     if inspect.isclass(target):
@@ -523,7 +569,7 @@ def make_reward(node: Node) -> Callable[..., Any]:
 
 
 def to_weighted(reward: Any) -> WeightedReward:
-    """`rlzoo.as_reward` for anything but names and lists."""
+    """Wraps a reward in a `WeightedReward`. `rlzoo.as_reward` also handles names and lists."""
     if isinstance(reward, Mapping) and "_target_" in reward:
         reward = make_reward(reward)
     if isinstance(reward, WeightedReward):
@@ -534,9 +580,10 @@ def to_weighted(reward: Any) -> WeightedReward:
 
 
 def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
-    """The sum of the parts of several rewards."""
+    """Combines several rewards into one that sums all of their parts."""
     parts: dict[str, Part] = {}
-    candidates: dict[str, Any] = {}  # the functions that decide in their own rewards
+    # The functions that decide correctness within their original rewards.
+    candidates: dict[str, Any] = {}
     named: list[str] = []
     for reward in rewards:
         for key, part in reward.parts.items():

@@ -1,8 +1,10 @@
-"""The worker server of a pool: `python -m rlzoo.rewards.worker SOCKET MEMORY_MB GRADER`.
+"""The server that forks a pool's workers.
 
-`rlzoo.rewards.pool` starts it. It imports the grader, such as `rlzoo.rewards.math.verdicts`, once
-and forks a worker for each connection that it receives. It does not import torch or the main
-program. Server and workers end with the process that started them.
+Its command is `python -m rlzoo.rewards.worker SOCKET MEMORY_MB GRADER`.
+
+`rlzoo.rewards.pool` starts the server. The server imports the grader module, such as
+`rlzoo.rewards.math.verdicts`, once and forks a worker for each connection that it receives. It does
+not import torch or the main program. Server and workers end with the process that started them.
 """
 
 import ctypes
@@ -20,9 +22,12 @@ from rlzoo.utils.garbage import command_process, large_imports
 
 Grade = Callable[..., bytes]
 
-MAX_SLOWDOWN = 4  # wall time of a task, in multiples of its processor time
-NO_LIMITS = b"\xffno limits: "  # begins the reports of a worker that could not set its limits
-_POLL_SECONDS = 1.0  # between checks that the parent process is alive
+# A task's wall time may be at most this many times its limit of CPU time.
+MAX_SLOWDOWN = 4
+# The prefix of every result from a worker that could not set its resource limits.
+NO_LIMITS = b"\xffno limits: "
+# The server checks at this interval that its parent process is alive.
+_POLL_SECONDS = 1.0
 
 
 class OutOfMemory(BaseException):
@@ -49,32 +54,40 @@ def serve(control: Connection, memory_mb: int, grade: Grade) -> None:
 
 
 def work(connection: Connection, grade: Grade) -> None:
-    """Grades lists of tasks and reports each result at once. A task that takes too much processor
-    time ends the process."""
+    """Receives batches of tasks, grades them, and sends each result as soon as it is ready.
+
+    A task that takes too much CPU time ends the process.
+    """
     while True:
         try:
             seconds, tasks = connection.recv()
         except (EOFError, ConnectionResetError):
             return
         for task in tasks:
-            signal.setitimer(signal.ITIMER_PROF, seconds)  # SIGPROF ends the process by default
+            # The timer sends SIGPROF, whose default action ends the process.
+            signal.setitimer(signal.ITIMER_PROF, seconds)
             connection.send_bytes(grade(*task))
         signal.setitimer(signal.ITIMER_PROF, 0)
 
 
 def set_limits(server: int, memory_mb: int) -> None:
-    """Lets this process grow by `memory_mb` MiB, and ends it with its server, even during an
-    endless simplification."""
+    """Limits this process's growth to `memory_mb` MiB, and makes it end with its server.
+
+    The process then ends even if it is stuck in an endless simplification.
+    """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     limit_process(server, memory_mb * 2**20)
-    # The interpreter raises the exception behind this pointer whenever an allocation fails.
+    # The interpreter raises the exception class behind this pointer whenever an allocation fails.
     pointer = ctypes.c_void_p.in_dll(ctypes.pythonapi, "PyExc_MemoryError")
     pointer.value = id(OutOfMemory)
 
 
 def limited(grade: Grade, server: int, memory_mb: int) -> Grade:
-    """Sets the limits and returns `grade`. If that fails, each task gets the error as its report:
-    the pool would take the end of the worker for a task over a limit."""
+    """Sets this worker's resource limits and returns `grade`.
+
+    If that fails, it returns a function that reports the error for every task. The worker must not
+    simply exit, because the pool would conclude that a task had exceeded a limit.
+    """
     try:
         set_limits(server, memory_mb)
     except Exception as error:
@@ -89,22 +102,24 @@ def _work_then_exit(connection: Connection, server: int, memory_mb: int, grade: 
         work(connection, limited(grade, server, memory_mb))
         status = 0
     except (OutOfMemory, BrokenPipeError):
-        pass  # the main program sees the pipe close, or has ended itself
+        pass  # The main program either sees the pipe close, or has already ended.
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
-        os._exit(status)  # never return to the server's loop
+        os._exit(status)  # The forked worker must never return to the server's loop.
 
 
 def main(argv: list[str]) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main program handles Ctrl-C
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The main program handles Ctrl-C.
+    # Ignoring SIGCHLD makes the kernel reap workers that have ended.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     descriptor = int(argv[0])
     memory_mb = int(argv[1])
     control = Connection(descriptor)
     with large_imports():
         grader = import_module(argv[2])
-        control.send(grader.start())  # why it cannot work on this machine, or None
+        # Send the reason why the grader cannot work on this machine, or None if it can.
+        control.send(grader.start())
     serve(control, memory_mb, grader.grade)
 
 

@@ -1,4 +1,4 @@
-"""Linux namespaces and limits for programs that nobody has read (docs/code_rewards.md).
+"""Isolates untrusted programs with Linux namespaces and resource limits (docs/code_rewards.md).
 
 Nothing here needs root or an installed program.
 """
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import NamedTuple, NoReturn
 
-# linux/sched.h, linux/mount.h, linux/prctl.h, linux/capability.h
+# Constants from linux/sched.h, linux/mount.h, linux/prctl.h and linux/capability.h.
 NEW_USER = 0x10000000
 NEW_MOUNTS = 0x00020000
 NEW_PIDS = 0x20000000
@@ -33,16 +33,19 @@ DUMPABLE = 4
 NO_NEW_PRIVILEGES = 38
 CAPABILITY_VERSION = 0x20080522
 
-ROOT = "/proc"  # where the file system of programs is mounted: a folder that every Linux has
-FOLDER = "/sandbox"  # the only one that programs can write to
-FIRST_UID = 0x70000000  # of programs if the run belongs to root; no distribution uses these
+# The sandbox's root file system is mounted here, because this folder exists on every Linux.
+ROOT = "/proc"
+FOLDER = "/sandbox"  # the only folder that programs can write to
+# If root started the run, programs get user ids from this one on. No Linux distribution uses these
+# ids.
+FIRST_UID = 0x70000000
 DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 NOBODY = 65534
-MAX_FILES = 64  # that a process may open
+MAX_FILES = 64  # limit on the open files of a process
 
 
 class Limits(NamedTuple):
-    """See `rlzoo.rewards.code.CodeReward`."""
+    """The resource limits of a program. `rlzoo.rewards.code.CodeReward` describes them."""
 
     seconds: float
     memory_mb: int
@@ -64,15 +67,20 @@ def system_call(name: str, *arguments: object) -> None:
 def launch(
     connection: Connection, limits: Limits, serve: Callable[[Connection, Limits, int], None]
 ) -> NoReturn:
-    """Enters new namespaces and forks a process in them, which reports over the connection that it
-    is ready, or why not, and calls `serve`.
+    """Enters new namespaces, and forks a process in them that calls `serve`.
+
+    That process first reports over the connection that it is ready, or sends the error that
+    occurred.
 
     Args:
-        serve: its last argument is the open file `/proc/self/statm` of the process.
+        serve: runs the programs. Its last argument is a descriptor of the process's
+            `/proc/self/statm`.
     """
     try:
         end_with_parent()
-        os.umask(0o022)  # another user must be able to read the folders that are made here
+        # Programs may run as another user, who must be able to read the folders that are created
+        # here.
+        os.umask(0o022)
         uid = own_uid()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if limits.isolation == "full":
@@ -85,9 +93,13 @@ def launch(
         if limits.isolation == "full":
             mount_files(limits)
         drop_privileges(uid)
-        end_with_parent()  # again, because a change of the user resets it
-        os.listdir(os.path.dirname(os.__file__))  # programs import Python's own modules
-        gc.freeze()  # or the garbage collector of each process would copy this one's memory
+        # Set the parent-death signal again, because changing the user resets it.
+        end_with_parent()
+        # Fail early if this user cannot read the standard library, which programs import.
+        os.listdir(os.path.dirname(os.__file__))
+        # Otherwise the garbage collector of each forked process would touch this process's memory,
+        # and so copy it.
+        gc.freeze()
         connection.send_bytes(b"")
         serve(connection, limits, statm)
     except OSError as error:
@@ -97,8 +109,11 @@ def launch(
 
 
 def own_uid(uid_map: str = "/proc/self/uid_map") -> int:
-    """The user of this process's programs if the run belongs to root. Each process has its own,
-    because limits of processes count per user. A container may have no user but root: then 0."""
+    """Returns the user id under which programs run if root started the run.
+
+    Each process gets a different id, because the limit on processes counts per user. The id is 0 in
+    a container that has no user but root.
+    """
     with open(uid_map) as file:
         first, _, count = map(int, file.readlines()[-1].split())
     return first + min(FIRST_UID, count // 2) + os.getpid() % max(1, count // 2)
@@ -109,10 +124,13 @@ def end_with_parent() -> None:
 
 
 def enter_namespaces(uid: int) -> None:
-    """Root needs no user namespace; others get the rights for the rest from theirs.
+    """Moves this process into new namespaces for mounts, pids, network, IPC and host name.
+
+    Root can do this directly. Other users also create a user namespace, which gives them the rights
+    to create the other namespaces.
 
     Args:
-        uid: that root of a container takes if it lacks the right to create namespaces; see
+        uid: the user that a container's root switches to if it may not create namespaces; see
             `own_uid`.
     """
     new = NEW_MOUNTS | NEW_PIDS | NEW_NETWORK | NEW_IPC | NEW_HOST_NAME
@@ -122,7 +140,8 @@ def enter_namespaces(uid: int) -> None:
             return
         except PermissionError:
             become(uid)
-            system_call("prctl", DUMPABLE, 1, 0, 0, 0)  # or the files below belong to root
+            # Otherwise the files in /proc/self, which are written below, would belong to root.
+            system_call("prctl", DUMPABLE, 1, 0, 0, 0)
             end_with_parent()
     user = os.geteuid()
     group = os.getegid()
@@ -134,8 +153,11 @@ def enter_namespaces(uid: int) -> None:
 
 
 def memory_file(name: str) -> int:
-    """The descriptor of a new file in memory. Conda's Python has no `os.memfd_create`."""
-    close_on_exec = 1  # linux/memfd.h
+    """Creates an in-memory file and returns its descriptor.
+
+    It calls libc directly, because conda's Python has no `os.memfd_create`.
+    """
+    close_on_exec = 1  # MFD_CLOEXEC in linux/memfd.h
     descriptor: int = libc.memfd_create(name.encode(), close_on_exec)
     if descriptor < 0:
         raise OSError(f"memfd_create: {os.strerror(ctypes.get_errno())}")
@@ -143,7 +165,7 @@ def memory_file(name: str) -> int:
 
 
 def become(uid: int) -> None:
-    """Changes from root to another user, for good."""
+    """Switches permanently from root to another user."""
     if sys.platform != "linux":
         raise OSError("isolation needs Linux")
     os.setgroups([])
@@ -152,8 +174,11 @@ def become(uid: int) -> None:
 
 
 def mount_files(limits: Limits) -> None:
-    """Shows programs nothing but Python, its packages and the system's libraries, read-only, and an
-    empty folder in memory, where shared memory is too."""
+    """Builds the file system that programs see, and changes the root to it.
+
+    It has only Python, its packages and the system's libraries, all read-only, and one empty
+    writable folder in memory. That folder also serves as /dev/shm.
+    """
 
     def mount(source: str, target: str, kind: str | None, flags: int, options: str = "") -> None:
         texts = [None if text is None else text.encode() for text in (source, target, kind)]
@@ -161,7 +186,8 @@ def mount_files(limits: Limits) -> None:
 
     mount("none", "/", None, RECURSIVE | PRIVATE)
     mount("tmpfs", ROOT, "tmpfs", NO_SUID | NO_DEVICES, "size=1m,mode=755")
-    packages = [path for path in sys.path if path.endswith("-packages")]  # also of `pip --user`
+    # This includes packages that were installed with `pip --user`.
+    packages = [path for path in sys.path if path.endswith("-packages")]
     system = ("/usr", "/bin", "/lib", "/lib64")
     for path in (*system, *DEVICES, sys.base_prefix, sys.prefix, *packages):
         target = ROOT + path
@@ -177,7 +203,8 @@ def mount_files(limits: Limits) -> None:
             continue
         os.makedirs(target)
         mount(path, target, None, BIND)
-        kept = os.statvfs(target).f_flag & 0xF  # flags that may not be removed
+        # The remount must keep these flags of the original mount, because they may not be removed.
+        kept = os.statvfs(target).f_flag & 0xF
         mount("none", target, None, REMOUNT | BIND | READ_ONLY | NO_SUID | NO_DEVICES | kept)
     os.symlink(FOLDER, ROOT + "/dev/shm")
     os.mkdir(ROOT + FOLDER)
@@ -189,19 +216,24 @@ def mount_files(limits: Limits) -> None:
 
 
 def drop_privileges(uid: int) -> None:
-    """Gives up root for another user, or the rights in the user namespace, for good."""
+    """Permanently gives up root, or the capabilities that the user namespace granted."""
     if os.geteuid() == 0 and uid:
         become(uid)
     header = (ctypes.c_uint32 * 2)(CAPABILITY_VERSION, 0)
     system_call("capset", header, (ctypes.c_uint32 * 6)())
     system_call("prctl", NO_NEW_PRIVILEGES, 1, 0, 0, 0)
-    system_call("prctl", DUMPABLE, 0, 0, 0, 0)  # programs cannot read this process
+    # This keeps programs from reading the memory of this process.
+    system_call("prctl", DUMPABLE, 0, 0, 0, 0)
 
 
 def limit_process(limits: Limits, memory: int) -> None:
-    """Sets the limits of a program's process. Without namespaces it may start no other process or
-    thread, because nothing would end it."""
-    processes = limits.processes + 1 if limits.isolation == "full" else 0  # with the runner
+    """Sets the resource limits of a program's process.
+
+    Without namespaces, a program may start no other process or thread, because nothing would end
+    them.
+    """
+    # One more, because the runner process also counts towards the limit.
+    processes = limits.processes + 1 if limits.isolation == "full" else 0
     for name, limit in {
         "CPU": math.ceil(limits.seconds),
         "AS": memory + limits.memory_mb * 2**20,

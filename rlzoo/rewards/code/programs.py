@@ -1,4 +1,4 @@
-"""Programs in responses, and the formats of their tests in data sets (docs/code_rewards.md)."""
+"""Extracts programs from responses, and reads tests from data sets (docs/code_rewards.md)."""
 
 import ast
 import base64
@@ -20,7 +20,8 @@ from rlzoo.rewards.code.sandbox import Test
 from rlzoo.rewards.math.extraction import without_thoughts
 
 PYTHON = re.compile(r"\W*(?:python|py)[\d.]*(?:[^\w-].*)?", re.IGNORECASE)
-DEFINITION = re.compile(  # at the start of a line
+# Matches a definition, an assignment or an import at the start of a line.
+DEFINITION = re.compile(
     r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *(?::[^=\n]+)?=(?!=)|^(?:from +\S+ +)?import +(.+)",
     re.MULTILINE,
 )
@@ -29,18 +30,22 @@ FENCE = re.compile("```+")
 MARK = re.compile("\"{3}|'{3}|```+")
 INPUT = {"input", "stdin", "open", "fileinput"}
 OUTPUT = {"print", "stdout", "write"}
-# Functions that raise an exception if a check fails, such as np.testing.assert_equal
+# Matches the names of functions that raise if a check fails, such as np.testing.assert_equal.
 ASSERTING = re.compile(r"(?:.*\.)?assert\w*|pytest\.(?:raises|warns)")
 
 
 def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
-    """The last program of a response, in a closed code block or at its end; None without one.
+    """Returns the last program in a response's code blocks, or None if there is none.
 
-    Blocks without a language count if none is marked as Python. What follows a program is no part
-    of it: its output, or an example of use. Earlier blocks that define names which it uses are.
+    A block that is still open at the end of the response counts too.
+
+    Blocks without a language count if none is marked as Python. Blocks after the program, such as
+    its output or a usage example, are left out. Earlier blocks are included if they define names
+    that the program uses.
 
     Args:
-        called: names that tests use after the program; without any, they read what it prints.
+        called: the names that the tests call. It is empty if the tests read what the program
+            prints.
     """
     blocks = code_blocks(without_thoughts(text))
     if len(blocks) < 2:
@@ -52,10 +57,11 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     ]
 
     def rank(i: int) -> tuple[int, int]:
-        """The higher, the more a block looks like the end of the program."""
+        """Returns a sort key: how much block `i` looks like the program's last block."""
         if called:
             tested = defined[i] & {*called, "Solution"}
-            if tested & names_without_imports(blocks[i]):  # an example may import the function
+            # Imports do not count here, because a usage example may import the tested function.
+            if tested & names_without_imports(blocks[i]):
                 return 2, i
             return (1 if tested else 0), i
         is_whole = used[i] & INPUT and used[i] & OUTPUT and STATEMENT.search(blocks[i])
@@ -74,17 +80,18 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
 
 
 def names_without_imports(block: str) -> set[str]:
-    """The functions, classes and variables that a block defines."""
+    """Returns the names of the functions, classes and variables that a code block defines."""
     return {definition or variable for definition, variable, _ in DEFINITION.findall(block)}
 
 
 def code_blocks(text: str) -> list[str]:
-    """The code blocks marked as Python, or, if there are none, those without a language."""
-    blocks: dict[bool, list[str]] = {True: [], False: []}  # by whether they are marked
+    """Returns the code blocks marked as Python or, if there are none, the unmarked ones."""
+    # The key says whether a block is marked as Python.
+    blocks: dict[bool, list[str]] = {True: [], False: []}
     after = 0
     while fence := FENCE.search(text, after):
         end, after = closing_fence(text, fence.end())
-        # Code within a line has no second one.
+        # Inline code has no second line, so `code` is empty for it and it is skipped.
         language, _, code = text[fence.end() : end].partition("\n")
         language = language.strip()
         code = textwrap.dedent(code).rstrip()
@@ -95,8 +102,11 @@ def code_blocks(text: str) -> list[str]:
 
 
 def closing_fence(text: str, begin: int) -> tuple[int, int]:
-    """Where the fence after a code block begins and ends. A fence within a string of the program is
-    none, such as in a docstring, unless the string has no end."""
+    """Returns the start and end of the fence that closes a code block.
+
+    A fence inside a string of the program, such as a docstring, does not count unless that string
+    is never closed.
+    """
     quotes = ""
     first = None
     for mark in MARK.finditer(text, begin):
@@ -109,39 +119,45 @@ def closing_fence(text: str, begin: int) -> tuple[int, int]:
         if not quotes and not any(line.count(quote) % 2 and quote in rest for quote in "\"'"):
             return mark.span()
         first = first or mark.span()
-        if not line and rest[:1].isalpha():  # the next block
+        # A fence with a language at the start of a line opens the next code block.
+        if not line and rest[:1].isalpha():
             break
     return first or (len(text), len(text))
 
 
 def names_in(code: str) -> set[str]:
-    """The names in a program, without its comments."""
+    """Returns the identifiers in a program, ignoring its comments."""
     return {*re.findall(r"[^\W\d]\w*", re.sub("#.*", "", code))}
 
 
-# Tests
+# Reading tests from data sets
 
 
 def called_names(tests: Sequence[Test]) -> set[str]:
-    """Names that the first test uses after the program, without Python's own; empty if it reads
-    what the program prints."""
+    """Returns the names that the first test expects the program to define.
+
+    Python's builtins and keywords are left out. The set is empty if the test reads what the program
+    prints.
+    """
     start = re.sub(r"'[^']*'", "", (tests[0].call or "")[:200] if tests else "")
     return names_in(start) - {*dir(builtins), *keyword.kwlist, "Solution"}
 
 
 def setup_code(row: Mapping[str, Any]) -> str:
-    """What MBPP runs between a program and its tests."""
+    """Returns the setup code of an MBPP row, which runs between the program and its tests."""
     return "\n".join(as_text(row.get(name) or "") for name in ("test_imports", "test_setup_code"))
 
 
 def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Iterator[Test]:
-    """Tests from a cell: `{"inputs": [...], "outputs": [...]}` with an optional `fn_name`, a list
-    of `{"input": ..., "output": ...}`, a list of assert lines, or Python code; or the JSON text of
-    one of these.
+    """Yields the tests in one cell of a data set.
+
+    The cell holds `{"inputs": [...], "outputs": [...]}` with an optional `fn_name`, a list of
+    `{"input": ..., "output": ...}`, a list of assert lines, or Python code. It may also hold the
+    JSON text of one of these.
 
     Args:
-        row: may have the name of the function to call: `metadata.func_name` (LiveCodeBench), or
-            `entry_point` for code that defines `check` (HumanEval).
+        row: the whole row, which may name the function to call: in `metadata.func_name`
+            (LiveCodeBench), or in `entry_point` for code that defines `check` (HumanEval).
     """
     if isinstance(value, str):
         value = parse(value)
@@ -171,8 +187,10 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
 
 
 def parse(text: str) -> Any:
-    """The value of JSON or of a Python literal; text that is neither is Python code."""
-    if text[:2] == "eJ":  # the private tests of LiveCodeBench: JSON in a pickle, which is not run
+    """Parses JSON or a Python literal. Any other text is returned unchanged, as Python code."""
+    # LiveCodeBench's private tests are JSON in a compressed pickle. The JSON is extracted without
+    # executing the pickle.
+    if text[:2] == "eJ":
         pickled = zlib.decompress(base64.b64decode(text))
         text = next(value for _, value, _ in pickletools.genops(pickled) if isinstance(value, str))
     for load in (partial(json.loads, object_hook=with_integer_keys), ast.literal_eval):
@@ -182,7 +200,10 @@ def parse(text: str) -> Any:
 
 
 def with_integer_keys(mapping: dict[str, Any]) -> dict[Any, Any]:
-    """JSON writes them as text; graders of APPS and TACO read them as integers."""
+    """Converts the keys of a JSON object to integers if all of them are integers.
+
+    JSON stores such keys as text, and the graders of APPS and TACO read them as integers.
+    """
     try:
         return {int(key): value for key, value in mapping.items()}
     except ValueError:
@@ -190,7 +211,11 @@ def with_integer_keys(mapping: dict[str, Any]) -> dict[Any, Any]:
 
 
 def read_case(case: Mapping[str, Any], row: Mapping[str, Any]) -> Test:
-    """The test of an input and an output: of a function if there is a name, else of a program."""
+    """Builds a test from an input and its expected output.
+
+    The test calls a function if the data names one. Otherwise it sends the input to the program's
+    stdin.
+    """
     given = case["input"]
     output = case["output"]
     function = case.get("fn_name")
@@ -202,7 +227,8 @@ def read_case(case: Mapping[str, Any], row: Mapping[str, Any]) -> Test:
         raise ValueError(f"tests of type {kind!r} are not supported")
     if not function:
         return Test(as_text(given), None, as_text(output))
-    if is_text := isinstance(given, str):  # each line is an argument
+    # In a text input, each line is one argument in JSON.
+    if is_text := isinstance(given, str):
         given = map(json.loads, given.strip().split("\n"))
         output = json.loads(output)
     target = f"(Solution().{function} if 'Solution' in globals() else {function})"
@@ -216,10 +242,12 @@ def as_text(value: Any) -> str:
 
 
 def read_code(code: str) -> Iterator[Test]:
-    """The tests of assert lines, or of other statements, which pass if they raise nothing.
+    """Yields the tests in Python code: one for each assert, or one for a whole script.
 
-    The value that a call must have stays outside of the program's process: otherwise an object that
-    equals everything would pass.
+    Code with other statements is a script, which passes if it raises nothing.
+
+    The expected value of a call stays outside the program's process. Otherwise the program could
+    pass by returning an object that equals everything.
     """
     module = ast.parse(code)
     if has_only_uncalled_check(module):
@@ -242,14 +270,16 @@ def read_code(code: str) -> Iterator[Test]:
         call = f"bool({ast.unparse(test)})"
         expected = True
         if isinstance(test, ast.Compare) and len(test.ops) == 1 and isinstance(test.ops[0], ast.Eq):
-            with suppress(ValueError):  # the expected value is computed
+            # If the expected value is not a literal, the whole assertion runs in the program's
+            # process.
+            with suppress(ValueError):
                 expected = ast.literal_eval(test.comparators[0])
                 call = ast.unparse(test.left)
         yield Test("", call, canonical(expected))
 
 
 def as_assertion(statement: ast.stmt) -> ast.stmt:
-    """`assert a == b` for the statement `a == b`, which would check nothing; others unchanged."""
+    """Turns a bare comparison `a == b`, which would check nothing, into `assert a == b`."""
     if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Compare):
         return ast.Assert(statement.value, None)
     return statement
@@ -260,8 +290,10 @@ def has_only_predicates(module: ast.Module) -> bool:
 
 
 def is_predicate(statement: ast.stmt) -> bool:
-    """Whether a statement is an expression that tests by its value, such as `is_even(2)`. None is
-    no success there: a function without a body returns it."""
+    """Returns whether a statement is a bare expression that must be true, like `is_even(2)`.
+
+    A value of None does not pass such a test, because a function with an empty body returns None.
+    """
     if not isinstance(statement, ast.Expr):
         return False
     value = statement.value
@@ -269,7 +301,7 @@ def is_predicate(statement: ast.stmt) -> bool:
 
 
 def has_only_uncalled_check(module: ast.Module) -> bool:
-    """Whether code has no other test than HumanEval's `check`, and does not call that."""
+    """Returns whether the only test is a HumanEval-style `check` that is never called."""
     functions = {node.name for node in module.body if isinstance(node, ast.FunctionDef)}
     if "check" not in functions or any(name.startswith("test") for name in functions):
         return False

@@ -1,28 +1,32 @@
-"""What the exceptions of a test script say about a program: it failed, or it was not tested."""
+"""Decides from a test script's exceptions whether the program failed or could not be tested."""
 
 import traceback
 import unittest
 
-PROGRAM_FILE = "program.py"  # the names in tracebacks
+# These file names identify the program and the test script in tracebacks.
+PROGRAM_FILE = "program.py"
 SCRIPT_FILE = "test.py"
 
 
 class UnrunnableTest(Exception):
-    """A test cannot be run, whatever the program is."""
+    """A test cannot be run, for a reason that has nothing to do with the program."""
 
 
 class Results:
-    """Of the tests of one script. A skipped test has neither passed nor failed."""
+    """The results of the tests of one script. A skipped test has neither passed nor failed."""
 
     def __init__(self) -> None:
         self.num_passed = 0
         self.failures: list[BaseException] = []
-        self.problems: list[str] = []  # why tests cannot be run
-        self.skips: list[str] = []  # why tests are left out
+        self.problems: list[str] = []  # reasons why tests cannot be run
+        self.skips: list[str] = []  # reasons why tests were skipped
 
     def add_exception(self, error: BaseException) -> None:
-        """Sorts an exception of the script. Any that comes from the program is a failure, or the
-        program could skip the tests that it would fail."""
+        """Records an exception as a failure, a skip, or a test that cannot be run.
+
+        Every exception that comes from the program is a failure. Otherwise the program could skip
+        the tests that it would fail.
+        """
         description = f"{type(error).__name__}: {error}"
         if has_frame(error, PROGRAM_FILE):
             self.failures.append(error)
@@ -36,10 +40,10 @@ class Results:
             self.failures.append(error)
 
     def conclude(self) -> str | None:
-        """Why the script says nothing about the program; None if the program has passed.
+        """Returns None if the program passed, or why the script could not test it.
 
         Raises:
-            BaseException: the first failure.
+            BaseException: the program failed; this is the exception of the first failure.
         """
         if self.failures:
             raise self.failures[0]
@@ -51,13 +55,15 @@ class Results:
 
 
 def is_skip(error: BaseException) -> bool:
-    """Whether an exception leaves a test out. pytest's are known by name, since it is optional."""
+    """Returns whether an exception skips a test.
+
+    pytest's exceptions are recognized by name, because pytest is optional.
+    """
     return isinstance(error, unittest.SkipTest) or type(error).__name__ in ("Skipped", "XFailed")
 
 
 def has_frame(error: BaseException, file: str) -> bool:
-    """Whether an exception, or one during whose handling it was raised, has passed through code of
-    a file."""
+    """Returns whether the traceback of an exception, or of its context, includes `file`."""
     frames = traceback.walk_tb(error.__traceback__)
     if any(frame.f_code.co_filename == file for frame, _ in frames):
         return True

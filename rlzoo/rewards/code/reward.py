@@ -28,7 +28,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-COLUMNS = (  # of common data sets
+# Common data sets keep their tests in one of these columns.
+COLUMNS = (
     "tests",
     "test_list",
     "test",
@@ -40,22 +41,24 @@ COLUMNS = (  # of common data sets
     "unit_tests",
     "official_tests",
 )
-VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")  # that programs can read
-SPARE_SECONDS = 5.0  # that a worker has beyond the limits which it enforces
+# The environment variables that programs inherit.
+VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
+# Extra seconds in a worker's own time limit, beyond the limits that it enforces on programs.
+SPARE_SECONDS = 5.0
 
-# Reading tests lifts the process's limit on digits, and `ast.parse` of Python 3.11 may fail if two
-# threads are in it.
+# Only one thread reads tests at a time. Reading lifts the process-wide limit on the digits of
+# integers, and `ast.parse` of Python 3.11 may fail if two threads call it at once.
 _parsing = threading.Lock()
 
 
 @checked
 @dataclass(eq=False, kw_only=True)
 class CodeReward:
-    """1 for a program that passes all its tests, else 0 or the share of passed tests.
+    """Gives 1 to a program that passes all its tests, else 0 or the share of passed tests.
 
-    The program is the last one in a code block of the response. It runs in `sandbox.py`. A
-    response without a program gets 0, and one to a question whose tests cannot be read or run gets
-    no reward.
+    The program is taken from the last code blocks of the response, and runs in `sandbox.py`. A
+    response without a program gets 0. A response gets no reward if the tests of its question cannot
+    be read or run.
 
     Attributes:
         unparsed_references: the prompt id of each response of the last call whose tests cannot be
@@ -69,21 +72,29 @@ class CodeReward:
     limits_itself = True
     unparsed_references = OfLastCall[str]()
 
-    column: Text = "auto"  # of the data, with the tests; "auto" takes the first of `COLUMNS`
-    partial: bool = False  # whether a program gets the share of tests that it passes, not 1 or 0
-    max_tests: AtLeast1 | None = None  # of a program, the first ones; None: all
-    # "limits" accepts programs that read files and use the network.
+    # The data column with the tests. "auto" takes the first of `COLUMNS` that has a value.
+    column: Text = "auto"
+    # Whether the reward is the share of passed tests, instead of 1 or 0.
+    partial: bool = False
+    # Runs only the first N tests of a program; None runs all.
+    max_tests: AtLeast1 | None = None
+    # "full" runs programs in Linux namespaces. With "limits", they can read files and use the
+    # network.
     isolation: Literal["full", "limits"] = "full"
-    # Processor time of a program in a test; the wall time may be four times as long, and all tests
-    # together may take ten times as long.
+    # The CPU time that a program may use in one test. The wall time may be four times as long, and
+    # all tests together may take ten times as long.
     seconds_per_program: Annotated[float, Ge(1), Effect.EXECUTION] = 5.0
-    memory_mb: Annotated[int, Ge(16), Effect.NOTHING] = 512  # MiB by which each process may grow
-    max_processes: AtLeast1 = 16  # processes and threads of a program
-    output_kb: AtLeast1 = 1024  # KiB that a program may print, and that each of its files may have
-    files_mb: AtLeast1 = 16  # MiB of all files
-    # Programs that run at the same time; "auto" is `workers_for(processes)`.
+    # The MiB of memory that each process may allocate beyond its initial size.
+    memory_mb: Annotated[int, Ge(16), Effect.NOTHING] = 512
+    # The maximum number of processes and threads of a program.
+    max_processes: AtLeast1 = 16
+    # The KiB that a program may print. This also limits the size of each file that it writes.
+    output_kb: AtLeast1 = 1024
+    files_mb: AtLeast1 = 16  # MiB that all files of a program may take together
+    # How many programs run at the same time. "auto" shares the machine's cores by
+    # `workers_for(processes)`.
     num_workers: Annotated[AtLeast1 | Literal["auto"], Effect.NOTHING] = "auto"
-    # Processes of the run on each machine, which share its cores.
+    # The number of training processes on each machine, which share its cores.
     processes: Annotated[AtLeast1, Effect.NOTHING] = 1
 
     def __post_init__(self) -> None:
@@ -104,8 +115,9 @@ class CodeReward:
         truncated: Sequence[bool],
         on_progress: Callable[[int], None] = lambda done: None,
     ) -> Scores:
-        """See `rlzoo.rewards.base.Reward`."""
-        import torch  # not above, so that data is checked before it is loaded
+        """Runs each response's program against its tests; see `rlzoo.rewards.base.Reward`."""
+        # Imported lazily, so that the data can be checked before torch is loaded.
+        import torch
 
         tests = dict[str, tuple[Test, ...]]()
         self.unparsed_references = []
@@ -122,7 +134,8 @@ class CodeReward:
                 for prompt, text in zip(prompts, texts, strict=True)
             ]
         rewards = torch.zeros(len(prompts), dtype=torch.float32)
-        rewards[[not tests.get(prompt.id) for prompt in prompts]] = torch.nan  # does not apply
+        # NaN means that the reward does not apply: the prompt has no usable tests.
+        rewards[[not tests.get(prompt.id) for prompt in prompts]] = torch.nan
         indices = [i for i, program in enumerate(programs) if program is not None]
         tasks = [
             (f"{programs[i]}\n{setup_code(p.row)}", tests[p.id], self.limits, self.partial)
@@ -132,7 +145,8 @@ class CodeReward:
         results = list[str | None]([None] * len(prompts))
         reports = self.pool.run(tasks, lambda done: on_progress(num_others + done))
         for i, report in zip(indices, reports, strict=True):
-            if report is None:  # the sandbox failed, not the program
+            # The sandbox failed, which is not the program's fault.
+            if report is None:
                 rewards[i] = torch.nan
                 continue
             passed, error = json.loads(report)
@@ -147,7 +161,7 @@ class CodeReward:
         return Scores(rewards, is_correct(rewards).char(), results)
 
     def report_unrunnable(self, prompt: Prompt, reason: str) -> None:
-        """Counts a response whose tests cannot be run, and warns of the first one."""
+        """Records a response whose tests cannot be run, and warns the first time."""
         self.unparsed_references.append(prompt.id)
         self.warn_once(
             f"reward=code, prompt {prompt.id!r}: {reason}. Such responses are excluded from"
@@ -157,17 +171,18 @@ class CodeReward:
         )
 
     def tests(self, prompt: Prompt) -> tuple[Test, ...]:
-        """The tests of a question; () without any.
+        """Returns the tests of a prompt, or () if it has none.
 
         Raises:
-            UserError: they have an unknown format.
+            UserError: the tests have an unknown format.
         """
         row = dict(prompt.row)
         column = next((name for name in self.columns if get_cell(row, name)), None)
         if column is None:
             return ()
         limit = sys.get_int_max_str_digits()
-        sys.set_int_max_str_digits(0)  # tests may have integers of more than 4,300 digits
+        # Lift Python's limit of 4,300 digits, because tests may contain longer integers.
+        sys.set_int_max_str_digits(0)
         try:
             return tuple(read_tests(get_cell(row, column), row))[: self.max_tests]
         except (KeyError, TypeError, ValueError, SyntaxError, RecursionError) as error:
@@ -180,8 +195,11 @@ class CodeReward:
             sys.set_int_max_str_digits(limit)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> tuple[()]:
-        """Warns of tests that cannot be read, or that call a function which the question does not
-        name. Raises a UserError if no question has tests that can be read."""
+        """Checks the tests of some prompts before training.
+
+        Warns of tests that cannot be read, or that call a function which the question does not
+        name. Raises a UserError if no prompt has readable tests.
+        """
         errors = list[UserError]()
         unnamed = list[str]()
         num_tested = 0
@@ -221,7 +239,7 @@ class CodeReward:
 
 
 def sandbox_pool(num_workers: int, seconds: float) -> WorkerPool:
-    """Workers that run programs, each at most `seconds` of processor time."""
+    """Returns a pool of workers that run programs, each for at most `seconds` of CPU time."""
     return WorkerPool(
         "rlzoo.rewards.code.sandbox",
         num_workers=num_workers,
@@ -237,8 +255,8 @@ def check_isolation(pool: WorkerPool, limits: Limits, name: str, setting: str) -
     """Raises a UserError if programs cannot be isolated.
 
     Args:
-        name: what runs programs, such as "reward=code".
-        setting: that chooses the isolation.
+        name: the feature that runs programs, such as "reward=code", for error messages.
+        setting: the name of the setting that chooses the isolation, for error messages.
     """
     if not IS_LINUX:
         raise UserError(

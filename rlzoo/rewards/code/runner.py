@@ -1,7 +1,10 @@
-"""Runs programs in namespaces of their own; a command with the arguments SOCKET LIMITS.
+"""The runner process, which executes programs in separate Linux namespaces.
 
-`sandbox.py` starts it as a new process, whose memory has no expected outputs. It forks a
-process for each test. The kernel ends all of them with it, and removes their files.
+It is a command with the arguments SOCKET LIMITS.
+
+`sandbox.py` starts the runner as a new process, so that its memory holds no expected outputs. The
+runner forks a process for each test. When the runner ends, the kernel ends all of these and removes
+their files.
 """
 
 import ast
@@ -40,47 +43,53 @@ from rlzoo.rewards.worker import MAX_SLOWDOWN
 from rlzoo.utils.signals import STOP_SIGNALS
 
 ERROR_CHARS = 200
-PASSED = "passed"  # the result of a test script that finds no fault
-UNRUNNABLE = "cannot be run: "  # begins the result of one that says nothing about the program
-# What graders of LiveCodeBench, APPS and TACO import before a program, in an order in which later
-# names replace earlier ones
+PASSED = "passed"  # the result of a test script that the program has passed
+# The prefix of a test script's result if the script could not test the program.
+UNRUNNABLE = "cannot be run: "
+# The graders of LiveCodeBench, APPS and TACO import these modules before a program. The order
+# matters, because later names replace earlier ones.
 MODULES = (
     "string re datetime collections heapq bisect copy math random statistics itertools functools"
     " operator io sys json typing time fractions"
 ).split()
-PYTHON_BUILTINS = frozenset(vars(builtins))  # `prepare` adds the names of those modules
-PACKAGES = re.compile(  # whose import takes long
+# Python's own builtins, recorded before `prepare` adds the names from `MODULES`.
+PYTHON_BUILTINS = frozenset(vars(builtins))
+# Matches packages that are slow to import. The runner imports them once, in advance.
+PACKAGES = re.compile(
     r"\b(?:numpy|scipy|pandas|sympy|networkx|sklearn|numba|pytest)"
     r"(?:\.[a-z]\w*)*(?: import [a-z]\w*)?"
 )
 
 
 class Job(NamedTuple):
-    """One run of a program."""
+    """A request to run a program once, on one test."""
 
     program: str
     stdin: str
-    call: str | None  # Python that is run after the program
-    from_json: bool  # see `canonical`
-    output_kb: int  # KiB that it may print
+    call: str | None  # Python code that runs after the program
+    # Whether the expected value comes from JSON; see `canonical`.
+    from_json: bool
+    output_kb: int  # KiB that the program may print
     is_script: bool  # whether `call` is a test script, not an expression
 
 
 class Outcome(NamedTuple):
-    """What a process did."""
+    """The result of running a program once."""
 
-    ended: bool  # by itself and without an error
-    seconds: float  # of processor time, but at least the wall time divided by `MAX_SLOWDOWN`
+    ended: bool  # whether the process exited by itself and without an error
+    # The CPU time, but at least the wall time divided by `MAX_SLOWDOWN`.
+    seconds: float
     output: str
     error: str
-    is_clean: bool  # no file is left
+    is_clean: bool  # whether all files of the program could be removed
 
 
 def serve(connection: Connection, limits: Limits, statm: int) -> None:
-    """Runs one program after the other.
+    """Runs the jobs that arrive over the connection, one at a time, and sends their outcomes.
 
     Args:
-        statm: the open file with the size of this process; limits of memory are added to it.
+        statm: a descriptor of `/proc/self/statm`, which gives the size of this process. A program's
+            memory limit is added to that size.
     """
     while True:
         try:
@@ -90,12 +99,14 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         code = f"{job.program}\n{job.call}"
         for name in PACKAGES.findall(code.replace("np.", "numpy.")):
             import_package(name.replace(" import ", "."))
-        if job.is_script and "def test" in code:  # fixtures such as `capsys` need no import
+        # A script may use pytest's fixtures, such as `capsys`, without importing pytest.
+        if job.is_script and "def test" in code:
             import_package("pytest")
         if job.is_script and "async def" in code:
             import_package("asyncio")
         stdin, stdout, result = map(isolation.memory_file, ("stdin", "stdout", "result"))
-        errors, write_errors = os.pipe()  # a file would have a limit
+        # stderr is a pipe, because a file would be subject to the limit on file size.
+        errors, write_errors = os.pipe()
         os.write(stdin, job.stdin.encode(errors="replace"))
         os.lseek(stdin, 0, os.SEEK_SET)
         memory = resource.getpagesize() * int(os.pread(statm, 99, 0).split()[0])
@@ -112,7 +123,8 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         error = last_error.decode(errors="replace")
         if status in (-signal.SIGXCPU, -signal.SIGKILL):
             error = f"over the limit of {limits.seconds:g} seconds"
-            used = max(used, limits.seconds)  # the kernel's count for the limit may be ahead
+            # The CPU time by which the kernel enforces the limit may be ahead of the reported time.
+            used = max(used, limits.seconds)
         elif status < 0:
             error = signal.Signals(-status).name
         for file in (stdin, stdout, result, errors):
@@ -125,8 +137,10 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
 
 @cache
 def import_package(name: str) -> None:
-    """Imports a module that programs use once for all of them, outside of their limits: where
-    packages are not compiled, it takes seconds."""
+    """Imports a module in the runner, so that the import does not count against programs.
+
+    An import takes seconds if the package has no compiled bytecode.
+    """
     with suppress(Exception, SystemExit):
         import_module(name)
     if numpy := sys.modules.get("numpy"):
@@ -136,7 +150,10 @@ def import_package(name: str) -> None:
 
 
 def remove_files() -> bool:
-    """Empties the folder of programs. False if something is left: then the runner is replaced."""
+    """Empties the programs' writable folder, and returns whether that succeeded.
+
+    If files remain, the runner is replaced by a new one.
+    """
     for entry in os.scandir(isolation.FOLDER):
         with suppress(OSError, RecursionError):
             if entry.is_dir(follow_symlinks=False):
@@ -147,11 +164,12 @@ def remove_files() -> bool:
 
 
 def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
-    """Waits for a process, at most `seconds`, and ends it with all that it started. Reads what they
-    write to the pipe `errors`, or they would wait.
+    """Waits at most `seconds` for a process, then kills it and all that it has started.
+
+    Meanwhile it reads the pipe `errors`, because the processes would block once the pipe is full.
 
     Returns:
-        The exit code, negative for a signal; the seconds of processor time; the last errors.
+        The exit code (negative for a signal), the seconds of CPU time, and the end of stderr.
     """
     end = time.monotonic() + seconds
     status = -signal.SIGKILL
@@ -162,7 +180,7 @@ def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
         try:
             pid, code, usage = os.wait4(-1, os.WNOHANG)
         except ChildProcessError:
-            pid = -1  # nothing is left
+            pid = -1  # No child process is left.
         if pid == child:
             status = os.waitstatus_to_exitcode(code)
             used = usage.ru_utime + usage.ru_stime
@@ -181,16 +199,18 @@ def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
             return status, used, text
 
 
-# In the process of a program
+# The following functions run in the forked process of a program.
 
 
 def execute(job: Job, files: Sequence[int]) -> NoReturn:
-    """Runs a program as `__main__`, then the call, whose value it writes to the last file."""
+    """Runs a program as `__main__`, then `job.call`, whose value goes to the last of `files`."""
     status = 1
     try:
         os.setsid()
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # `Process.terminate` needs one
-        for number, file in enumerate(files):  # files have higher numbers
+        # Unblock the stop signals, because `Process.terminate` in a program needs one of them.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        # Renumber the files from 0. Their present descriptors are higher, so none is overwritten.
+        for number, file in enumerate(files):
             os.dup2(file, number)
         os.closerange(len(files), isolation.MAX_FILES * 64)
         for number, name in enumerate(("stdin", "stdout", "stderr")):
@@ -199,14 +219,15 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
             for owner, key in ((sys, name), (sys, f"__{name}__"), (builtins, name)):
                 setattr(owner, key, stream)
         sys.argv = [PROGRAM_FILE]
-        # As in other graders, calls do not run what follows `if __name__ == "__main__"`. Tests of
-        # KodCode import the program as `solution`.
+        # As in other graders, code under `if __name__ == "__main__"` does not run if the test calls
+        # a function. KodCode's tests import the program as `solution`.
         main = types.ModuleType("solution" if job.call else "__main__")
         sys.modules["__main__"] = sys.modules["solution"] = main
         main.__file__ = PROGRAM_FILE
         for name, source in ((PROGRAM_FILE, job.program), (SCRIPT_FILE, job.call or "")):
             lines = [f"{line}\n" for line in source.split("\n")]
-            linecache.cache[name] = (len(source), None, lines, name)  # for `inspect.getsource`
+            # Register the source, so that `inspect.getsource` works in programs and tests.
+            linecache.cache[name] = (len(source), None, lines, name)
         exec(compile(job.program, PROGRAM_FILE, "exec", dont_inherit=True), vars(main))
         if job.call is not None:
             result = run_call(job.call, job, vars(main))
@@ -217,18 +238,22 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
     except BaseException as error:
         sys.stderr.write(f"{type(error).__name__}: {error}")
     finally:
-        if status == 0 and job.call is None:  # as Python does at the end of a program
+        # Wait for threads and run exit handlers, as Python does at the end of a program.
+        if status == 0 and job.call is None:
             threading._shutdown()  # type: ignore[attr-defined]
             atexit._run_exitfuncs()
         for output in (sys.stdout, sys.__stdout__, sys.stderr):
-            with suppress(AttributeError, ValueError):  # replaced or closed
+            # The program may have replaced or closed the stream.
+            with suppress(AttributeError, ValueError):
                 output.flush()  # type: ignore[union-attr]
         os._exit(status)
 
 
 def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
-    """The value of an expression, as `canonical` writes it. For a script, `PASSED` or why it cannot
-    be run."""
+    """Evaluates a test's expression, and returns its value as the text of `canonical`.
+
+    For a test script, it returns `PASSED` or the reason why the script cannot be run.
+    """
     if job.is_script:
         if problem := run_script(call, names):
             return UNRUNNABLE + problem
@@ -236,7 +261,8 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
         return PASSED
     code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
     result = canonical(eval(code, names), job.from_json)
-    # Parsing large arguments again would count towards the limits of a correct program.
+    # Skip the check if the test directly calls a function of the program. Parsing large arguments
+    # again would count towards the limits of a correct program.
     function_name = call.partition("(")[0]
     if not callable(names.get(function_name)):
         check_program_was_tested(call, names)
@@ -244,15 +270,19 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
 
 
 def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
-    """Raises a NameError if a test has used nothing of the program, but a function that needs no
-    import. Otherwise every program would solve the task to write `gcd`."""
+    """Raises a NameError if a test used only a pre-imported function, not the program's own.
+
+    Otherwise every program would pass the task of writing `gcd`, which programs get without an
+    import.
+    """
     nodes = [*ast.walk(ast.parse(call))]
     variables = [node for node in nodes if isinstance(node, ast.Name)]
     assigned = {node.id for node in variables if isinstance(node.ctx, ast.Store)}
     used = {node.id for node in variables} - assigned
     used |= {node.name for node in nodes if isinstance(node, ast.alias)}
     defined = {name for name, value in program.items() if not isinstance(value, types.ModuleType)}
-    defined -= {"__name__", "__file__"}  # every module has them
+    # These two do not count, because every module defines them.
+    defined -= {"__name__", "__file__"}
     if used & defined or "solution" in used:
         return
     for name in sorted(used - PYTHON_BUILTINS):
@@ -261,11 +291,13 @@ def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
 
 
 def canonical(value: object, from_json: bool = False) -> str:
-    """A text that is the same for equal values: 1, 1.0 and True, or sets in any order.
+    """Serializes a value so that equal values give the same text.
+
+    Examples are 1, 1.0 and True, or sets in any order.
 
     Args:
-        from_json: whether the expected value is from JSON, which has neither tuples nor keys that
-            are numbers: lists and texts stand for them.
+        from_json: whether the expected value comes from JSON, which has neither tuples nor numeric
+            keys. Tuples are then written as lists, and keys as strings.
     """
 
     def join(values: Iterable[object]) -> str:
@@ -281,7 +313,7 @@ def canonical(value: object, from_json: bool = False) -> str:
         return f"({join(value)})"
     if isinstance(value, list | tuple):
         return f"[{join(value)}]"
-    if hasattr(value, "item"):  # a number of numpy
+    if hasattr(value, "item"):  # Convert a NumPy scalar.
         value = value.item()
     if isinstance(value, float | Fraction | Decimal) and math.isfinite(value):
         value = int(value) if value == int(value) else float(value)
@@ -289,8 +321,11 @@ def canonical(value: object, from_json: bool = False) -> str:
 
 
 def prepare() -> None:
-    """What programs find: names that they need not import, one processor, and the same random
-    numbers in every run."""
+    """Sets up the interpreter that programs inherit.
+
+    Common modules need no import, the machine appears to have one CPU, and random numbers are the
+    same in every run.
+    """
     names: dict[str, Any] = {}
     exec("\n".join(f"from {name} import *" for name in MODULES), names)
     names |= {name: import_module(name) for name in MODULES}
@@ -298,11 +333,13 @@ def prepare() -> None:
     vars(builtins)["open"] = lambda file, *arguments, open=open, **options: open(
         0 if file == "/dev/stdin" else file, *arguments, **options
     )
-    for name in ("cpu_count", "process_cpu_count"):  # pools would start as many processes
+    # Report one CPU, because process pools would start a process for each CPU.
+    for name in ("cpu_count", "process_cpu_count"):
         setattr(os, name, lambda: 1)
     random.seed(0)
     if sys.version_info >= (3, 14):
-        multiprocessing.set_start_method("fork")  # others import the program from its file
+        # The other start methods would import the program from its file, which does not exist.
+        multiprocessing.set_start_method("fork")
 
 
 if __name__ == "__main__":

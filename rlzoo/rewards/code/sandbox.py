@@ -1,7 +1,7 @@
 """Runs programs against their tests, each in `runner.py` (docs/code_rewards.md).
 
-This is the grader of a `rlzoo.rewards.pool.WorkerPool`. Expected outputs stay in the worker, so
-that a program cannot read them.
+This module is the grader of a `rlzoo.rewards.pool.WorkerPool`. Expected outputs stay in the worker
+process, so that a program cannot read them.
 """
 
 import json
@@ -19,32 +19,39 @@ from rlzoo.rewards.code.runner import ERROR_CHARS, UNRUNNABLE, Outcome
 from rlzoo.rewards.worker import MAX_SLOWDOWN
 from rlzoo.utils.signals import STOP_SIGNALS, take_stop_signals
 
-# Libraries start a thread for each core when they are imported, more than a program may have.
+# These libraries start a thread for each core on import, which would exceed a program's limit on
+# threads.
 THREADS = ("OPENBLAS", "OMP", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON")
 ENVIRONMENT = {
     **{f"{name}_NUM_THREADS": "1" for name in THREADS},
     "POLARS_MAX_THREADS": "1",
-    "MALLOC_ARENA_MAX": "1",  # each thread would reserve 64 MiB
+    # Otherwise malloc would reserve 64 MiB for each thread.
+    "MALLOC_ARENA_MAX": "1",
     "PYTHONINTMAXSTRDIGITS": "0",
 }
 
 
-MAX_RUNS = 10  # time of all tests of a program, in multiples of the limit of a single one
+# All tests of a program together may take this many times the time limit of a single test.
+MAX_RUNS = 10
 
 
 class Test(NamedTuple):
     """One test of a program."""
 
     stdin: str
-    call: str | None  # Python that is run after the program; None: the test is what it prints
-    expected: str  # printed text, or the value of `call` as `canonical` writes it
-    from_json: bool = False  # see `rlzoo.rewards.code.runner.canonical`
-    may_be_listed: bool = False  # APPS and TACO have some values in a list of their own
+    # Python code that runs after the program. With None, the test checks what the program prints.
+    call: str | None
+    # The expected output, or the expected value of `call` as serialized by `canonical`.
+    expected: str
+    # Whether the expected value comes from JSON; see `rlzoo.rewards.code.runner.canonical`.
+    from_json: bool = False
+    # Whether the expected value may be wrapped in a list, as some are in APPS and TACO.
+    may_be_listed: bool = False
     is_script: bool = False  # whether `call` is a test script, not an expression
 
 
 class Sandbox:
-    """A launcher with its runner.
+    """Starts the runner process (`runner.py`) in its namespaces, and sends programs to it.
 
     Raises:
         OSError: the machine does not allow new namespaces.
@@ -82,16 +89,16 @@ class Sandbox:
         self.process.wait()
 
 
-sandboxes: list[Sandbox] = []  # of this worker: one or none
+sandboxes: list[Sandbox] = []  # holds this worker's sandbox, once it has been started
 
 
 def start() -> str | None:
-    """See `rlzoo.rewards.pool.WorkerPool`."""
+    """Does nothing, since this grader needs no setup; see `rlzoo.rewards.pool.WorkerPool`."""
     return None
 
 
 def check(limits: Limits) -> str:
-    """Why this machine cannot isolate programs; empty if it can."""
+    """Returns why this machine cannot isolate programs, or an empty string if it can."""
     try:
         Sandbox(limits).close()
     except OSError as error:
@@ -102,12 +109,16 @@ def check(limits: Limits) -> str:
 def grade(
     program: str | None, tests: Sequence[Test] | None, limits: Limits, all_tests: bool = False
 ) -> bytes:
-    """The number of passed tests and the first error, as JSON. Without a program, `check`.
+    """Runs a program's tests, and returns the number passed and the first error, as JSON.
 
-    The number is None if a test cannot be run, whatever the program is.
+    If `program` is None, it returns the result of `check` instead.
+
+    The number is None if a test cannot be run, for a reason that has nothing to do with the
+    program.
 
     Args:
-        tests: None for what the program prints, in place of a number.
+        tests: the tests to run. With None, the program runs once, and its output replaces the
+            number.
         all_tests: whether to continue after a failed test.
     """
     if program is None:
@@ -124,14 +135,15 @@ def grade(
         total_seconds += outcome.seconds
         if timeout := time_error(number, outcome.seconds, total_seconds, limits):
             error = error or timeout
-            break  # all other tests fail too
+            break  # After a timeout, all remaining tests count as failed.
         if outcome.ended and is_expected(outcome.output, test):
             num_passed += 1
             continue
         if outcome.ended and test.is_script and outcome.output.startswith(UNRUNNABLE):
             problem = f"test {number} {outcome.output[: len(UNRUNNABLE) + ERROR_CHARS]}"
             return json.dumps([None, problem]).encode()
-        has_result = outcome.ended and (test.call is None or outcome.output)  # not after os._exit
+        # A call has no result if the program left through `os._exit`.
+        has_result = outcome.ended and (test.call is None or outcome.output)
         problem = "wrong result" if has_result else "the program ended early"
         error = error or f"test {number}: {outcome.error or problem}"
         if not all_tests:
@@ -140,7 +152,7 @@ def grade(
 
 
 def time_error(number: int, seconds: float, total_seconds: float, limits: Limits) -> str | None:
-    """The limit that a test has exceeded, alone or with the tests before it."""
+    """Returns an error if test `number`, or all tests so far, exceeded the time limit."""
     if seconds >= limits.seconds:
         return f"test {number}: over the limit of {limits.seconds:g} seconds"
     if total_seconds > MAX_RUNS * limits.seconds:
@@ -149,11 +161,15 @@ def time_error(number: int, seconds: float, total_seconds: float, limits: Limits
 
 
 def run(program: str, test: Test, limits: Limits) -> Outcome:
-    """Runs a program in the sandbox of this worker; once more if a signal to all processes of the
-    job may have ended it or one of its children."""
+    """Runs a program on one test in this worker's sandbox.
+
+    The test is repeated once if a stop signal to all processes of the job may have ended the
+    program or one of its children.
+    """
     outcome = run_once(program, test, limits)
     is_killed = any(outcome.error == number.name for number in STOP_SIGNALS)
-    if take_stop_signals() or is_killed:  # the program may get the signal before this worker
+    # `is_killed` is needed because the signal may reach the program before it reaches this worker.
+    if take_stop_signals() or is_killed:
         return run_once(program, test, limits)
     return outcome
 
@@ -168,8 +184,11 @@ def run_once(program: str, test: Test, limits: Limits) -> Outcome:
 
 
 def is_expected(output: str, test: Test) -> bool:
-    """Whether a test is passed. Printed text is compared word by word, and numbers by value: those
-    that are expected with decimals to six digits."""
+    """Returns whether a program's output passes a test.
+
+    Printed text is compared word by word, and numbers by their value. If the expected number has
+    decimals, the tolerance is 1e-6.
+    """
     if test.call is not None:
         return output == test.expected or (test.may_be_listed and f"[{output}]" == test.expected)
     words = output.split()

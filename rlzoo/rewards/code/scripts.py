@@ -1,17 +1,17 @@
-"""Runs a test script after a program, in its process (docs/code_rewards.md).
+"""Runs a test script after a program, in the program's process (docs/code_rewards.md).
 
-unittest runs test cases and plain functions. pytest, which is optional and takes longer, runs
-scripts that use any more of it, without its plugins and conftest.py.
+unittest runs test cases and plain functions. Scripts that use features of pytest run with pytest,
+which is optional and slower. Its plugins and conftest.py are not loaded.
 
 - `async def` tests are awaited with asyncio. Calls of `unittest.main` and `pytest.main` do nothing.
 - Skipped tests and expected failures are left out. The program fails if it raises a skip itself,
   or passes a test that has unittest's `expectedFailure`.
 - A test function that returns False fails, except in an `IsolatedAsyncioTestCase`.
-- A comparison at the top level is an assertion. So is each expression of a script that has nothing
-  else, such as `is_even(2)`, unless it calls a function named `assert...`.
-- A script says nothing about the program if it has a test with `yield`, needs an unknown or async
-  fixture, imports a missing package, or runs no test. A program that fails before this shows is
-  still wrong, and so is one that ends its process before the tests are over.
+- A bare comparison at the top level counts as an assertion. If a script has only bare expressions,
+  such as `is_even(2)`, each counts as an assertion unless it calls a function named `assert...`.
+- A script cannot test the program if it has a test with `yield`, needs an unknown or async fixture,
+  imports a missing package, or runs no test. A program that fails before this is noticed is still
+  wrong, and so is one that ends its process before the tests are over.
 """
 
 import ast
@@ -33,13 +33,17 @@ USES_PYTEST = re.compile(
     r"|\b(?:setup|teardown)_(?:module|function|class|method)\b"
 )
 EXIT = re.compile(r"\b(?:exit|quit|SystemExit)\b")
-RUNNERS = ("unittest", "pytest")  # whose `main` would end the process
+# Calls of `main` from these modules are removed, because they would end the process.
+RUNNERS = ("unittest", "pytest")
 DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 
 def script_module(program: dict[str, Any]) -> ModuleType:
-    """The module of a script. Its definitions and imports replace nothing in the program, but
-    `mock.patch("__main__.NAME")` patches a name of the program in both."""
+    """Creates the module in which a test script runs, with a copy of the program's globals.
+
+    The script's definitions and imports replace nothing in the program. But
+    `mock.patch("__main__.NAME")` patches a name of the program in both modules.
+    """
 
     class Script(ModuleType):
         def __setattr__(self, name: str, value: Any) -> None:
@@ -56,10 +60,11 @@ def run_script(script: str, program: dict[str, Any]) -> str | None:
     """Runs a script, then the tests that it defines.
 
     Args:
-        program: its globals. The script's begin as a copy; tests among them are not run.
+        program: the program's globals. The script starts with a copy of them. Tests that the
+            program defines are not run.
 
     Returns:
-        Why the script says nothing about the program; None if the program passes.
+        None if the program passes, or the reason why the script cannot test the program.
 
     Raises:
         BaseException: the program fails.
@@ -93,7 +98,7 @@ def run_script(script: str, program: dict[str, Any]) -> str | None:
 
 
 def without_main(tree: ast.Module) -> ast.Module:
-    """A script without the statements that call `main` of unittest or pytest."""
+    """Removes the statements that call `unittest.main` or `pytest.main` from a script."""
     mains = {f"{runner}.main" for runner in RUNNERS}
     defined = {node.name for node in tree.body if isinstance(node, DEFINITIONS)}
     for node in ast.walk(tree):
@@ -114,8 +119,11 @@ def without_main(tree: ast.Module) -> ast.Module:
 
 
 def is_successful_exit(error: BaseException, script: str) -> bool:
-    """Whether the script has ended itself with the exit code 0. The program must not end it, not
-    even by giving `sys.exit` the name of the tested function."""
+    """Returns whether the test script itself has exited with code 0.
+
+    An exit that the program causes does not count, even if the program only binds `sys.exit` to the
+    name of the tested function.
+    """
     if not isinstance(error, SystemExit) or error.code or has_frame(error, PROGRAM_FILE):
         return False
     frames = traceback.walk_tb(error.__traceback__)
@@ -124,7 +132,7 @@ def is_successful_exit(error: BaseException, script: str) -> bool:
 
 
 def has_checks(tree: ast.Module) -> bool:
-    """Whether a script checks anything by itself, outside of its functions and classes."""
+    """Returns whether a script asserts, calls or raises outside its functions and classes."""
     statements = [node for node in tree.body if not isinstance(node, DEFINITIONS)]
     nodes = (node for statement in statements for node in ast.walk(statement))
     return any(isinstance(node, ast.Assert | ast.Call | ast.Raise) for node in nodes)
@@ -134,7 +142,7 @@ def has_checks(tree: ast.Module) -> bool:
 
 
 def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
-    """The test functions and classes among a script's names, with each test as `completed`."""
+    """Returns a script's test functions and classes, with each test wrapped by `completed`."""
     tests: dict[str, Any] = {}
     for name, value in members.items():
         if is_test_function(name, value):
@@ -157,7 +165,7 @@ def is_test_class(name: str, value: object) -> bool:
 
 
 def method_names(owner: type) -> list[str]:
-    """The names of the tests of a class."""
+    """Returns the names of the test methods of a class."""
     names = [name for name in dir(owner) if is_test_function(name, getattr(owner, name, None))]
     return names or [name for name in ["runTest"] if hasattr(owner, name)]
 
@@ -167,7 +175,7 @@ def nested_classes(owner: type) -> list[type]:
 
 
 def complete_methods(owner: type) -> None:
-    """Replaces each test of a class by its `completed` form."""
+    """Wraps each test method of a class with `completed`, in place."""
     for name in method_names(owner):
         method = inspect.getattr_static(owner, name)
         if isinstance(method, staticmethod | classmethod):
@@ -185,7 +193,7 @@ def is_awaited_by(owner: type, method: object) -> bool:
 
 
 def completed(test: Callable[..., object]) -> Callable[..., None]:
-    """A test that returns only if its body has run to the end, and has not returned False."""
+    """Wraps a test so that it passes only if its whole body ran and did not return False."""
 
     @wraps(test)
     def run(*arguments: Any, **keywords: Any) -> None:
@@ -203,15 +211,15 @@ def completed(test: Callable[..., object]) -> Callable[..., None]:
 
 
 def is_false(result: object) -> bool:
-    """Whether a value is the False of Python or of NumPy, whose class is `bool` or `bool_`."""
+    """Returns whether a value is Python's False or NumPy's, whose class may be `bool_`."""
     return type(result).__name__ in ("bool", "bool_") and not result
 
 
-# With unittest
+# Running tests with unittest
 
 
 def is_plain(test: Any) -> bool:
-    """Whether a test function or class needs no arguments from pytest."""
+    """Returns whether a test function or class can run without arguments from pytest."""
     if not isinstance(test, type):
         return not needs_arguments(test)
     if issubclass(test, unittest.TestCase):
@@ -223,7 +231,7 @@ def is_plain(test: Any) -> bool:
 
 
 def needs_arguments(function: Callable[..., object]) -> bool:
-    """Whether a function has required parameters that no `mock.patch` fills."""
+    """Returns whether a function has required parameters that no `mock.patch` fills."""
     patches = getattr(function, "patchings", ())
     mocks = [x for x in patches if x.new is sys.modules["unittest.mock"].DEFAULT]
     try:
@@ -234,11 +242,12 @@ def needs_arguments(function: Callable[..., object]) -> bool:
 
 
 class FunctionCase(unittest.FunctionTestCase):
-    __module__ = "__main__"  # where unittest looks for the script's `setUpModule`
+    # unittest looks for the script's `setUpModule` in this module.
+    __module__ = "__main__"
 
 
 def cases_of(test: Any) -> Iterator[unittest.TestCase]:
-    """The cases of a test function or class for which `is_plain` holds."""
+    """Yields the unittest cases of a test function or class that does not need pytest."""
     if not isinstance(test, type):
         yield FunctionCase(test)
     elif issubclass(test, unittest.TestCase):
@@ -248,7 +257,7 @@ def cases_of(test: Any) -> Iterator[unittest.TestCase]:
 
 
 class CaseResults(unittest.TestResult):
-    """Passes the results of unittest on, and stops at the first failure."""
+    """Forwards unittest's results to a `Results` object, and stops at the first failure."""
 
     def __init__(self, results: Results) -> None:
         super().__init__()
@@ -270,7 +279,8 @@ class CaseResults(unittest.TestResult):
             self.addError(test, err)
 
     def addSkip(self, test: unittest.TestCase, reason: str) -> None:
-        error = sys.exception() or unittest.SkipTest(reason)  # a decorator raises nothing
+        # There is no exception if a decorator skipped the test.
+        error = sys.exception() or unittest.SkipTest(reason)
         self.results.add_exception(error)
 
     def addUnexpectedSuccess(self, test: unittest.TestCase) -> None:

@@ -13,15 +13,17 @@ if TYPE_CHECKING:
     from pytest import CallInfo, CollectReport, Session
 
 OPTIONS = (
-    *("-c", os.devnull, "--noconftest"),  # the settings of the working directory do not apply
+    # Ignore any pytest configuration in the working directory.
+    *("-c", os.devnull, "--noconftest"),
     *("-p", "no:cacheprovider", "-p", "no:faulthandler"),
     *("--assert=plain", "--capture=no", "--tb=line", "--exitfirst"),
-    *("-W", "error::pytest.PytestCollectionWarning"),  # pytest would leave these tests out
+    # Make collection warnings errors, because pytest would otherwise leave these tests out.
+    *("-W", "error::pytest.PytestCollectionWarning"),
 )
 
 
 def run_with_pytest(members: Mapping[str, Any], results: Results) -> None:
-    """Runs the tests among the names that a script has defined."""
+    """Runs a script's tests with pytest, and records their outcomes in `results`."""
     try:
         import pytest
     except ImportError:
@@ -39,7 +41,7 @@ def run_with_pytest(members: Mapping[str, Any], results: Results) -> None:
 
 
 class ScriptPlugin:
-    """Gives pytest a script that has run already, and notes the results of its tests."""
+    """A pytest plugin that collects tests from an executed script, and records their results."""
 
     def __init__(self, members: Mapping[str, Any], results: Results) -> None:
         self.members = members
@@ -64,21 +66,24 @@ class ScriptPlugin:
             self.results.problems.append(report.longreprtext.strip().rpartition("\n")[2])
 
     def pytest_keyboard_interrupt(self, excinfo: Any) -> None:
-        """`pytest.exit` leaves tests out, and may do so with the exit code of a success."""
+        """Counts `pytest.exit` as a failure: it skips tests, and may exit with code 0."""
         if not self.results.problems:
             self.results.failures.append(excinfo.value)
 
     def pytest_runtest_makereport(self, call: "CallInfo[None]") -> Generator[None, Any, None]:
-        raised = call.excinfo  # pytest replaces the SkipTest of a function
+        # Read the exception before the hook runs, because pytest replaces a function's SkipTest.
+        raised = call.excinfo
         outcome = yield
         report = outcome.get_result()
-        raised = raised or call.excinfo  # and adds the exceptions of a TestCase
+        # For a unittest TestCase, pytest adds the exception only during the hook.
+        raised = raised or call.excinfo
         if raised is None:
             if report.passed and call.when == "call":
                 self.results.num_passed += 1
         elif report.failed and call.when == "setup" and is_from_pytest(raised.value):
             self.results.problems.append(setup_problem(raised.value))
-        elif report.failed or is_skip(raised.value):  # not a failure that the script expects
+        elif report.failed or is_skip(raised.value):
+            # A failure that the script marks as expected is ignored.
             self.results.add_exception(raised.value)
 
 
@@ -87,7 +92,7 @@ def is_from_pytest(error: BaseException) -> bool:
 
 
 def setup_problem(error: BaseException) -> str:
-    """Why pytest cannot give a test its arguments."""
+    """Returns a message that says why pytest could not set up a test's arguments."""
     from pytest import FixtureLookupError
 
     if isinstance(error, FixtureLookupError):

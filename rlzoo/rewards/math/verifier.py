@@ -16,8 +16,12 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1
 
-NO_ANSWER = r"\boxed{\text{no answer at all}}"  # a response that equals no reference answer
-PRECEDENCE = (Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE)  # among accepted answers
+# A response that equals no reference answer. It is used to test whether reference answers can be
+# parsed.
+NO_ANSWER = r"\boxed{\text{no answer at all}}"
+# If a prompt accepts several answers, a response gets the first of these verdicts that any of them
+# gives.
+PRECEDENCE = (Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE)
 
 
 @checked
@@ -25,19 +29,22 @@ class VerifierPool(WorkerPool):
     """Compares answers with `rlzoo.rewards.math.verdict` in worker processes; see `WorkerPool`.
 
     Args:
-        num_workers: worker processes of each rank; "auto" is `workers_for(processes)`.
-        seconds_per_answer: processor time of each answer; one that takes longer is UNVERIFIABLE. On
+        num_workers: the number of worker processes of each rank; "auto" is
+            `workers_for(processes)`.
+        seconds_per_answer: the CPU time for each answer; one that takes longer is UNVERIFIABLE. On
             a busy machine an answer may take up to four times as long in wall time.
-        memory_mb: MiB by which a worker may grow; an answer that needs more is UNVERIFIABLE.
-        max_answer_chars: longest answer that is compared, in characters. Only the content of the
-            box counts; of a longer response without a box, the end is graded. Longer answers, and
-            answers to longer reference answers, are UNVERIFIABLE.
-        recycle_after: answers after which a worker is replaced, because sympy's caches grow.
-        processes: processes of the run on each machine, which share its cores.
+        memory_mb: the MiB by which a worker may grow; an answer that needs more is UNVERIFIABLE.
+        max_answer_chars: the longest answer that is compared, in characters. Only the content of
+            the box counts. If a longer response has no box, its end is graded. A response is
+            UNVERIFIABLE if its answer or the reference answer is longer.
+        recycle_after: a worker is replaced after this many answers, because sympy's caches grow.
+        processes: the number of training processes on each machine, which share its cores.
 
     Attributes:
-        answers_read: the answer read from each response of this thread's last call; None: none.
-        unparsed_indices: responses of that call whose reference answer cannot be parsed.
+        answers_read: the answer extracted from each response of this thread's last call, or None if
+            it has no answer.
+        unparsed_indices: the indices of the responses of that call whose reference answer cannot be
+            parsed.
     """
 
     answers_read = OfLastCall[str | None]()
@@ -70,17 +77,17 @@ class VerifierPool(WorkerPool):
         tolerances: Sequence[Fraction] | None = None,
         questions: Sequence[str] | None = None,
     ) -> list[Verdict]:
-        """The verdict on each response, in order.
+        """Compares each response with its reference answer, and returns the verdicts.
 
         Args:
             reference_answers: one for each response, with or without a box.
             responses: full responses, or answers in a box.
             on_progress: called with the number of responses graded so far.
-            tolerances: how far a number may be from each reference answer; None: 0.
-            questions: of each response; see `rlzoo.rewards.math.grade`.
+            tolerances: how far a number may be from each reference answer; None means 0.
+            questions: the question of each response; see `rlzoo.rewards.math.grade`.
 
         Raises:
-            ValueError: the lengths differ.
+            ValueError: the lists differ in length.
             UserError, OSError: the workers cannot be started.
         """
         tolerances = [Fraction(0)] * len(responses) if tolerances is None else tolerances
@@ -101,7 +108,8 @@ class VerifierPool(WorkerPool):
             if report is not None:
                 verdicts[i] = Verdict(report[0])
                 read[i] = report[1:].decode()
-                if verdicts[i] is Verdict.UNVERIFIABLE:  # reported for reference answers only
+                # A worker reports UNVERIFIABLE only if the reference answer is at fault.
+                if verdicts[i] is Verdict.UNVERIFIABLE:
                     unparsed.append(i)
         for i, answer in enumerate(answers):
             if not read[i] and verdicts[i] is Verdict.UNVERIFIABLE:
@@ -112,8 +120,7 @@ class VerifierPool(WorkerPool):
         return verdicts
 
     def _graded_part(self, response: str) -> str:
-        """The part of a response that decides its verdict: the last boxes, or, without a box, the
-        end."""
+        """Returns the part of a response that is graded: its last boxes, or else its end."""
         text = shorten(response)
         if len(text) > self.max_answer_chars and not final_answers(text):
             return text[-self.max_answer_chars :]
@@ -122,14 +129,14 @@ class VerifierPool(WorkerPool):
 
 @checked
 class MathReward(VerifierPool):
-    """A reward of 1 for a correct final answer, `wrong` for a wrong and 0 for an unverifiable one.
+    """Gives 1 for a correct final answer, `wrong` for a wrong and 0 for an unverifiable one.
 
-    The `grader` of a prompt scores answers in its place: the full score is correct, and a lower one
-    is a reward between `wrong` and 1.
+    If a prompt has its own `grader`, that scores the answer in place of the math verifier. The
+    grader's full score counts as correct, and a lower score gives a reward between `wrong` and 1.
 
     Args:
-        wrong: reward of a wrong answer; -1 gives rewards of 1 and -1.
-        pool: see `VerifierPool`.
+        wrong: the reward of a wrong answer; -1 gives rewards of 1 and -1.
+        pool: the arguments of `VerifierPool`.
 
     Attributes:
         unparsed_references: the prompt id of each response of the last call whose reference answer
@@ -144,7 +151,8 @@ class MathReward(VerifierPool):
     def __init__(self, *, wrong: Annotated[float, Effect.REWARDS] = 0.0, **pool: Any) -> None:
         super().__init__(**pool)
         self.wrong = wrong
-        self.graders: dict[type[Any], Any] = {}  # instances of `Prompt.grader`
+        # Caches one instance of each `Prompt.grader` class.
+        self.graders: dict[type[Any], Any] = {}
 
     def __call__(
         self,
@@ -153,8 +161,10 @@ class MathReward(VerifierPool):
         truncated: Sequence[bool],
         on_progress: Callable[[int], None] | None = None,
     ) -> Scores:
-        """See `rlzoo.rewards.base.Reward`."""
-        import torch  # `rlzoo grade` uses this module without it, to start fast
+        """Grades the final answer of each response; see `rlzoo.rewards.base.Reward`."""
+        # Imported lazily, so that `rlzoo grade` can use this module without the slow import of
+        # torch.
+        import torch
 
         scores: list[float] = [math.nan] * len(prompts)
         answers: list[str | None] = [None] * len(prompts)
@@ -180,7 +190,7 @@ class MathReward(VerifierPool):
         return Scores(rewards.nan_to_num(0.0), verdicts, answers)
 
     def _start(self, grader: type[Any]) -> Any:
-        """An instance of the grader, with the limits of this reward."""
+        """Returns the cached instance of a grader class, created with this reward's limits."""
         with self._lock:
             if grader not in self.graders:
                 self.graders[grader] = grader(self.num_workers, self.seconds, self.memory_mb)
@@ -189,7 +199,7 @@ class MathReward(VerifierPool):
     def _score(
         self, prompts: list[Prompt], texts: list[str], on_progress: Callable[[int], None]
     ) -> tuple[list[float], list[str | None]]:
-        """The score of each response, NaN if it is unverifiable, and its answer."""
+        """Returns each response's score, NaN if it is unverifiable, and its answer."""
         pairs = [(i, answer) for i, p in enumerate(prompts) for answer in p.accepted_answers]
         verdicts = self.verify(
             [answer for _, answer in pairs],
@@ -198,7 +208,9 @@ class MathReward(VerifierPool):
             [prompts[i].tolerance for i, _ in pairs],
             [prompts[i].full_question for i, _ in pairs],
         )
-        best = dict[int, int]()  # the pair with the best verdict of each response
+        # Maps each response to the index of its (response, accepted answer) pair with the best
+        # verdict.
+        best = dict[int, int]()
         for pair in sorted(range(len(pairs)), key=lambda pair: PRECEDENCE.index(verdicts[pair])):
             best.setdefault(pairs[pair][0], pair)
         chosen = [best[i] for i in range(len(prompts))]
@@ -214,7 +226,10 @@ class MathReward(VerifierPool):
             grader.close()
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
-        """The prompts whose reference answer cannot be parsed: only the same text equals it."""
+        """Returns the prompts whose reference answer cannot be parsed.
+
+        Only a response with exactly the same text can match such an answer.
+        """
         prompts = [prompt for prompt in prompts if prompt.grader is None]
         self.verify([p.answer for p in prompts], [NO_ANSWER] * len(prompts))
         return [prompts[i] for i in sorted(self.unparsed_indices)]
