@@ -87,7 +87,7 @@ def count_work(
 
     def relative_length(limit: int) -> float:
         if val_lengths:
-            return fmean(min(tokens, limit) for tokens in val_lengths) / mean
+            return fmean(min(tokens, limit) for tokens in val_lengths) / (mean or 1)
         return min(limit, context or limit) / int(cfg.datamodule.max_response_tokens)
 
     total_length = sum(count * relative_length(limit) for limit, count in by_limit.items())

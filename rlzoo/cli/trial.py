@@ -6,6 +6,8 @@ This module makes the trial's settings and runs it. `trial_callback` measures, `
 """
 
 import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from omegaconf import DictConfig
@@ -16,10 +18,11 @@ from rlzoo.cli.trial_callback import Trial, say
 from rlzoo.cli.trial_report import signal_lines
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_time import run_hours, run_work, time_lines
+from rlzoo.config.assembly.given import SETTINGS_ONLY
 from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import resolve_data
-from rlzoo.config.assembly.sizes import count_prompts, limit_own_responses
+from rlzoo.config.assembly.sizes import count_prompts, find_sampler, limit_own_responses
 from rlzoo.config.placeholders import has_automatic_limit, is_supervised
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -27,6 +30,8 @@ from rlzoo.loop.launch.training import train
 from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models.loading import longest_sequence
+from rlzoo.samplers.base import Sampler
+from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.cluster import is_first
 
 # A trial begins further steps for so long, since the first one also has the costs of the start.
@@ -74,10 +79,8 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
 
     if is_reduced:
         say("On a CPU, a trial makes small rollout steps. One of them may still take many minutes.")
-    try:
+    with restored_state(find_sampler(cfg, SETTINGS_ONLY)):
         train(one_step(cfg, whole, is_reduced), [trial, staleness], prepare=resolve_whole)
-    finally:
-        trial.restore_sampler()
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         (folder / "summary.json").unlink()  # Without it, the next trial may replace this one.
@@ -89,6 +92,23 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
         say("", *signal_lines(result), *time_lines(whole, result, hours))
         for line in advice_lines(whole, result, hours, syntax):
             say(line)
+
+
+@contextmanager
+def restored_state(sampler: object) -> Iterator[None]:
+    """Makes a program's sampler object forget the trial, since the run may get it next. Other
+    samplers are built anew for each run."""
+    action = f"Resetting {type(sampler).__name__} to its state before the trial"
+    state = None
+    if isinstance(sampler, Sampler):
+        with warn_on_error(action):
+            state = copy.deepcopy(sampler.state_dict())
+    try:
+        yield
+    finally:
+        if isinstance(sampler, Sampler) and state is not None:
+            with warn_on_error(action):
+                sampler.load_state_dict(state)
 
 
 def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig:

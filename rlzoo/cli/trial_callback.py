@@ -1,6 +1,5 @@
 """The callback that watches the rollout steps of a trial, and generates its further rounds."""
 
-import copy
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -85,22 +84,15 @@ class Trial(Callback):
         self.clock = StepClock()
         self.segment_tokens: int | None = None
         self.val_params: SamplingParams | None = None
-        self.sampler_state: dict[str, Any] = {}
         self.num_rounds = 0
         self.data: RolloutDataModule | None = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self.data = data = trainer.datamodule
-        self.sampler_state = copy.deepcopy(data.sampler.state_dict())
         self.segment_tokens = segment_tokens_of(self.cfg, data.sampler)
         if self.cfg.callbacks.get("validation"):
             self.val_params = longest_validation(self.cfg, data, self.result.max_tokens)
             data.reserve_context(data.max_prompt_tokens, self.val_params.max_response_tokens)
-
-    def restore_sampler(self) -> None:
-        """Makes the sampler forget the trial, since a program may pass it to the run next."""
-        if self.data is not None:
-            self.data.sampler.load_state_dict(self.sampler_state)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         pl_module.loop.run.generator.on_graded = self.print_round

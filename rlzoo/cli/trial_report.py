@@ -10,6 +10,7 @@ from rlzoo.cli.trial_signal import YOURS, Basis, Signal, Sources
 from rlzoo.data.rollout_files import readable
 from rlzoo.logs.early_ends import main_fact
 from rlzoo.logs.progress import format_count
+from rlzoo.logs.prompt_counts import format_share
 from rlzoo.types import Rollouts
 
 
@@ -33,11 +34,6 @@ def describe_grades(rollouts: Rollouts) -> str:
     if correct is None:
         return f"mean reward {float(rollouts.rewards.mean()):.3g}"
     return f"{format_share(correct)} correct"
-
-
-def format_share(share: float) -> str:
-    """Formats a share in percent, as 0% only if it is exactly 0."""
-    return "<1%" if 0 < share < 0.01 else f"{share:.0%}"
 
 
 def signal_lines(trial: TrialResult) -> Iterator[str]:

@@ -74,7 +74,8 @@ def run_hours(cfg: DictConfig, trial: TrialResult) -> float:
 def generation_seconds_per(trial: TrialResult, unit: str) -> float:
     """Returns the seconds in which one of "responses" or "tokens" is generated and graded."""
     seconds = sum(s for name, s in trial.seconds.items() if name.partition("/")[2] in GENERATED)
-    return seconds / sum(trial.counts[f"{unit}/{stream}"] for stream in GENERATED)
+    count = sum(trial.counts[f"{unit}/{stream}"] for stream in GENERATED)
+    return seconds / max(1.0, count)  # An agent may end without any token.
 
 
 def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:

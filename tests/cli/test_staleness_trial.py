@@ -56,9 +56,8 @@ def test_validations_and_pilots_drain_the_queue(changes, drains):
 def test_trial_advises_it_unless_the_run_would_be_refused(tmp_path):
     output = warm.passed(tmp_path, "trial=true", *SLOW, LONG, "sampler=uniform")
     assert re.search(r"\nAdd: .*max_staleness=[137]", output), output
-    assert "max_staleness" not in warm.passed(
-        tmp_path, "trial=true", *SLOW, LONG, "sampler=dynamic"
-    )
+    in_rounds = ("sampler=dynamic", "sampler.max_rounds=2")
+    assert "max_staleness" not in warm.passed(tmp_path, "trial=true", *SLOW, LONG, *in_rounds)
 
 
 @pytest.mark.slow

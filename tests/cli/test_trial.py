@@ -14,7 +14,7 @@ from rlzoo.config.choices import option_names
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.loop.launch.run_dir import claim
-from rlzoo.samplers import Auto
+from rlzoo.samplers import Auto, Uniform
 from tests.config.composed import compose
 from tests.helpers import toy_runs, warm
 from tests.helpers.manual import read_blocks
@@ -103,6 +103,19 @@ def test_program_gets_its_syntax_and_its_sampler_back(tmp_path, capsys):
     assert "Pass to rlzoo.train: max_response_tokens=16" in output and "lower bound" not in output
     assert run.metrics["reward"].notna().sum() == 1
     assert repr(sampler.state_dict()) == state
+
+
+def test_sampler_that_cannot_load_its_first_state_only_warns(caplog):
+    class Picky(Uniform):
+        def load_state_dict(self, state):
+            self.rates = state["rates"]
+
+    with rlzoo.cli.trial.restored_state(Uniform()):
+        pass
+    assert not caplog.text
+    with rlzoo.cli.trial.restored_state(Picky()):
+        pass
+    assert "Resetting Picky to its state before the trial" in caplog.text
 
 
 def crashes(client, question):
@@ -261,6 +274,13 @@ def test_time_follows_validation_and_each_limit():
     cfg.limits.max_updates = 8
     short.counts |= {"updates": 1, "skipped/empty": 1}
     assert "skipped 50% of its updates" in [*time_lines(cfg, short, 1.0)][-1]
+
+
+def test_time_of_episodes_without_tokens():
+    trial = measured(val_lengths=[0], num_validated=8)
+    trial.signals["yours"] = trial.signals["yours"]._replace(tokens=0.0)
+    trial.counts["tokens/train"] = 0
+    assert 3600 * run_hours(compose(*warm.SMALL), trial) == pytest.approx(6)
 
 
 def test_short_run_does_not_take_zero_minutes():
