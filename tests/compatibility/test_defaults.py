@@ -4,6 +4,7 @@ import pytest
 
 from rlzoo.compatibility.defaults import ADDED_SETTINGS, keep_released_behavior, keep_released_sizes
 from rlzoo.config.composition import compose_in_program, hydra_config
+from rlzoo.config.config_file import repeated_settings
 from rlzoo.data.formats import PARSER_VERSION
 
 RELEASED = [
@@ -50,3 +51,9 @@ def test_each_released_length_of_a_run_stays():
     cfg = compose_in_program([], "train")
     keep_released_sizes(cfg, {"sizes": {"max_responses": 10752}})
     assert cfg.limits.max_responses == 10752
+
+
+@pytest.mark.parametrize(("saved", "repeated"), [({}, 0.99), ({"discount": 0.999}, 0.999)])
+def test_repeated_run_of_auto_keeps_its_discount(saved, repeated):
+    config = {"trainer": {}, "sampler": {"_target_": "rlzoo.samplers.Auto", "pool": 8, **saved}}
+    assert repeated_settings(config)["sampler"]["discount"] == repeated

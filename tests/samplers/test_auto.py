@@ -133,6 +133,16 @@ def test_own_results_update_the_prediction_as_a_beta_prior():
     assert sampler.estimates(prompts)["accept_rate"] == pytest.approx(expected)
 
 
+@pytest.mark.parametrize(("settings", "discount"), [({}, 0.999), ({"discount": 0.99}, 0.99)])
+def test_own_results_fade_by_the_discount(settings, discount):
+    sampler = Auto(**settings)
+    early, late = questions(2)
+    sampler.observe(results([early], 0, [True]))
+    sampler.observe(results([late], 400, [True]))
+    a, b, _ = sampler.predict([early, replace(early, id="unseen")])
+    assert (a[0] - a[1], b[0] - b[1]) == pytest.approx((2 * discount**400,) * 2)
+
+
 def test_earlier_results_count_if_the_text_says_little():
     allocator, prompts = Auto(power=50.0), questions(64)
     solvable = np.random.default_rng(5).random(64) < 0.5

@@ -39,6 +39,7 @@ from rlzoo.config.assembly.released import (
     keep_released_arguments,
     keep_released_settings,
     keep_trainer_defaults,
+    restore_discount,
 )
 from rlzoo.config.assembly.resolve import Prepare, Resolved, resolve
 from rlzoo.config.assembly.run_record import command_record
@@ -234,6 +235,8 @@ def keep_first_defaults(
         keep_released_settings(cfg, stored, cfg.resume == "exact")
     else:
         keep_trainer_defaults(cfg, stored, data_state(state))
+    if data_state(state).get("has_released_discount"):
+        restore_discount(cfg)
 
 
 def build(cfg: DictConfig, algo: Algorithm | None = None) -> tuple[Any, Any, list[Callback]]:
