@@ -10,6 +10,7 @@ import torch
 import rlzoo
 from rlzoo.testing import LAWS, check_algorithm
 from tests.helpers import warm
+from tests.helpers.doc_pages import ROOT
 from tests.helpers.forked import forks_for_spawn
 from tests.helpers.manual import Reader, follow_page, read_blocks
 from tests.helpers.recorded import judged, recorded_rollouts
@@ -21,6 +22,7 @@ from tests.manual.short_steps import SETTINGS, STEP, shorter_limits
 PAGE = "docs/extending.md"
 FILES = [block for block in read_blocks(PAGE) if block.file]
 SUBCLASSES = [name for block in FILES for name in re.findall(r"class (\w+)\(GRPO", block.code)]
+EXPLAINS = "explain_algorithm("
 pytestmark = pytest.mark.slow
 
 
@@ -33,7 +35,9 @@ def reader(tmp_path_factory):
     }
     folder = tmp_path_factory.mktemp("mine")
     replace = shorter_limits(PAGE) | stand_ins
-    return follow_page(PAGE, folder, replace=replace, run_settings=TRAINING_ONLY)
+    return follow_page(
+        PAGE, folder, replace=replace, run_settings=TRAINING_ONLY, tested_elsewhere=[EXPLAINS]
+    )
 
 
 def load(reader, name):
@@ -67,6 +71,18 @@ def test_top_k_loss_works_with_sharded_weights(tmp_path):
         cls = pkgutil.resolve_name("mine.TopKSmoothing")
         others = LAWS.keys() - {"ranks"}
         assert check_algorithm(cls, skip=others, strategies=["fsdp", "deepspeed_zero3"]) == {}
+
+
+@pytest.mark.heavy
+def test_explanation_has_the_rows_of_the_page(tmp_path):
+    reader = Reader(tmp_path)
+    with reader.in_folder():
+        for block in read_blocks(PAGE):
+            if block.file or EXPLAINS in block.code:
+                reader.follow(block)
+    shown = re.search(r"```text\n(pass rate.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)[1]
+    assert shown in str(reader.scope["explanation"])
+    assert (tmp_path / "push.pdf").is_file()
 
 
 def test_advantage_is_the_reward_minus_a_quantile(reader):

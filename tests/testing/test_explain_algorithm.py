@@ -286,9 +286,7 @@ def test_algorithm_has_a_table_or_a_reason(name):
         with pytest.raises(UserError, match="has no table"):
             explanation.figure()
         return
-    rows = {label: x for block in explanation.pushes.values() for label, x in block.items()}
-    if options["reward_scale"] == "plus_minus_one":  # It refuses rewards that are negative already.
-        del rows["rewards 1 -1 -3"]
-    assert all(rows.values()), "no hook raises an error"
-    pushes = [x for row in rows.values() for x in row if x is not None]
+    rows = [row for block in explanation.pushes.values() for row in block.values()]
+    assert all(rows), "no hook raises an error"
+    pushes = [x for row in rows for x in row if x is not None]
     assert any(pushes) and all(map(math.isfinite, pushes))

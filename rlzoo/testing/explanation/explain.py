@@ -3,6 +3,7 @@
 import io
 import os
 import tempfile
+import textwrap
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, partial
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 Algorithm = type[PolicyAlgorithm] | partial[PolicyAlgorithm]
 FORMATS = (".pdf", ".png", ".svg")
 NOTEBOOK_DPI = 150
+MAX_ARGUMENTS_WIDTH = 80  # characters
 
 
 class Explanation:
@@ -219,4 +221,5 @@ def describe_call(subject: Subject) -> str:
         f"{name}={getattr(value, '__name__', None) or repr(value)[:40]}"
         for name, value in subject.arguments.items()
     ]
-    return subject.cls.__name__ + (f"({', '.join(arguments)})" if arguments else "")
+    listed = textwrap.shorten(", ".join(arguments), MAX_ARGUMENTS_WIDTH, placeholder=" ...")
+    return subject.cls.__name__ + (f"({listed})" if listed else "")

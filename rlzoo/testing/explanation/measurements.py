@@ -210,7 +210,11 @@ class Measurements:
                 group(1, 1, 0, 0, second_part=(4, 0, 1, math.nan))
             ],
         }
-        rows = {label: self.by_response(Example(tuple(groups))) for label, groups in steps.items()}
+        rows: dict[str, Values] = dict.fromkeys(steps, (None,))
+        if self.runner.algo.reward_scale == "plus_minus_one":
+            # This setting refuses wrong responses whose rewards are negative already.
+            del steps["rewards 1 -1 -3"]
+        rows |= {label: self.by_response(Example(tuple(groups))) for label, groups in steps.items()}
         second_step = Example((group(1, 0),), after=(group(1, 1, 1, 0),))
         rows["rewards 1 0, a step after 1 1 1 0"] = self.by_response(second_step)
         return Block("response, in a step of its own", range(1, 7), rows)
