@@ -140,6 +140,8 @@
 - [the command line overrides the defaults of a subclass, keep_only_set_arguments, algorithm is None or is_repeated, "True", tests/api/test_three_ways.py]
 
 # rlzoo/data
+- [test questions are compared with their system prompts, is_trained_on, "np.isin(index.texts, keys) | np.isin(index.questions, keys)", "np.isin(index.questions, keys)", tests/evaluation/test_trained_questions.py]
+- [a run counts fewer training questions than its study, index_train_split, "prompts.hashes_as_loaded or prompts.hashes", "prompts.hashes", tests/evaluation/test_trained_questions.py]
 - [a row over the limits is parsed, oversized.batch_excess, "next(filter(None, map(json_column_excess, texts)), None)", None, tests/data/test_input_limits.py]
 - [a huge question is searched, RowReader.prompt, "check_texts(row, columns, self.searches_answers)", pass, tests/data/test_input_limits.py]
 - [a huge text is tokenized whole, long_rows.leading_tokens, "len(token_ids) > max_tokens + CUT_TOKENS", "False", tests/data/test_input_limits.py]
@@ -170,7 +172,7 @@
 - ["a split by id", FilePrompts.split_indices, "uniform(rows.prompts.questions, derive_seed(self.seed, 'split'))", "uniform(rows.prompts.ids, derive_seed(self.seed, 'split'))", tests/data/test_leaks.py]
 - ["a replayed rollout has the first response's log-probs", from_columns, "to_tensor(cell)", "to_tensor(table[column][0])", tests/data/test_rollout_files.py]
 - ["a question under two ids is two questions", find_repeats, "(index.questions, index.ids)", "(index.ids, index.ids)", tests/data/test_leaks.py]
-- ["a look at a file outlives a change of it", rows.scan, "('rows', table.stamp, len(table), reader)", "('rows', len(table.files), reader)", tests/data/test_lazy.py]
+- ["a look at a file outlives a change of it", rows.scan, "('rows', PromptIndex._fields, table.stamp, len(table), reader)", "('rows', PromptIndex._fields, len(table.files), reader)", tests/data/test_lazy.py]
 - [equal rows with two answers are one prompt, find_repeats, "a == b", "True", tests/data/test_leaks.py]
 - ["a row without a solution trains", RowReader.prompt, "self.needs_solution and solution is None", "False", tests/data/test_prompts.py]
 - [raw prompts lose their last line break, read_prompt_question, "text = cell", "pass", tests/data/test_foreign_templates.py]
@@ -251,6 +253,8 @@
 - [replies of tools train, merge_calls, "torch.zeros(position, dtype=torch.bool)", "torch.ones(position, dtype=torch.bool)", tests/environments/test_episodes.py]
 
 # rlzoo/evaluation
+- [the figure shows the logged entropy, sources_of, "name == 'entropy'", "False", tests/evaluation/report/test_figure.py]
+- [a study hides the warnings of its runs, compare_results, "[*warning_notes(results).values()]", "[]", tests/evaluation/report/test_comparison.py]
 - [responses of other weights are mixed, conditions.changed_conditions, "x.action(Caller.EVALUATION) is not ALLOW", "False", tests/evaluation/test_kept.py]
 - [runs of different cost are compared at their ends, Curve.score_at, "float(np.interp(cost, self.costs, self.scores))", "self.final", tests/evaluation/report/test_comparison.py]
 - [a run that misses the target counts with its whole cost, Curve.cost_to_reach, "return math.nan", "return float(self.costs[-1])", tests/evaluation/report/test_comparison.py]
@@ -321,6 +325,7 @@
 - [a reference takes no memory, traits.needs_reference_model, "'ref_logprobs' in (*algo.scores, *algo.credit_scores)", "False", tests/memory/test_forecast.py]
 
 # rlzoo/logs
+- [warnings with other numbers are shown apart, LoggedWarning.key, "NUMBER.sub('#', EXAMPLE.sub('', self.message))", "self.message", tests/logs/test_warning_files.py]
 - [a checkpoint without counts of prompts gives figures, PromptCounts.load_state_dict, "state is not None", "True", tests/samplers/test_prompt_choice.py]
 - [uniform budgets are expected to leave no prompt out of a pass, uniform_histogram, "1 < at_once < num_prompts", "False", tests/samplers/test_prompt_choice.py]
 - [notes of libraries reach the terminal, is_for_terminal, "record.levelno >= logging.WARNING", "True", tests/logs/test_first_screen.py -k notes]
