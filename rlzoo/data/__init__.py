@@ -1,4 +1,4 @@
-"""Prompts: data files and their columns, prompt templates, mixtures, and rollout files.
+"""Loads prompts: data files and their columns, prompt templates, mixtures, and rollout files.
 
 Begin with `prompts.py` and `templates.py`. `tasks/` generates questions, and `vision/` adds images.
 The LightningDataModule is `rlzoo.rollouts.datamodule`.

@@ -1,4 +1,4 @@
-"""Cells of a data file as questions, chats and reference answers."""
+"""Parses the cells of a data file as questions, chats and reference answers."""
 
 import json
 import numbers
@@ -31,8 +31,10 @@ from rlzoo.utils.input_limits import OverLimit
 
 Turns = tuple[dict[str, Any], ...]
 
-MAX_DIGITS = 4000  # of a number that is written out
-CHATS = ("messages", "conversations")  # columns
+# A number in the data may have at most this many digits when written without an exponent.
+MAX_DIGITS = 4000
+# The usual names of a column that holds chats.
+CHATS = ("messages", "conversations")
 KNOWN_ROLES = ("system", "user", "assistant", "tool")
 ROLES = dict(human="user", gpt="assistant", chatgpt="assistant", bing="assistant", bard="assistant")
 
@@ -40,25 +42,34 @@ _SCIENTIFIC = re.compile(r"[+-]?([0-9]++\.?[0-9]*+|\.[0-9]++)[eE][+-]?[0-9]+")
 _NUMBER = re.compile(r"[+-]?[0-9][0-9.,]*([eE][+-]?[0-9]+)?")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
-_BOX_DISTANCE = 200  # characters between the starts of boxes that may form one answer
-_SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)  # each one of a line
-_FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)  # of parser_version=1
-_CHAT = re.compile(  # a chat as text
+# Two boxes may form one answer if they start at most this many characters apart.
+_BOX_DISTANCE = 200
+# Captures the rest of the line after "answer is". The lookahead finds every occurrence in a line.
+_SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
+# `parser_version=1` uses this pattern, which finds only the first "answer is" of a line.
+_FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
+# Matches the start of a list of messages that is serialized as a string.
+_CHAT = re.compile(
     r"""\s*\[\s*\{(?:\s*["'](?:role|content)["']\s*:|.*["']from["']\s*:\s*["'](?:human|user)["'])""",
     re.DOTALL,
 )
-# This is a list of answers as text, while [1, 2] is an interval.
+# Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
 _LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
-IMAGE_PARTS = ("image", "image_url", "input_image")  # types of the parts of a message
+# In a message whose content is a list of parts, these values of `type` mark an image.
+IMAGE_PARTS = ("image", "image_url", "input_image")
 IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
-_SPACED = re.compile("(?<=[0-9])[\u00a0\u2009\u202f](?=[0-9]{3}(?![0-9]))")  # no-break spaces
+# Matches a no-break or thin space that serves as a thousands separator.
+_SPACED = re.compile("(?<=[0-9])[\u00a0\u2009\u202f](?=[0-9]{3}(?![0-9]))")
 
 
 # Text and numbers
 
 
 def is_filled(cell: Any) -> bool:
-    """Whether a cell has more than white space; NaN is how pandas writes an empty one."""
+    """Returns whether a cell has content.
+
+    None, white space, empty lists and dicts, and NaN (an empty cell in pandas) count as empty.
+    """
     if isinstance(cell, str):
         return bool(cell.strip())
     is_empty = isinstance(cell, list | dict) and not cell
@@ -66,14 +77,14 @@ def is_filled(cell: Any) -> bool:
 
 
 def filled_columns(names: Sequence[str], rows: Sequence[Row]) -> list[str]:
-    """The columns of these names, in any case and in this order, that are not empty."""
+    """Returns the non-empty columns among `names`, in that order, ignoring case."""
     columns = {column.lower(): column for column in column_names(rows)}
     matches = [columns[name] for name in names if name in columns]
     return [name for name in matches if any(is_filled(get_cell(row, name)) for row in rows)]
 
 
 def texts(cell: Any) -> Iterator[str]:
-    """All texts in a cell, also in its lists and objects."""
+    """Yields every string in a cell, including those in nested lists and dicts."""
     if isinstance(cell, str):
         yield cell
     elif isinstance(cell, dict):
@@ -84,7 +95,7 @@ def texts(cell: Any) -> Iterator[str]:
 
 
 def is_copied(name: str, question: Sequence[str], rows: Sequence[Row]) -> bool:
-    """Whether the columns of the question contain all texts of another column."""
+    """Returns whether every row's `question` columns already contain the text of column `name`."""
     for row in rows:
         cells = [get_cell(row, column) for column in question]
         copy = "\n".join([*map(str, cells), *texts(cells)])
@@ -94,12 +105,13 @@ def is_copied(name: str, question: Sequence[str], rows: Sequence[Row]) -> bool:
 
 
 def to_text(value: Any) -> str:
-    """A text or number as text; numbers in ordinary notation with the digits that they have.
+    """Converts a string or number to text. Numbers keep their digits, without an exponent.
 
     Raises:
-        InvalidRow: neither text nor a finite number, or empty.
+        InvalidRow: the value is empty, or is neither text nor a finite number.
     """
-    if isinstance(value, bytes):  # some writers of parquet store text as bytes
+    # Some Parquet writers store text as bytes.
+    if isinstance(value, bytes):
         try:
             value = value.decode()
         except UnicodeDecodeError as error:
@@ -113,17 +125,18 @@ def to_text(value: Any) -> str:
 
 
 def join_lines(value: Any) -> str:
-    """A text, or the lines that a list has."""
+    """Converts a cell to text. The elements of a list become separate lines."""
     return "\n".join(map(to_text, to_list(value))) if isinstance(value, list) else to_text(value)
 
 
 def number_text(value: Any) -> str:
     if isinstance(value, bool):
-        return str(value).lower()  # as in JSON
+        return str(value).lower()  # as JSON spells it
     if isinstance(value, Fraction):
         return str(value)
     if isinstance(value, Decimal | numbers.Real):
-        # str(float32) is 0.1, where float64 would give 0.10000000149
+        # Convert via str: the float32 0.1 prints as 0.1, but as a float64 it would be
+        # 0.10000000149.
         return decimal_text(value if isinstance(value, Decimal) else Decimal(str(value)))
     problem = f"is a {type(value).__name__}, not text or a number"
     if isinstance(value, dict):
@@ -132,7 +145,10 @@ def number_text(value: Any) -> str:
 
 
 def decimal_text(number: Decimal) -> str:
-    """0.000015 for 1.5e-05, 27 for 27.0, 0 for -0.0; 1.50 stays as it is."""
+    """Formats a number without an exponent and without an all-zero fractional part.
+
+    1.5e-05 becomes 0.000015, 27.0 becomes 27, and -0.0 becomes 0. 1.50 stays as it is.
+    """
     if not number.is_finite():
         raise InvalidRow(f"is {str(number).lower()}")
     if abs(number.adjusted()) > MAX_DIGITS:
@@ -145,7 +161,7 @@ def decimal_text(number: Decimal) -> str:
 
 
 def to_number(value: Any) -> Any:
-    """A cell with int and float in place of Decimal, without keys that occur twice."""
+    """Converts each Decimal in a cell to int or float, and drops keys that the JSON repeats."""
     if isinstance(value, Decimal):
         is_integer = value.is_finite() and value == value.to_integral_value()
         return int(value) if is_integer and abs(value.adjusted()) < MAX_DIGITS else float(value)
@@ -155,7 +171,10 @@ def to_number(value: Any) -> Any:
 
 
 def json_value(value: Any) -> Any:
-    """A cell with the numbers that `json.loads` gives, so that a template writes 1.0 as 1.0."""
+    """Converts a cell's numbers to the types that `json.loads` would give them.
+
+    A chat template then writes 1.0 as 1.0, not as 1.
+    """
     if isinstance(value, InvalidRow):
         raise value
     if isinstance(value, dict):
@@ -168,7 +187,7 @@ def json_value(value: Any) -> Any:
 
 
 def normalize_number(text: str) -> str:
-    """A text that is one number as `decimal_text` writes it; any other text unchanged.
+    """Rewrites a number in plain ASCII decimal notation. Any other text is returned unchanged.
 
     The verifier would read scientific notation as a product with e. It cannot read full-width
     digits, a minus sign that is no hyphen, or no-break spaces between thousands.
@@ -180,7 +199,7 @@ def normalize_number(text: str) -> str:
 
 
 def parse_text(text: str, description: str) -> Any:
-    """`parse_literal` for a cell of a row."""
+    """Parses a cell that holds a serialized list or dict, and raises InvalidRow if that fails."""
     try:
         return parse_literal(text)
     except OverLimit as error:
@@ -193,20 +212,24 @@ def parse_text(text: str, description: str) -> Any:
 
 
 def plain(value: Any) -> str:
-    """The answer itself, as text or as a number."""
+    """Reads a cell that holds only the answer, as a string or a number."""
     text = "" if isinstance(value, list) else to_text(value)
     if isinstance(value, list) or _LIST.fullmatch(text):
         raise InvalidRow("is a list; data.answer_format=any_of accepts each of its elements")
     if "####" in text:
         raise InvalidRow("holds a solution; data.answer_format=hashes takes the text after ####")
-    if text.lower() == "nan":  # a missing value that was converted to text
+    # "nan" is a missing value that was converted to a string.
+    if text.lower() == "nan":
         raise InvalidRow("is nan")
     return normalize_number(text)
 
 
 def boxed(value: Any) -> str:
-    r"""The content of the last box of a text (`\boxed{...}`, `\boxed 5`, `\fbox{...}`), with the
-    boxes before it that belong to the same answer, as the verifier reads a response."""
+    r"""Extracts the answer from the last `\boxed{...}`, `\boxed 5` or `\fbox{...}` of a text.
+
+    Earlier boxes that belong to the same answer are included, as when the verifier reads a
+    response.
+    """
     text = to_text(value)
     start = last = max(map(text.rfind, _BOXES))
     if closed_boxes(text[last:]):
@@ -225,16 +248,17 @@ def boxed(value: Any) -> str:
 
 
 def hashes(value: Any) -> str:
-    """The line after the last `####`, without thousands separators: GSM8K's format."""
+    """Extracts the answer after the last `####` (GSM8K's format), without thousands separators."""
     _, mark, answer = to_text(value).rpartition("####")
     if not mark:
         raise InvalidRow("holds no ####")
-    answer = answer.strip().partition("\n")[0]  # MetaMath continues with "The answer is: ..."
+    # Keep only the first line, since MetaMath continues with "The answer is: ...".
+    answer = answer.strip().partition("\n")[0]
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
 
 def sentence(value: Any, pattern: re.Pattern[str] = _SENTENCE) -> str:
-    """The rest of the line after the last "answer is": MetaMath's format."""
+    """Extracts the rest of the line after the last "answer is" (MetaMath's format)."""
     answers = pattern.findall(to_text(value))
     if not answers:
         raise InvalidRow('holds no "answer is"')
@@ -242,7 +266,7 @@ def sentence(value: Any, pattern: re.Pattern[str] = _SENTENCE) -> str:
 
 
 def to_list(value: Any) -> list[Any]:
-    """A list that has elements and may be written as JSON text."""
+    """Returns a cell as a non-empty list, parsing it first if it is a JSON string."""
     if isinstance(value, str) and value.lstrip().startswith("["):
         value = parse_text(value, "list")
     if not isinstance(value, list):
@@ -253,12 +277,12 @@ def to_list(value: Any) -> list[Any]:
 
 
 def first(value: Any) -> str:
-    """The first element of a list."""
+    """Reads the first element of a list as the answer."""
     return plain(to_list(value)[0])
 
 
 def accepted_answers(value: Any) -> list[str]:
-    """The elements of a list, each of which is correct; or a single answer."""
+    """Returns all correct answers in a cell, which holds a list of alternatives or one answer."""
     is_text_list = isinstance(value, str) and re.match(r"""\s*\[\s*["']""", value)
     values = to_list(value) if isinstance(value, list) or is_text_list else [value]
     return [*map(plain, values)]
@@ -269,19 +293,23 @@ def first_accepted(value: Any) -> str:
 
 
 def all_elements(value: Any) -> str:
-    """All elements of a list as `1, 3`; a correct response gives them all."""
+    """Joins a list into one answer such as `1, 3`. A correct response must give every element."""
     return ", ".join(map(plain, to_list(value)))
 
 
 def any_text(value: Any) -> str:
-    """A text or number as text, objects and lists as JSON; reward functions get them unchanged."""
+    """Converts any answer to text, with dicts and lists as JSON.
+
+    Reward functions get the original dict or list.
+    """
     is_text = not isinstance(value, dict | list)
     return to_text(value) if is_text else json.dumps(to_number(value), default=str)
 
 
 ANY = "any"
 ANY_OF = "any_of"
-SOLUTION_FORMATS = ("boxed", "hashes", "sentence")  # whose cells are worked solutions
+# In these answer formats, a cell holds a worked solution that contains the answer.
+SOLUTION_FORMATS = ("boxed", "hashes", "sentence")
 ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
     "plain": plain,
     "boxed": boxed,
@@ -289,13 +317,14 @@ ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
     "sentence": sentence,
     "first": first,
     "all": all_elements,
-    ANY_OF: first_accepted,  # the others are in `Prompt.accepted_answers`
+    # This gives the first correct answer; `Prompt.accepted_answers` holds all of them.
+    ANY_OF: first_accepted,
     ANY: any_text,
 }
 
 
 def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], str]:
-    """The function that reads the answers of one of ANSWER_FORMATS."""
+    """Returns the function that extracts the answer from a cell, for a key of ANSWER_FORMATS."""
     if answer_format == "sentence" and parser_version == 1:
         return partial(sentence, pattern=_FIRST_SENTENCE)
     parse = ANSWER_FORMATS[answer_format]
@@ -305,18 +334,24 @@ def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], st
 
 
 def has_sections(value: Any, parser_version: int) -> bool:
-    """Whether a cell may have thoughts or an `<answer>` element, and the parser knows of these."""
+    """Returns whether a cell may contain `<think>` reasoning or an `<answer>` element.
+
+    It is always False before `parser_version=3`, which introduced these tags.
+    """
     return parser_version > 2 and isinstance(value, str) and may_have_sections(value)
 
 
 def is_tagged(text: str) -> bool:
-    """Whether a text has an `<answer>` element after its thoughts."""
+    """Returns whether a text has an `<answer>` element after its `<think>` reasoning."""
     return last_tag(without_thoughts(text)) is not None
 
 
 def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: int) -> str:
-    """The answer in the part of a cell that the verifier reads. Thoughts are never the answer, and
-    an `<answer>` element has it in a format of its own."""
+    """Extracts the answer from the same part of a cell that the verifier reads in a response.
+
+    Reasoning in `<think>` tags is never the answer. The format inside an `<answer>` element is
+    detected separately, so `parse` does not apply to it.
+    """
     if not has_sections(value, parser_version):
         return parse(value)
     if is_tagged(value):
@@ -328,7 +363,11 @@ def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: 
 
 
 def final_answer(text: str) -> str:
-    """The answer after the thoughts: between tags, in a box, after #### or "answer is"; or all."""
+    """Extracts the answer from a text of unknown format, ignoring `<think>` reasoning.
+
+    The answer may be in `<answer>` tags, in a box, or after #### or "answer is". Otherwise the
+    whole text is the answer.
+    """
     text = final_section(text) if has_sections(text, PARSER_VERSION) else text
     answer_format = cell_format(text)
     if answer_format in SOLUTION_FORMATS:
@@ -337,8 +376,11 @@ def final_answer(text: str) -> str:
 
 
 def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
-    """What decides the answer format of a column: its cells without their thoughts, except those
-    with an `<answer>` element, which fit any format."""
+    """Returns the texts from which a column's answer format is detected.
+
+    These are the cells without their `<think>` reasoning. Cells with an `<answer>` element are left
+    out, since they fit any format.
+    """
     evidence = []
     for cell in cells:
         if not has_sections(cell, parser_version):
@@ -349,7 +391,7 @@ def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
 
 
 def has_work(value: Any, parser_version: int) -> bool:
-    """Whether a cell has thoughts, or text beside its `<answer>` element."""
+    """Returns whether a cell has `<think>` reasoning, or text outside its `<answer>` element."""
     if not has_sections(value, parser_version):
         return False
     rest = re.sub("(?i)</?answer>", "", value)
@@ -357,8 +399,12 @@ def has_work(value: Any, parser_version: int) -> bool:
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
-    """The result of `detect_answer_format`. If `accepts_any`, it is ANY where that fails, where no
-    value has an answer in the format, and for lists that a function may read in its own way."""
+    """Detects the answer format of a column, with the format `any` as an optional fallback.
+
+    With `accepts_any`, the result is `any` if `detect_answer_format` fails, if no value can be
+    parsed in the detected format, or if the values are lists that a reward function may interpret
+    in its own way.
+    """
     try:
         answer_format = detect_answer_format(values, column)
     except UserError:
@@ -377,7 +423,7 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
 
 
 def cell_format(value: Any) -> str:
-    """The answer format that one cell seems to have."""
+    """Guesses the answer format of a single cell."""
     text = value.strip() if isinstance(value, str) else ""
     if isinstance(value, list) or _LIST.fullmatch(text):
         return ANY_OF
@@ -389,7 +435,7 @@ def cell_format(value: Any) -> str:
 
 
 def detect_answer_format(values: Sequence[Any], column: str) -> str:
-    """The format that all values of a column have.
+    """Returns the answer format that all values of a column share.
 
     Raises:
         UserError: the formats differ, or the answers are objects.
@@ -405,7 +451,8 @@ def detect_answer_format(values: Sequence[Any], column: str) -> str:
     special = [name for name in formats if name != "plain"]
     if not special:
         return "plain"
-    if {*special} == {ANY_OF}:  # a single answer needs no list
+    # A column of lists may also have plain cells, for questions with only one correct answer.
+    if {*special} == {ANY_OF}:
         return ANY_OF
     name = max(ANSWER_FORMATS, key=special.count)
     if (count := special.count(name)) < len(values):
@@ -417,7 +464,7 @@ def detect_answer_format(values: Sequence[Any], column: str) -> str:
 
 
 def bare_answer(value: Any) -> str:
-    """An answer without list, solution or dollar signs, to compare two columns."""
+    """Strips lists, worked solutions and dollar signs from an answer, to compare two columns."""
     for convert in (all_elements, hashes, boxed, plain):
         try:
             return convert(value).strip("$ ")
@@ -430,14 +477,18 @@ def bare_answer(value: Any) -> str:
 
 
 def read_message(turn: Any) -> dict[str, Any]:
-    """A message with `role` and `content`, which ShareGPT calls `from` and `value`, and other keys
-    that are not null. Roles are those of chat templates: `system` for ` SYSTEM `."""
+    """Normalizes a chat message to a dict with `role`, `content` and its other non-null keys.
+
+    ShareGPT's keys `from` and `value` are accepted too. Roles get the spelling that chat templates
+    expect, so ` SYSTEM ` becomes `system`.
+    """
     fields = {k: x for k, x in turn.items() if x is not None} if isinstance(turn, dict) else {}
     if is_sharegpt := "role" not in fields:
         fields = {{"from": "role", "value": "content"}.get(k, k): x for k, x in fields.items()}
     role = fields.get("role")
     fields = json_value(fields)
-    # Some templates take a message with this key for a call, whatever its value.
+    # Drop an empty `tool_calls`: some chat templates treat any message with this key as a tool
+    # call.
     if calls := read_objects(fields.pop("tool_calls", None), "tool_calls"):
         fields["tool_calls"] = calls
     if not all(isinstance(f, dict) and f.get("name") for f in called_functions(fields)):
@@ -457,7 +508,7 @@ def read_role(text: str) -> str:
 
 
 def join_content(content: Any) -> Any:
-    """The text of a message whose content is a list of texts, as OpenAI's interface has it."""
+    """Joins message content that is a list of text parts (OpenAI's format) into one string."""
     if not isinstance(content, list) or not content:
         return content
     parts = [part for part in content if isinstance(part, dict)]
@@ -472,7 +523,7 @@ def join_content(content: Any) -> Any:
 
 
 def has_image_parts(cell: Any) -> bool:
-    """Whether a cell is a chat in which a message has an image among its parts."""
+    """Returns whether a cell is a chat in which some message contains an image part."""
     if isinstance(cell, str):
         return cell[:1] == "[" and bool(IMAGE_TYPE.search(cell)) and is_chat(cell)
     messages = cell if isinstance(cell, list) else ()
@@ -482,7 +533,7 @@ def has_image_parts(cell: Any) -> bool:
 
 
 def read_objects(value: Any, name: str) -> list[dict[str, Any]]:
-    """Tools or their calls: a list of objects that may be empty, or written as JSON text."""
+    """Reads a list of tool schemas or tool calls, which may be empty or a JSON string."""
     if isinstance(value, str) and is_filled(value):
         value = parse_text(value, f"list of {name}")
     if not is_filled(value):
@@ -493,7 +544,7 @@ def read_objects(value: Any, name: str) -> list[dict[str, Any]]:
 
 
 def read_arguments(value: Any) -> dict[str, Any]:
-    """Arguments of a chat template: an object that may be written as JSON text, without nulls."""
+    """Reads chat template arguments from a dict or a JSON string, and drops null values."""
     if isinstance(value, str):
         value = parse_text(value, "mapping")
     if not isinstance(value, dict):
@@ -502,13 +553,16 @@ def read_arguments(value: Any) -> dict[str, Any]:
 
 
 def is_chat(value: Any) -> bool:
-    """Whether a cell is a list of messages, which may be written as text."""
+    """Returns whether a cell is a list of messages, or such a list serialized as a string."""
     return isinstance(value, list) or (isinstance(value, str) and bool(_CHAT.match(value)))
 
 
 def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
-    """(turns, text) of a question; turns are None unless it is a chat, a list of messages that does
-    not end with the assistant. A chat without a `system` message gets this one."""
+    """Reads a question cell, and returns its chat messages (None for plain text) and its text.
+
+    A chat must not end with an assistant message. If it has no system message, `system` is inserted
+    as one.
+    """
     if isinstance(value, str) and is_chat(value):
         value = parse_text(value, "chat")
     if not isinstance(value, list):
@@ -520,7 +574,9 @@ def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
         turns.insert(0, {"role": "system", "content": to_text(system)})
     texts = [(turn["role"], message_text(turn)) for turn in turns]
     for role, text in texts:
-        if not text and role not in ("system", "tool"):  # the former replaces a default one
+        # Tool results may be empty. So may a system message, which then replaces the template's
+        # default.
+        if not text and role not in ("system", "tool"):
             raise InvalidRow(f"has an empty message of {role}")
     if role == "assistant":
         raise InvalidRow(
@@ -533,14 +589,18 @@ def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
 
 
 def is_answer(message: Any) -> bool:
-    """Whether a message is the assistant's."""
+    """Returns whether a message comes from the assistant."""
     if not isinstance(message, dict):
         return False
     return read_role(str(message.get("role") or message.get("from"))) == "assistant"
 
 
 def detect_chat(rows: Sequence[Row]) -> tuple[str, str | None] | None:
-    """The column with chats, and that of worked solutions if the chats end with these."""
+    """Detects the chat column, and returns its name and the path of the worked solution.
+
+    The solution is the last message if the chats end with the assistant, and otherwise None.
+    Without a chat column, the result is None.
+    """
     for name in filled_columns(CHATS, rows):
         last = [turn for row in rows if isinstance(turn := get_cell(row, f"{name}.-1"), dict)]
         if last:

@@ -1,4 +1,4 @@
-"""What a tokenizer's chat template reads and does."""
+"""Helpers that inspect a tokenizer's chat template and tokenize prompts."""
 
 from __future__ import annotations
 
@@ -14,27 +14,32 @@ import jinja2.meta
 
 from rlzoo.errors import UserError
 
-if TYPE_CHECKING:  # the verifier's workers import prompts, but need no transformers
+# Not imported at run time: the verifier's workers import this module, but need no transformers.
+if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-# Of base models, which have no chat template: the texts of the messages, with a blank line between
+# The fallback for base models without a chat template: the messages' texts, joined by blank lines.
 PLAIN_TEXT = (
     "{% for message in messages %}{{ message.content }}"
     "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}"
     "{% if not loop.last %}{{ '\\n\\n' }}{% endif %}{% endfor %}"
 )
-SWITCHES = {  # other words for true and false
+# Other spellings of true and false that a user may give for a chat template's argument.
+SWITCHES = {
     **dict.fromkeys(("0", "no", "off", "false", "disabled"), False),
     **dict.fromkeys(("1", "yes", "on", "true", "enabled"), True),
 }
-TEMPLATE_ERRORS = (jinja2.TemplateError, TypeError, ValueError, LookupError)  # from rendering
-EXAMPLE = "The sum is 7."  # a question and an answer by which a chat template is tried
+# Rendering a chat template may raise any of these errors.
+TEMPLATE_ERRORS = (jinja2.TemplateError, TypeError, ValueError, LookupError)
+# A sample text, used as question and as answer to test how a chat template behaves.
+EXAMPLE = "The sum is 7."
 
 
 @functools.lru_cache(maxsize=8)
 def template_variables(source: str) -> set[str]:
-    """Names that a chat template reads without setting them itself."""
-    source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", source)  # transformers' own tag
+    """Returns the variables that a chat template reads but does not define."""
+    # Remove the `generation` tag, an extension of transformers that plain Jinja cannot parse.
+    source = re.sub(r"{%-?\s*(end)?generation\s*-?%}", "", source)
     environment = jinja2.Environment(extensions=["jinja2.ext.loopcontrols"])
     try:
         return jinja2.meta.find_undeclared_variables(environment.parse(source))
@@ -45,9 +50,10 @@ def template_variables(source: str) -> set[str]:
 
 
 def with_date(source: str, date: datetime.datetime) -> str:
-    """A chat template whose `strftime_now` gives a fixed date.
+    """Returns a chat template in which `strftime_now` always gives `date`.
 
-    That is a macro, since transformers passes only data to a template, and no functions.
+    The replacement is a Jinja macro, since transformers passes only data to a template, and no
+    functions.
     """
     directives = sorted({*re.findall(r"%-?[A-Za-z]", source)})
     filters = "".join(f" | replace('{x}', {json.dumps(date.strftime(x))})" for x in directives)
@@ -55,8 +61,10 @@ def with_date(source: str, date: datetime.datetime) -> str:
 
 
 def read_switch(name: str, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]) -> Any:
-    """The value of an argument; True or False in place of another word for it, such as `off` or 0,
-    that the chat template does not know."""
+    """Returns the value of a template argument, converting words such as `off` or 0 to a bool.
+
+    The value stays unchanged if the chat template itself recognizes it.
+    """
     value = options[name]
     turns = [{"role": "user", "content": EXAMPLE}]
     is_known = isinstance(value, bool) or has_effect(name, turns, tokenizer, options)
@@ -69,7 +77,7 @@ def has_effect(
     tokenizer: PreTrainedTokenizerBase,
     options: Mapping[str, Any],
 ) -> bool:
-    """Whether a chat template distinguishes the value of an argument from others of its type."""
+    """Returns whether the rendered chat changes if the argument `name` gets a different value."""
     value: Any = options[name]
     other: Any = "?"
     if isinstance(value, int | float):
@@ -86,7 +94,8 @@ def has_effect(
                 )
             )
         except TEMPLATE_ERRORS as error:
-            texts.append(repr(error))  # it may refuse unknown values
+            # A template may raise for an unknown value. That counts as a different result.
+            texts.append(repr(error))
     return texts[0] != texts[1]
 
 
@@ -95,15 +104,16 @@ def tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str:
 
 
 def tokenize(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[int]]:
-    # Not verbose: callers have their own limits of length, and their own messages
+    # verbose=False silences the tokenizer's length warning: callers check lengths and report them.
     batch = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)
     return batch["input_ids"]  # type: ignore[no-any-return]
 
 
 def tokenize_plain(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[int]]:
-    """Texts without a chat template, after one begin-of-sequence token if the tokenizer adds it.
+    """Tokenizes texts without a chat template, with one BOS token if the tokenizer adds one.
 
-    In front of the text, it would change the first word of some tokenizers (Mistral 0.3).
+    The token is prepended as an id. As text, it would change how some tokenizers split the first
+    word (Mistral 0.3).
     """
     bos = [token for token in tokenizer("a").input_ids[:1] if token == tokenizer.bos_token_id]
     return [ids if ids[:1] == bos else bos + ids for ids in tokenize(texts, tokenizer)]

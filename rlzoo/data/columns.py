@@ -1,6 +1,6 @@
 """The layout of a table: the columns that hold question, answer, solution and images.
 
-`rlzoo.data.detection` settles it when the table is opened. Readers only apply it.
+`rlzoo.data.detection` determines the layout when a table is opened. Row readers only apply it.
 """
 
 import difflib
@@ -15,40 +15,56 @@ from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
 
 AUTO = "auto"
-OPTIONAL = "optional"  # an answer column that is detected, or missing
-REQUIRED = "required"  # a solution column that is detected, for supervised training
-SOLUTIONS = ("solution", "completion", "response", "output")  # after the first: only if required
+# As the answer column, this value means: detect the column, but accept data without one.
+OPTIONAL = "optional"
+# As the solution column, this value means: detect the column, and fail without one (for SFT).
+REQUIRED = "required"
+# The usual names of a solution column. All but the first count only if solutions are required.
+SOLUTIONS = ("solution", "completion", "response", "output")
 CONTEXTS = ("body", "context", "passage", "article", "premise", "story", "paragraph")
-# May be empty where columns are joined. The last two follow the question, Alpaca's `input` too.
+# These columns are joined to the question, and may be empty in a row. Contexts go before the
+# question; `starter_code` and Alpaca's `input` go after it.
 PARTS = (*CONTEXTS, "starter_code", "input")
-TOOLS = "tools"  # columns for the chat template, named as in TRL
+# These two columns are passed to the chat template, and have the same names as in TRL.
+TOOLS = "tools"
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
-RECORDED = "rlzoo_columns"  # in the result of rlzoo curate: the `Columns` of each row, as JSON
-MAX_NAMED = 12  # unused columns in the description of a layout
+# `rlzoo curate` adds this column to its output. It stores each row's `Columns` as JSON.
+RECORDED = "rlzoo_columns"
+# The description of a layout lists at most this many unused columns.
+MAX_NAMED = 12
 
 
 class Columns(NamedTuple):
-    """Where a row has what a prompt needs; dots lead into objects and lists."""
+    """The names of the columns that a prompt is built from.
 
-    question: tuple[str, ...]  # joined; those of PARTS may be empty. (): an environment asks
-    answer: str | None  # None: no reference answers
+    Dots in a name index into nested dicts and lists, as in `messages.0.content`.
+    """
+
+    # These columns are joined; those in PARTS may be empty. The tuple is empty if an environment
+    # supplies the question.
+    question: tuple[str, ...]
+    answer: str | None  # None if the data has no reference answers
     answer_format: str  # a key of ANSWER_FORMATS or one of CHOICE_FORMATS
     solution: str | None
     id: str | None
     tolerance: str | None = None
-    options: tuple[str, ...] = ()  # of multiple choice
-    is_prompt: bool = False  # whether the question is a prompt, to which nothing is added
-    is_raw: bool = False  # whether the prompt is the question with its white space, and no more
-    system: str | None = None  # of the system prompt
-    tools: str | None = None  # of their schemas
+    options: tuple[str, ...] = ()  # the columns with multiple-choice options
+    # Whether the question is already a complete prompt, so that no instructions are added to it.
+    is_prompt: bool = False
+    # Whether the question is used verbatim, with its white space and without a chat template.
+    is_raw: bool = False
+    system: str | None = None  # the column with the system prompt
+    tools: str | None = None  # the column with tool schemas
     template_arguments: str | None = None
-    image: str | tuple[str, ...] | None = None  # each has an image or a list of them
-    record: str | None = None  # they read only rows that have this text in the column RECORDED
+    # The image columns. Each cell holds an image or a list of images.
+    image: str | tuple[str, ...] | None = None
+    # If set, these columns apply only to rows whose RECORDED column equals this string.
+    record: str | None = None
     parser_version: int = PARSER_VERSION
 
     @property
     def chat(self) -> str:
-        """The column of the question that may be a chat; empty if there is no question."""
+        """The last question column, the only one that may hold a chat; "" if there is none."""
         return self.question[-1] if self.question else ""
 
     @property
@@ -56,13 +72,16 @@ class Columns(NamedTuple):
         return (self.image,) if isinstance(self.image, str) else self.image or ()
 
     def to_record(self) -> str:
-        """For the column RECORDED. `is_raw` and `parser_version` are of a run, not of the data."""
+        """Serializes these columns as JSON for the RECORDED column.
+
+        `is_raw` and `parser_version` are left out, since they belong to a run and not to the data.
+        """
         fields = self._asdict()
         del fields["is_raw"], fields["record"], fields["parser_version"]
         return json.dumps({name: value for name, value in fields.items() if value})
 
     def names(self) -> Iterator[tuple[str, str]]:
-        """(field, column) of each column."""
+        """Yields (field name, column name) for each column that is set."""
         for field in self._fields:
             if field in ("answer_format", "is_prompt", "is_raw", "record", "parser_version"):
                 continue
@@ -70,7 +89,7 @@ class Columns(NamedTuple):
             yield from ((field, name) for name in ((value,) if isinstance(value, str) else value))
 
     def fit(self, row: Row) -> bool:
-        """Whether a row has a question, options and an answer in these columns."""
+        """Returns whether a row has its question, options and answer in these columns."""
         if self.record is not None:
             return bool(row.get(RECORDED) == self.record)
         names = [name for name in self.question if not self.is_part(name)]
@@ -79,7 +98,7 @@ class Columns(NamedTuple):
         return has_text and (not options or any(map(is_filled, options)))
 
     def is_part(self, name: str) -> bool:
-        """Whether a row may lack a column of the question."""
+        """Returns whether `name` is an optional part of the question, such as a context."""
         return len(self.question) > 1 and name.lower() in PARTS
 
     def description(self) -> str:
@@ -104,13 +123,14 @@ class Columns(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """How all rows of a table are read.
+    """Describes which columns are read from the rows of a table.
 
     Attributes:
-        variants: one, unless the table joins data sets that name their columns differently, have
-            other answer formats, or have options only in part.
-        unused: the columns that no variant has. Rewards still get them.
-        unused_images: those of them that hold images.
+        variants: the alternative sets of columns. There is only one, unless the table joins data
+            sets that differ in their column names, their answer formats, or in having
+            multiple-choice options.
+        unused: the columns that no variant reads. Reward functions still get them.
+        unused_images: the unused columns that hold images.
     """
 
     variants: tuple[Columns, ...]
@@ -118,7 +138,7 @@ class Layout(NamedTuple):
     unused_images: tuple[str, ...] = ()
 
     def columns_of(self, row: Row) -> Columns:
-        """The variant that reads a row."""
+        """Returns the set of columns, among `variants`, that applies to a row."""
         if len(self.variants) == 1:
             return self.variants[0]
         fitting = [columns for columns in self.variants if columns.fit(row)] or self.variants[:1]
@@ -130,7 +150,7 @@ class Layout(NamedTuple):
         return next(same, first)
 
     def description(self) -> str:
-        """One line on which columns are used for what, and which are not."""
+        """Returns one line that says what each column is used for, and which are unused."""
         text = "; or ".join(columns.description() for columns in self.variants)
         if self.unused:
             text += f"; not used for prompts: {quoted(self.unused[:MAX_NAMED])}"
@@ -140,7 +160,10 @@ class Layout(NamedTuple):
 
 
 def unused_columns(variants: Sequence[Columns], rows: Sequence[Row]) -> tuple[str, ...]:
-    """The columns that no variant has, and the other fields of an object of which one has some."""
+    """Returns the columns that no variant reads.
+
+    For a dict column that is only partly read, the result lists its unread fields.
+    """
     used = {RECORDED, REPEAT, *(name for columns in variants for _, name in columns.names())}
     nested = column_names(rows)
     names = []
@@ -155,7 +178,7 @@ def quoted(names: Iterable[str]) -> str:
 
 
 def missing_column(name: str, key: str, rows: Sequence[Row]) -> InvalidRow:
-    """The error for a column that the setting `data.{key}` names and the rows lack."""
+    """Returns the error for a column that `data.{key}` names but the rows do not have."""
     columns = sorted(column_names(rows))
     solutions = {*CHOICE_ANSWERS, *SOLUTIONS, "query"} if key == "question_column" else {}
     questions = [column for column in columns if column.lower() not in solutions]

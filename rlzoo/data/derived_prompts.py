@@ -1,4 +1,4 @@
-"""Prompts that an algorithm derives from those of the data."""
+"""Builds modified copies of the data's prompts, for algorithms that create new prompts."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -12,7 +12,10 @@ CHANGEABLE = ("question", "answer", "solution", "turns", "row", "template_argume
 
 
 def derive_prompt(parent: Prompt, name: object, changes: Mapping[str, Any]) -> Prompt:
-    """The prompt of `ResponseGenerator.new_prompt`. It has no tokens if it needs new ones."""
+    """Returns a copy of `parent` with `changes`, for `ResponseGenerator.new_prompt`.
+
+    Its `token_ids` are cleared if the prompt must be tokenized again.
+    """
     if unknown := sorted(changes.keys() - {*CHANGEABLE}):
         raise UserError(
             f"generator.new_prompt cannot change {unknown[0]!r}. It takes {', '.join(CHANGEABLE)};"
@@ -28,14 +31,18 @@ def derive_prompt(parent: Prompt, name: object, changes: Mapping[str, Any]) -> P
         prompt = replace(prompt, completion=None)
     if changes.keys() & {"question", "turns", "template_arguments"}:
         prompt = replace(prompt, token_ids=())
-    if others.get("turns") and parent.turns is None:  # rewards still get texts, as from the data
+    # The parent was plain text, so reward functions should still get strings and not messages.
+    if others.get("turns") and parent.turns is None:
         prompt = replace(prompt, is_text=True)
     return replace(prompt, **others)
 
 
 def with_question(prompt: Prompt, question: str) -> Prompt:
-    """A prompt with another question. A chat gets an addition to its question in its last message;
-    any other question replaces all but its system messages."""
+    """Returns a copy of a prompt with a different question.
+
+    In a chat, a question that extends the old one is appended to the last message. Any other
+    question replaces all messages except the system messages.
+    """
     turns = prompt.turns
     if turns is not None and question.startswith(prompt.question):
         content = turns[-1]["content"] + question.removeprefix(prompt.question)
@@ -48,7 +55,10 @@ def with_question(prompt: Prompt, question: str) -> Prompt:
 
 
 def with_answer(prompt: Prompt, answer: str) -> Prompt:
-    """A prompt with another reference answer, and without all that belongs to the former one."""
+    """Returns a copy of a prompt with a different reference answer.
+
+    Everything tied to the old answer is removed, such as the solution and the tolerance.
+    """
     if answer == prompt.answer:
         return prompt
     row = {name: cell for name, cell in prompt.row.items() if name not in (ACCEPTED, TOLERANCE)}
@@ -68,7 +78,7 @@ def with_answer(prompt: Prompt, answer: str) -> Prompt:
 def replace_cells(
     row: Mapping[str, Any], names: tuple[str, ...], old: str, new: str
 ) -> dict[str, Any]:
-    """A row with a new text in the cells that have one of some names, or the old text."""
+    """Returns a copy of a row with `new` in every cell that is in `names` or equals `old`."""
     cells = dict(row)
     for name, cell in row.items():
         if name in names or (old and isinstance(cell, str) and cell == old):

@@ -1,5 +1,8 @@
-"""Settles the layout of a table when it is opened: the columns that settings name, and detected
-ones in place of `auto`."""
+"""Detects which columns of a table hold the question, the answer and the other fields.
+
+This happens when the table is opened. Columns that the settings name are kept, and each `auto` is
+replaced by a detected column.
+"""
 
 import logging
 import re
@@ -81,9 +84,11 @@ from rlzoo.utils.input_limits import load_json
 
 log = logging.getLogger(__name__)
 
-OTHER_SOLUTION = re.compile(r"(?!has|is)\w+_solution(_1)?")  # generated_solution, r1_solution_1
+# Matches column names such as generated_solution and r1_solution_1.
+OTHER_SOLUTION = re.compile(r"(?!has|is)\w+_solution(_1)?")
 TOLERANCES = ("tolerance", "error")
-LATER = (  # patterns of columns that a mixture of data sets may have in some rows only
+# Patterns of column names that, in a mixture of data sets, may be filled only in later rows.
+LATER = (
     *PARTS,
     *SYSTEMS,
     TOOLS,
@@ -96,13 +101,13 @@ LATER = (  # patterns of columns that a mixture of data sets may have in some ro
 
 
 class Proposal(NamedTuple):
-    """The columns of some rows, before images are looked for under other names than the usual."""
+    """The columns detected for some rows, before the search for unusually named image columns."""
 
     columns: Columns
-    # Only for the first columns of a file, whose rows are inspected:
-    name: str = ""  # of the file, for messages
-    settings: Columns | None = None  # that apply to it
-    rows: Sequence[Row] = ()  # its first rows, and the `later_questions`
+    # The fields below are set only in a file's first proposal, whose rows are checked for warnings.
+    name: str = ""  # the file's name, for messages
+    settings: Columns | None = None  # the column settings that apply to the file
+    rows: Sequence[Row] = ()  # the file's first rows, then its `later_questions`
     num_first: int = 0
 
 
@@ -113,17 +118,17 @@ def detect_layout(
     image_folders: Sequence[str] = (),
     has_episodes: bool = False,
 ) -> Layout:
-    """The layout of a table. Logs what seems to belong to the prompts and is not used.
+    """Detects the layout of a table, and warns of unused columns that look like prompt content.
 
     Args:
-        settings: name the columns of the first training file. Columns that another file lacks are
-            detected.
-        is_first: whether the table has that file.
-        image_folders: where the relative path of an image may begin.
-        has_episodes: whether an agent or an environment gets the rows, which then need no question.
+        settings: the configured columns, which refer to the first training file. Where another file
+            lacks one of them, that column is detected.
+        is_first: whether this table contains the first training file.
+        image_folders: the folders against which relative image paths are resolved.
+        has_episodes: whether the rows go to an agent or an environment, and so need no question.
 
     Raises:
-        UserError: no column fits, or several that differ.
+        UserError: no column fits a field, or several columns with different contents do.
     """
     rows = first_rows(table)
     if has_episodes and settings.question == (AUTO,) and not has_questions(table, rows):
@@ -145,13 +150,13 @@ def detect_layout(
 
 
 def has_questions(table: Table, rows: Sequence[Row]) -> bool:
-    """Whether a table has a column with a usual name of questions, or is that of a curation."""
+    """Returns whether a table has a recognizable question column or came from `rlzoo curate`."""
     is_curated = any(RECORDED in batch.schema.names for batch in table.batches)
     return is_curated or bool(filled_columns([*QUESTIONS, *CHATS], rows))
 
 
 def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Proposal]:
-    """One for each of `Layout.variants`."""
+    """Returns one proposal for each distinct set of columns that the table's rows use."""
     proposals = [Proposal(columns) for columns in recorded_columns(table, settings)]
     ends = [*(file.start for file in table.files[1:]), len(table)]
     for file, end in zip(table.files, ends, strict=False):
@@ -172,7 +177,8 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         num_first = len(rows)
         rows += later_questions(table, LATER, chosen, rows, sampled)
         if chosen.answer == AUTO and not filled_columns([*CHOICE_ANSWERS, "solution"], rows):
-            rows += later_questions(table, ANSWERS, chosen, rows, sampled)  # of another task
+            # The first rows have no answers, but later rows from another task may have some.
+            rows += later_questions(table, ANSWERS, chosen, rows, sampled)
         columns = resolve_columns(chosen, rows, name, file_rows)
         proposals.append(Proposal(columns, name, chosen, rows, num_first))
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
@@ -181,7 +187,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
 
 
 def inspect_rows(proposal: Proposal) -> None:
-    """Logs damaged text, and parts of a prompt that the columns leave out."""
+    """Warns of damaged text, and of prompt content that the chosen columns leave out."""
     columns, name, settings, rows, num_first = proposal
     if settings is None:
         return
@@ -193,10 +199,11 @@ def inspect_rows(proposal: Proposal) -> None:
 
 
 def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
-    """The columns by which `rlzoo curate` has read the rows of a table, in place of detected ones.
+    """Returns the columns that `rlzoo curate` recorded in a table, which replace detection.
 
-    Detection may decide otherwise for the rows that remain, and knows no settings of the curation.
-    A record is not used if the settings name another question or answer.
+    Detection could reach a different result on the rows that curation kept, and does not know the
+    curation's settings. A record is ignored if the settings name a different question or answer
+    column.
     """
     batches = (batch for batch in table.batches if RECORDED in batch.schema.names)
     records = dict.fromkeys(x for batch in batches for x in batch[RECORDED].unique().to_pylist())
@@ -213,12 +220,15 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
         }
         if settings.answer_format == ANY and recorded.answer_format != ANY_OF:
             fields["answer_format"] = recorded.answer_format
-        is_detected = settings.question == (AUTO,)  # a named column gets the template
+        # If the user names the question column, the prompt template is applied to it.
+        is_detected = settings.question == (AUTO,)
         is_prompt = recorded.is_prompt and is_detected and not settings.is_raw
         columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
         sampled = range(len(table))[:NUM_SAMPLED]
         rows = dict_rows(table, sampled)
-        if settings.image in (AUTO, ANY):  # a curation reads no images, and keeps their column
+        # `rlzoo curate` keeps the image column but does not read it, so the record does not name
+        # it.
+        if settings.image in (AUTO, ANY):
             later = later_questions(table, IMAGES, columns, rows, sampled)
             columns = columns._replace(image=usual_image_column([*rows, *later]))
         if columns.solution == REQUIRED:
@@ -243,7 +253,7 @@ def read_record(record: str, table: str) -> Columns:
 def later_questions(
     table: Table, patterns: Sequence[str], settings: Columns, rows: Sequence[Row], sampled: range
 ) -> list[Row]:
-    """The `later_rows` that have their question where the sampled rows have it."""
+    """Returns the `later_rows` whose question is in the same column as in the sampled rows."""
 
     def find() -> dict[str, Any]:
         return {"rows": np.array(later_rows(table, patterns), int)}
@@ -257,7 +267,7 @@ def later_questions(
 
 
 def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) -> Columns:
-    """The columns of an earlier file, with the answer format that all rows of a later one have."""
+    """Returns an earlier file's columns, adapted to the answer format of a later file's `rows`."""
     is_detected = settings.answer_format in (AUTO, ANY)
     if not is_detected or columns.answer is None or columns.answer_format == ANY or columns.options:
         return columns
@@ -276,7 +286,7 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
 def columns_of_other_rows(
     columns: Columns, settings: Columns, rows: Sequence[Row], name: str
 ) -> Iterator[Columns]:
-    """The columns of the rows that have question and answer in `columns`, but not the options.
+    """Yields further sets of columns for rows that fit `columns` except for their options.
 
     If there are only a few such rows, they count as invalid and get no columns.
     """
@@ -293,15 +303,16 @@ def columns_of_other_rows(
 def resolve_columns(
     settings: Columns, rows: Sequence[Row], name: str, file_rows: Sequence[Row] = ()
 ) -> Columns:
-    """The columns of the settings, with detected ones in place of `auto`.
+    """Returns the configured columns, with each `auto` replaced by a detected column.
 
     Args:
-        rows: the first of the table.
-        name: of the table, for messages.
-        file_rows: those of one file, which decide the answer format; by default all.
+        rows: the first rows of the table.
+        name: the table's name, for messages.
+        file_rows: the rows of a single file, from which the answer format is detected. If it is
+            empty, `rows` are used.
 
     Raises:
-        UserError: no column fits, or several that differ.
+        UserError: no column fits a field, or several columns with different contents do.
     """
     columns = resolve_question(settings, rows, name)
     columns = resolve_answer(columns, rows, name)
@@ -319,7 +330,8 @@ def resolve_columns(
         )
     if columns.solution in (AUTO, REQUIRED):
         columns = columns._replace(solution=detect_solution(columns, rows, name))
-    if columns.tolerance == AUTO:  # empty in most rows, so the first ones need not have a value
+    # Most rows have no tolerance, so the column is accepted even if the first rows leave it empty.
+    if columns.tolerance == AUTO:
         tolerance = next((name for name in TOLERANCES if name in column_names(rows)), None)
         columns = columns._replace(tolerance=tolerance)
     if columns.system == AUTO:
@@ -329,7 +341,8 @@ def resolve_columns(
     if columns.template_arguments == AUTO:
         names = [] if columns.is_raw else filled_columns([TEMPLATE_ARGUMENTS], rows)
         columns = columns._replace(template_arguments=next(iter(names), None))
-    if columns.image in (AUTO, ANY):  # `choose_images` looks under other names
+    # Only the usual names are tried here. `choose_images` later searches the other columns.
+    if columns.image in (AUTO, ANY):
         columns = columns._replace(image=usual_image_column(rows))
     check_columns(columns, settings, rows, name)
     return columns
@@ -338,15 +351,16 @@ def resolve_columns(
 def check_columns(columns: Columns, settings: Columns, rows: Sequence[Row], name: str) -> None:
     """Raises a UserError if the rows lack one of the columns."""
     for field, column in columns.names():
-        # Of detected options, a letter between others may be missing
+        # Detected option columns may have a gap, such as A, B and D without C.
         is_optional = field == "options" and AUTO in settings.options
-        is_optional |= field == "image"  # `check_image_columns` sees later rows too
+        # `check_image_columns` checks the image columns, since it also looks at later rows.
+        is_optional |= field == "image"
         if not is_optional and not any(has_column(row, column) for row in rows):
             raise UserError(f"{name} {missing_column(column, f'{field}_column', rows)}")
 
 
 def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """The settings with the columns of the question, and of the solution if a chat ends with it."""
+    """Detects the question columns, and the solution if it is the last message of a chat."""
     if settings.question != (AUTO,):
         return settings
     chat = None if filled_columns(QUESTIONS, rows) else detect_chat(rows)
@@ -363,7 +377,7 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
 
 
 def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """The settings with the columns of answer and options, and the format of a choice."""
+    """Detects the answer and option columns, and the answer format of multiple choice."""
     answer = settings.answer
     answer_format = settings.answer_format
     options = settings.options
@@ -376,7 +390,9 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
             raise undetected("answer", rows, name)
         options = () if settings.options == (AUTO,) else options
         answer_format = "plain"
-    elif options and WRONG_OPTION.fullmatch(options[0]):  # the correct one is the answer's column
+    elif options and WRONG_OPTION.fullmatch(options[0]):
+        # The option columns hold only wrong answers, and the answer column holds the correct
+        # option.
         options = (answer, *options)
         answer_format = "first_option"
     elif options and answer_format in (AUTO, ANY):
@@ -387,11 +403,12 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
     return settings._replace(answer=answer, answer_format=answer_format, options=options)
 
 
-NO_COLUMNS = Columns(("question",), "answer", "plain", None, None)  # of a table without valid rows
+# Placeholder columns for a table that has no valid rows.
+NO_COLUMNS = Columns(("question",), "answer", "plain", None, None)
 
 
 def available_columns(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """The columns of the settings, with `auto` or None in place of those that the rows lack."""
+    """Returns the configured columns, with those that the rows lack reset to `auto` or None."""
     defaults: dict[str, Any] = {"question": (AUTO,), "answer": AUTO, "options": (AUTO,)}
     missing: dict[str, Any] = {
         field: defaults.get(field)
@@ -417,14 +434,15 @@ def undetected_format(settings: Columns) -> str:
 
 
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
-    """Indices of rows with one of some columns: of each, 200 from where it is first filled.
+    """Returns the indices of 200 rows from where each column in `patterns` is first filled.
 
     A mixture of data sets may have options, or a context, only after thousands of other rows.
     """
     names = set[str]()
     indices = set[int]()
     for start, batch in zip(table.starts.tolist(), table.batches, strict=False):
-        table.free_memory()  # of the batch before
+        # Release the pages of the previous batch.
+        table.free_memory()
         missing = "|".join(x for x in patterns if not any(re.fullmatch(x, name) for name in names))
         for i, row in rows_with(batch, missing):
             cells = row if isinstance(row, dict) else {}
@@ -436,12 +454,12 @@ def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
 
 
 def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any]]:
-    """Index and cells of the rows that may have a filled column whose name fits a pattern."""
+    """Returns (index, cells) of rows that may have a filled column matching the regex `names`."""
     if JSON not in batch.schema.names:
         columns = [name for name in batch.schema.names if re.fullmatch(names, name.lower())]
         return enumerate(parse(batch.select(columns)) if columns else ())
-    # A quick search of the text, with both cases of each letter: ignoring case takes ten times as
-    # long. It also finds names inside of objects.
+    # Search the raw JSON text, which is fast but also matches nested keys. The pattern lists both
+    # cases of each letter, since a case-insensitive search takes ten times as long.
     names = re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", names)
     filled = r"""(?:[^\s"\[{n]|"[^"]|\[\s*[^\]\s]|\{\s*[^}\s])"""
     mask = pyarrow.compute.match_substring_regex(batch[JSON], rf'"(?:{names})"\s*:\s*{filled}')
@@ -450,11 +468,12 @@ def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any
 
 
 def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tuple[str, bool]:
-    """The column with the question, and whether it is a prompt to which nothing is added.
+    """Returns the question column, and whether it holds complete prompts that need no template.
 
-    `prompt` is what TRL and verl train on, whatever other columns there are. As text it is complete
-    if it differs from the bare question in another column. Of other columns, it is the one whose
-    text all others contain, unless that is the same in all rows while the others vary.
+    A column named `prompt` is what TRL and verl train on, whatever other columns there are. A
+    plain-text `prompt` counts as complete if it differs from the bare question in another column.
+    Among other candidates, the question is the column whose text all others contain, unless that
+    text is the same in every row while the others vary.
     """
 
     def text(cell: Any) -> str:
@@ -464,7 +483,8 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
             return ""
 
     names = [x for x in filled_columns(QUESTIONS, rows) if type(get_cell(rows[0], x)) is not dict]
-    if {"instruction", "input"} <= {name.lower() for name in names}:  # Alpaca's, see `join_parts`
+    # In Alpaca's format, `input` is only a part of the question. `join_parts` adds it.
+    if {"instruction", "input"} <= {name.lower() for name in names}:
         names = [name for name in names if name.lower() != "input"]
     if not names:
         raise undetected("question", rows, table)
@@ -484,7 +504,8 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
     bare = next(filter(is_contained, candidates), "")
     if bare and texts[bare] == texts.get(prompt, texts[bare]):
         return bare, False
-    is_constant = len({*texts.get(prompt, ())}) < min(2, len(rows))  # instructions alone
+    # A `prompt` column that is the same in every row holds only instructions, not the question.
+    is_constant = len({*texts.get(prompt, ())}) < min(2, len(rows))
     if prompt and not is_constant:
         return prompt, all(texts[name] != texts[prompt] for name in names if name != prompt)
     other = next(other for other in names if texts[other] != texts[names[0]])
@@ -492,8 +513,11 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
 
 
 def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
-    """The column of the question and others that belong to it: a context before it, Alpaca's input
-    or the start of a program after it. A chat is complete, and a text may have been copied."""
+    """Returns the question column together with the columns to join to it, in order.
+
+    A context goes before the question; Alpaca's `input` and starter code go after it. Nothing is
+    joined to a chat, and a column is skipped if the question already contains its text.
+    """
     if any(isinstance(get_cell(row, question), list) for row in rows):
         return (question,)
     names = filled_columns(PARTS if question.lower() == "instruction" else PARTS[:-1], rows)
@@ -502,7 +526,7 @@ def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
 
 
 def detect_system(columns: Columns, rows: Sequence[Row]) -> str | None:
-    """The column with system prompts, unless it has another use or the prompts are raw text."""
+    """Detects the system prompt column, unless it is already in use or the prompts are raw text."""
     used = {column for _, column in columns.names()}
     for name in filled_columns(SYSTEMS, rows):
         is_text = any(isinstance(get_cell(row, name), str) for row in rows)
@@ -512,7 +536,7 @@ def detect_system(columns: Columns, rows: Sequence[Row]) -> str | None:
 
 
 def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
-    """The column with the schemas of tools, if the questions are chats that do not have them."""
+    """Detects the column with tool schemas, for chats that do not already contain the schemas."""
     if not any(is_chat(get_cell(row, columns.chat)) for row in rows):
         return None
     for name in filled_columns([TOOLS], rows):
@@ -520,14 +544,19 @@ def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
             with suppress(InvalidRow):
                 tools = read_objects(get_cell(row, name), TOOLS)
                 turns = get_cell(row, columns.chat)
-                first = turns[:1] if isinstance(turns, list) else turns  # later ones have calls
+                # Look for the schemas only in the first message, since later messages contain tool
+                # calls.
+                first = turns[:1] if isinstance(turns, list) else turns
                 if not is_copied(name, ["first"], [{name: tools, "first": first}]):
                     return name
     return None
 
 
 def detect_answer(rows: Sequence[Row], table: str, options: Sequence[str]) -> str | None:
-    """The column with the reference answer, or None; the first of several with the same answers."""
+    """Detects the column with the reference answer, or returns None.
+
+    If several columns hold the same answers, the first is chosen.
+    """
     names = filled_columns(CHOICE_ANSWERS if options else ANSWERS, rows)
     if not names and any(read_marks(get_cell(row, name)) for row in rows for name in options):
         return options[0]
@@ -535,18 +564,21 @@ def detect_answer(rows: Sequence[Row], table: str, options: Sequence[str]) -> st
     if not names:
         return None
     final = [name for name in names if name.lower() == "final_answer"]
-    if final:  # `answer` may be a full response then
+    # Prefer `final_answer`: in data that has it, `answer` may hold a full response.
+    if final:
         return final[0]
     answers = {name: [bare_answer(get_cell(row, name)) for row in rows] for name in names}
     if others := [name for name in names if answers[name] != answers[names[0]]]:
-        if nested := [name for name in names if "." in name]:  # what verl's functions get
+        # Prefer a nested column such as `reward_model.ground_truth`, which verl's reward functions
+        # get.
+        if nested := [name for name in names if "." in name]:
             return nested[0]
         raise ambiguous("answer", names[0], others[0], table)
     return names[0]
 
 
 def detect_solution(columns: Columns, rows: Sequence[Row], table: str) -> str | None:
-    """The column with worked solutions, which may be that of the answer; None if there is none."""
+    """Detects the column with worked solutions, which may be the answer column, or returns None."""
     is_required = columns.solution == REQUIRED
     others = [x for x in map(str.lower, column_names(rows)) if OTHER_SOLUTION.fullmatch(x)]
     for name in filled_columns([*SOLUTIONS, *others] if is_required else SOLUTIONS[:1], rows):
@@ -560,7 +592,7 @@ def detect_solution(columns: Columns, rows: Sequence[Row], table: str) -> str | 
 
 
 def has_worked_answers(columns: Columns, rows: Sequence[Row]) -> bool:
-    """Whether the cells of the answer column are solutions."""
+    """Returns whether the answer column holds worked solutions, and not just final answers."""
     if columns.answer is None or columns.answer_format != "plain":
         return columns.answer_format in SOLUTION_FORMATS
     return all(has_work(get_cell(row, columns.answer), columns.parser_version) for row in rows)
@@ -577,7 +609,8 @@ def undetected(field: str, rows: Sequence[Row], table: str) -> UserError:
 
 
 def ambiguous(field: str, first: str, second: str, table: str) -> UserError:
-    names = [name for name in (first, second) if name.lower() != "query"]  # may be the SQL solution
+    # Do not suggest `query`, since in SQL data that column may hold the solution.
+    names = [name for name in (first, second) if name.lower() != "query"]
     return UserError(
         f"{table}: columns {first!r} and {second!r} may both hold the {field}, and they differ. Set"
         f" {' or '.join(f'data.{field}_column={name}' for name in names)}."

@@ -1,4 +1,4 @@
-"""The tools of a policy, as generation uses them: see `rlzoo.environments`."""
+"""The interface through which generation uses tools and agents (see `rlzoo.environments`)."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -12,31 +12,38 @@ from rlzoo.models.loading import limits_of
 from rlzoo.types import Episode, Prompt, Rollouts
 from rlzoo.utils.targets import build
 
-PROMPT_TOKENS = 1024  # of the calls of an agent, if no run has set a limit
-Conversation = tuple[list[dict[str, Any]], Any]  # messages after the prompt, and the instance
-OnResponse = Callable[[int, int, Response, Conversation], None]  # (request, index in it, ...)
+# The limit on prompt tokens in an agent's calls, if the run has not set one.
+PROMPT_TOKENS = 1024
+# A conversation is the messages after the prompt, and the episode's environment instance.
+Conversation = tuple[list[dict[str, Any]], Any]
+# This callback gets the request's index, the response's index within that request, the response and
+# its conversation.
+OnResponse = Callable[[int, int, Response, Conversation], None]
 
 
 class Episodes(FollowUps, Protocol):
-    """The conversations of a call of `Engine.generate`."""
+    """The multi-turn episodes that run during one call of `Engine.generate`."""
 
     @property
     def requests(self) -> Sequence[Request]:
-        """With which the engine starts."""
+        """The initial requests to send to the engine."""
 
     def add(self, request: int, index: int, response: Response) -> None: ...
     def responses(self) -> list[Response]: ...
     def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
-        """Adds what happened in some ended episodes, or in all, to the rollouts of these."""
+        """Writes the records of the finished episodes in `keys` (default: all) to `rollouts`."""
 
 
 class Environment(Protocol):
-    """What `environment=` configures."""
+    """The object that the setting `environment=` builds: tools, a game or an agent."""
 
-    target: Any  # the class or agent that reads the columns of the data; None: only functions
-    tools: Mapping[str, Any]  # by name
-    max_context_tokens: int  # that the engine takes for a prompt with its answer; set by the run
-    val_context_tokens: int  # the same in a validation, if that is more
+    # The class or agent that reads the data's columns; None if there are only tool functions.
+    target: Any
+    tools: Mapping[str, Any]  # tool name -> tool
+    # The most tokens, prompt plus answer, that the engine accepts in one call. The run sets it.
+    max_context_tokens: int
+    # The context limit during validation, which applies if it exceeds `max_context_tokens`.
+    val_context_tokens: int
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -49,11 +56,11 @@ class Environment(Protocol):
         on_response: OnResponse,
         notify: Callable[[], None] | None = None,
     ) -> AbstractContextManager[Episodes]:
-        """The episodes of some requests. Those that were begun earlier come first.
+        """Starts the episodes of `requests`. Episodes that were started earlier have priority.
 
         Args:
-            notify: for a caller that never waits for follow-ups. It is called, in any thread, when
-                there may be some to take.
+            notify: a callback for a caller that never blocks to wait for follow-up requests. It is
+                called, from any thread, when such requests may be ready.
         """
 
     def start(self, prompt: Prompt) -> tuple[Any, str | None]: ...
@@ -65,7 +72,7 @@ class Environment(Protocol):
 def context_tokens(
     max_prompt_tokens: int | None, max_response_tokens: int, tokenizer: PreTrainedTokenizerBase
 ) -> int:
-    """`Environment.max_context_tokens` for these limits, within the positions of the model."""
+    """Returns the limit on prompt plus response tokens, capped at the model's context length."""
     context = (max_prompt_tokens or PROMPT_TOKENS) + max_response_tokens
     return min(context, limits_of(tokenizer).longest or context)
 
@@ -76,16 +83,16 @@ def make_environment(
     tokenizer: PreTrainedTokenizerBase,
     stop_ids: Sequence[int],
 ) -> Environment | None:
-    """The environment of the setting `environment`, with its tools in the prompts of all sources.
+    """Builds the configured environment, and adds its tools to every source's prompt template.
 
     Args:
-        stop_ids: tokens that end an answer.
+        stop_ids: the token ids that end a turn of the policy.
     """
     if node is None:
         return None
     environment: Environment = build(node)
     for source in sources:
         environment.prepare(source.template, tokenizer, stop_ids)
-        if hasattr(source, "require"):  # `FilePrompts`
+        if hasattr(source, "require"):  # Only `FilePrompts` and `Mixture` have it.
             source.require(row=environment.target is not None)
     return environment

@@ -1,4 +1,4 @@
-"""The files that a path names, on disk or on the Hugging Face hub, and a cache."""
+"""Resolves data paths to files, on disk or on the Hugging Face hub, and caches scan results."""
 
 import difflib
 import glob
@@ -18,36 +18,43 @@ from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError, atomic_write, first_line
 from rlzoo.utils.input_limits import TEXT
 
-FORMATS = {  # endings of file names
+FORMATS = {  # file extension -> format
     **dict.fromkeys((".jsonl", ".ndjson", ".json"), "jsonl"),
     **dict.fromkeys((".parquet", ".pq"), "parquet"),
     **dict.fromkeys((".csv", ".tsv"), "csv"),
     ".arrow": "arrow",
 }
-IMAGE_ENDINGS = "png|jpe?g|webp|gif|bmp|tiff?|avif"  # a pattern
+IMAGE_ENDINGS = "png|jpe?g|webp|gif|bmp|tiff?|avif"  # a regular expression
 PACKED = (".gz", ".bz2", ".xz", ".zst")
-SAVED = ("state.json", "dataset_dict.json")  # written by `save_to_disk`
+# `save_to_disk` of the datasets library writes one of these files into its folder.
+SAVED = ("state.json", "dataset_dict.json")
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")  # OWNER/NAME
-SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}  # usual on the hub
-LARGE = 50_000  # rows from which on a scan is cached on disk
-_arrays: dict[str, dict[str, Array]] = {}  # of smaller scans in this process, see `cached_arrays`
+# Maps rlzoo's split names to the usual names on the hub.
+SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}
+# The scan of a table with at least this many rows is cached on disk.
+LARGE = 50_000
+# The in-memory cache of `cached_arrays`, for scans of tables with fewer than LARGE rows.
+_arrays: dict[str, dict[str, Array]] = {}
 
 
 def is_hub_name(path: str) -> bool:
-    """Whether a path is OWNER/NAME on the hub; a name may have dots (`AI-MO/NuminaMath-1.5`)."""
+    """Returns whether a path is OWNER/NAME on the hub.
+
+    The name may contain dots, as in `AI-MO/NuminaMath-1.5`.
+    """
     is_name = HUB_NAME.fullmatch(path) and not path.lower().endswith((*FORMATS, *PACKED, ".txt"))
     return bool(is_name) and not Path(path).expanduser().parent.exists()
 
 
 def has_splits(path: str | tuple[str, ...]) -> bool:
-    """Whether a path names a folder or a data set of the hub, not only files."""
+    """Returns whether a path can have splits: a folder or hub data set can, and a file cannot."""
     if not isinstance(path, str):
         return any(map(has_splits, path))
     return Path(path).expanduser().is_dir() or is_hub_name(path)
 
 
 def path_text(path: str | tuple[str, ...]) -> str:
-    """A path as it is written on the command line."""
+    """Formats a path, or a list of paths, as it is written on the command line."""
     return path if isinstance(path, str) else f"[{','.join(path)}]"
 
 
@@ -60,13 +67,14 @@ def find_files(
     split: str | None = None,
     revision: str | None = None,
 ) -> list[Path]:
-    """The files of a path, or of a split if it is a folder or a data set of the hub.
+    """Returns the files that a path names; for a folder or hub data set, those of one split.
 
     Args:
-        path: a file or pattern; a folder; OWNER/NAME on the hub; or several.
+        path: a file, a glob pattern, a folder, OWNER/NAME on the hub, or a tuple of these.
         key: the setting under `data` that holds the path.
         purpose: "train", "val" or "test": chooses the split if `split` is None.
-        subset, revision: of a data set on the hub, or of a folder that was one.
+        subset, revision: select the configuration and the version of a hub data set. `subset` also
+            applies to a folder that was downloaded from the hub.
 
     Raises:
         UserError: there are no such files, or one of several shards is missing.
@@ -99,7 +107,7 @@ def find_files(
 
 
 def check_shards(files: Iterable[Path], setting: str) -> None:
-    """Raises a UserError unless sets of NAME-00000-of-00003 are complete."""
+    """Raises a UserError if a shard is missing among files named like NAME-00000-of-00003."""
     shards: dict[tuple[str, int], set[int]] = {}
     for file in files:
         if match := re.match(r"(.*?)-(\d+)-of-(\d+)\b", file.name):
@@ -113,8 +121,9 @@ def check_shards(files: Iterable[Path], setting: str) -> None:
 
 
 def download_data_set(name: str, setting: str, revision: str | None) -> Path:
-    """The local folder of a data set of the hub, downloaded unless it is in the cache."""
-    from huggingface_hub import errors, snapshot_download  # takes most of a second
+    """Downloads a data set from the hub, unless it is cached, and returns its local folder."""
+    # Imported lazily, since the import takes most of a second.
+    from huggingface_hub import errors, snapshot_download
 
     try:
         return Path(snapshot_download(name, repo_type="dataset", revision=revision))
@@ -132,24 +141,28 @@ def download_data_set(name: str, setting: str, revision: str | None) -> Path:
 
 
 def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, list[Path]]:
-    """The files of each split of a folder, by their names or as its README says."""
+    """Returns the files of each split in a folder, going by their names or by its README."""
     if subset is None and (splits := image_folder_splits(folder)):
         return splits
-    import datasets  # takes two seconds, and not all runs read folders
+    # Imported lazily: the import takes two seconds, and not all runs read folders.
+    import datasets
     from datasets.data_files import EmptyDatasetError
 
     if any((folder / name).is_file() for name in SAVED):
         saved: Any = datasets.load_from_disk(str(folder))
         saved = saved if isinstance(saved, datasets.DatasetDict) else {"train": saved}
         return {k: [Path(file["filename"]) for file in v.cache_files] for k, v in saved.items()}
-    logging.getLogger("huggingface_hub.repocard").setLevel(logging.ERROR)  # a README without card
+    # Silence the warning about a README that has no dataset card metadata.
+    logging.getLogger("huggingface_hub.repocard").setLevel(logging.ERROR)
     try:
         builder = datasets.load_dataset_builder(str(folder), subset)
     except (EmptyDatasetError, datasets.exceptions.DataFilesNotFoundError) as error:
         raise UserError(
             f"{setting}: the folder has no data files (JSON lines, parquet, CSV or Arrow)."
         ) from error
-    except ValueError as error:  # lists the subsets
+    except ValueError as error:
+        # `datasets` raises this for a missing or unknown subset, and lists the subsets in the
+        # message.
         subsets = re.search(r"\[.*\]", str(error))
         raise UserError(
             f"{setting}: data.subset={subset or 'null'} is none of its subsets:"
@@ -161,7 +174,8 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     }
     visible = [file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder))]
     tables = sorted(filter(file_format, visible))
-    # `datasets` takes images for the rows, or else sees only the tables that are named as a split.
+    # In a folder with images, `datasets` either treats the image files as the rows, or finds only
+    # the tables that are named after a split. So the tables are assigned to splits here.
     lacks_train = "train" not in splits and not (folder / "README.md").exists()
     has_images = any(re.fullmatch(IMAGE_ENDINGS, file.suffix[1:].lower()) for file in visible)
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)
@@ -178,7 +192,7 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
 
 
 def splits_by_name(folder: Path, tables: Sequence[Path], setting: str) -> dict[str, list[Path]]:
-    """The tables in a folder of images, by the split that their path names, or else as `train`."""
+    """Groups the tables of an image folder by the split named in their path (default: `train`)."""
     if not tables:
         raise UserError(
             f"{setting}: the folder has images, but no table. Add a CSV or JSON lines file with the"
@@ -194,12 +208,15 @@ def splits_by_name(folder: Path, tables: Sequence[Path], setting: str) -> dict[s
 
 
 def is_metadata(file: Path) -> bool:
-    """Whether a path within a data set is hidden, as .cache of `hf download`, or describes it."""
+    """Returns whether a path in a data set is `dataset_infos.json` or is hidden.
+
+    An example of a hidden path is the .cache folder of `hf download`.
+    """
     return file.name == "dataset_infos.json" or any(part.startswith(".") for part in file.parts)
 
 
 def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
-    """The tables of a folder of images, which list them under `file_name`, by split."""
+    """Returns, by split, the metadata tables that list a folder's images under `file_name`."""
     splits: dict[str, list[Path]] = {}
     for parent in (folder, *(folder / name for name in (*SPLIT_NAMES, "validation"))):
         for table in filter(Path.is_file, (parent / "metadata.jsonl", parent / "metadata.csv")):
@@ -213,13 +230,13 @@ def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
 
 
 def file_format(file: Path) -> str | None:
-    """The format that the ending of a file's name stands for."""
+    """Returns the format that a file's extension indicates, ignoring compression suffixes."""
     endings = [ending for ending in file.suffixes if ending not in PACKED]
     return FORMATS.get(endings[-1].lower()) if endings else None
 
 
 def choose_split(splits: Sequence[str], name: str | None, purpose: str, setting: str) -> str:
-    """The split of this name; without a name, the usual one for its purpose or the only one."""
+    """Returns the split called `name`, or else the usual split for `purpose` or the only split."""
     wanted = name or SPLIT_NAMES[purpose]
     if wanted in splits:
         return wanted
@@ -239,10 +256,12 @@ def cache_folder() -> Path:
 
 
 def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
-    """The file that `write` makes, once per machine: other processes wait, later runs reuse it.
+    """Returns the path of a cached file, and calls `write` to create it if it does not exist.
+
+    The file is written once per machine: other processes wait for it, and later runs reuse it.
 
     Args:
-        key: everything the file depends on except rlzoo's version; has a stable `repr`.
+        key: everything that the file depends on, except rlzoo's version. Its `repr` must be stable.
     """
     digest = hashlib.blake2b(repr((key, rlzoo.__version__)).encode(), digest_size=16)
     path = cache_folder() / f"{digest.hexdigest()}{ending}"
@@ -255,8 +274,11 @@ def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
 
 
 def cached_arrays(key: object, size: int, make: Callable[[], dict[str, Array]]) -> dict[str, Array]:
-    """What `make` returns, from the cache if it scans a LARGE number of rows. A run reads its data
-    several times: to check it, to fit sizes to it, and to train."""
+    """Returns the cached result of `make`, which scans a table of `size` rows.
+
+    The cache is on disk for at least LARGE rows, and otherwise in memory. It is needed because a
+    run reads its data several times: to check it, to choose default sizes, and to train.
+    """
     if size < LARGE:
         if repr(key) not in _arrays:
             _arrays[repr(key)] = make()

@@ -1,7 +1,7 @@
-"""What files contain, and their rows as Arrow batches.
+"""Detects the format of a data file, and reads its rows as Arrow batches.
 
-Each line of a JSON file is one cell of text. Other readers of JSON change values where a column
-mixes types: pi loses its last digits, dates become times.
+Each line of a JSON file is stored unparsed, as one string cell. Other JSON readers change values in
+a column of mixed types: pi loses its last digits, and dates become timestamps.
 """
 
 import csv
@@ -29,14 +29,15 @@ from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
 from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
 
-COMPRESSED = {  # first bytes: fsspec's name
+COMPRESSED = {  # magic bytes -> fsspec's name of the compression
     b"\x1f\x8b": "gzip",
     b"BZh": "bz2",
     b"\xfd7zXZ\0": "xz",
     b"\x28\xb5\x2f\xfd": "zstd",
     b"PK\x03\x04": "zip",
 }
-NO_TABLES = {  # pattern of the first bytes: what the file is, and what to do
+# Maps the first bytes of a file that is not a table to a description and advice for the error.
+NO_TABLES = {
     rb"%PDF": "a PDF document. Copy its table into a CSV file",
     rb"\s*<(?:!doctype|html|table|\?xml)": "a web page or XML. Download the data, or convert it",
     rb"version https://git-lfs": "a pointer of Git LFS. Download the file with git lfs pull",
@@ -46,14 +47,23 @@ NO_TABLES = {  # pattern of the first bytes: what the file is, and what to do
     ),
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
 }
-CSV_BLOCK = 2**24  # bytes of a CSV file that Arrow reads together, and so its longest row
-MAX_HEADER = 2**20  # characters of the names of all columns
-BATCH_ROWS = 4096  # of a Parquet file that are read together
-BATCH_BYTES = 2**25  # the same, if rows are as large as images
-BLOCK = 2**22  # characters of JSON or text that are read together
-PARSER_VERSION: Final = 3  # raised by a correction that changes prompts, which a resume compares
-PROMPT = "prompt"  # column of a file with a prompt on each line
-JSON = "\0json"  # column of a JSON file, whose cells are its lines
+# Arrow reads a CSV file in blocks of this many bytes, and cannot read a longer row.
+CSV_BLOCK = 2**24
+# The column names of a CSV file may have at most this many characters in total.
+MAX_HEADER = 2**20
+# A Parquet file is read in batches of at most this many rows.
+BATCH_ROWS = 4096
+# Batches have fewer rows if they would exceed this many bytes, as with embedded images.
+BATCH_BYTES = 2**25
+# JSON and text files are read in blocks of this many characters.
+BLOCK = 2**22
+# Increase this when a parser fix changes prompts, since a resumed run compares its prompts with the
+# checkpoint's.
+PARSER_VERSION: Final = 3
+# The name of the only column of a text file, which has one prompt per line.
+PROMPT = "prompt"
+# The name of the only column of a JSON file. Each cell holds one unparsed line.
+JSON = "\0json"
 QUESTIONS = "problem question query prompt input instruction question_stem question.stem".split()
 ANSWERS = (
     "answer",
@@ -64,8 +74,8 @@ ANSWERS = (
     "gt",
     "gold",
     "target",
-    "reward_model.ground_truth",  # verl
-    "reward_spec.ground_truth",  # SkyRL
+    "reward_model.ground_truth",  # verl's format
+    "reward_spec.ground_truth",  # SkyRL's format
 )
 CHOICE_ANSWERS = (
     *ANSWERS,
@@ -82,26 +92,26 @@ NAMES = {*QUESTIONS, *CHOICE_ANSWERS, "solution"}
 
 
 class Content(NamedTuple):
-    """What a file contains, whatever its name."""
+    """The format, encoding and compression of a file, as detected from its bytes."""
 
     kind: str  # "jsonl", "csv", "parquet", "arrow", or "text" with a prompt on each line
-    encoding: str  # of text
-    packing: str | None  # fsspec's name of its compression
+    encoding: str  # the text encoding, such as "utf-8"
+    packing: str | None  # fsspec's name of the compression; None if uncompressed
     parser_version: int = PARSER_VERSION
 
 
 def open_file(path: Path, packing: str | None) -> IO[bytes]:
-    """The content of a file without its compression."""
+    """Opens a file for binary reading, and decompresses it if `packing` is set."""
     if packing is None:
         return path.open("rb")
     return fsspec.open(str(path), "rb", compression=packing).open()  # type: ignore[no-any-return]
 
 
 def detect_content(path: Path, expected: str = "auto") -> Content:
-    """What a file contains, by its first bytes.
+    """Detects the format, encoding and compression of a file from its first bytes.
 
     Args:
-        expected: `data.file_format`.
+        expected: the value of `data.file_format`.
 
     Raises:
         UserError: the format is not the expected one, or holds no table.
@@ -122,7 +132,8 @@ def detect_content(path: Path, expected: str = "auto") -> Content:
     encoding = json.detect_encoding(head)
     kind = detect_kind(path, head, encoding)
     if expected not in ("auto", kind):
-        if not {expected, kind} <= {"jsonl", "csv", "text"}:  # text may be any of them
+        # The user may override the detection among text formats, since any text file could be one.
+        if not {expected, kind} <= {"jsonl", "csv", "text"}:
             raise UserError(
                 f"{path} is {kind}, but data.file_format={expected}. Set data.file_format=auto."
             )
@@ -131,7 +142,7 @@ def detect_content(path: Path, expected: str = "auto") -> Content:
 
 
 def detect_kind(path: Path, head: bytes, encoding: str) -> str:
-    """`Content.kind` of a file whose content begins with `head`."""
+    """Returns the format, such as "csv", of a file whose content begins with `head`."""
     for pattern, description in NO_TABLES.items():
         if re.match(pattern, head, re.IGNORECASE | re.DOTALL):
             raise UserError(f"{path} is {description}.")
@@ -147,18 +158,25 @@ def detect_kind(path: Path, head: bytes, encoding: str) -> str:
 
 
 def is_table(text: str) -> bool:
-    """Whether the first lines of a file are rows of a CSV file: with a usual name of a column, or
-    with the same number of separators in each."""
+    """Returns whether the first lines of a .txt file look like CSV.
+
+    They do if the header is a usual name of a question column, or if every line has the same number
+    of separators.
+    """
     lines = [line for line in text.splitlines()[:20] if line.strip()]
     separator, names, _ = find_header(lines)
-    counts = {line.count(separator) for line in lines[:-1]}  # the last one may be cut off
+    # Skip the last line, which may be cut off.
+    counts = {line.count(separator) for line in lines[:-1]}
     is_even = len(names) > 1 and len(lines) > 2 and len(counts) == 1
     return is_even or " ".join(names).lower() in QUESTIONS
 
 
 @contextmanager
 def read_batches(path: Path, content: Content) -> Iterator[pyarrow.RecordBatchReader]:
-    """Opens the rows of a file. Reading raises an OverLimit at a row too large to go past it."""
+    """Opens a file as a stream of Arrow batches.
+
+    Reading raises an OverLimit at a row that is too large even to skip.
+    """
     if content.kind == "csv":
         yield read_csv(path, content).to_reader()
         return
@@ -168,7 +186,8 @@ def read_batches(path: Path, content: Content) -> Iterator[pyarrow.RecordBatchRe
 
 def open_batches(file: IO[bytes], content: Content) -> pyarrow.RecordBatchReader:
     if content.kind == "parquet":
-        table = pyarrow.parquet.ParquetFile(file, buffer_size=2**20)  # else a row group in memory
+        # Without `buffer_size`, Arrow would load a whole row group into memory.
+        table = pyarrow.parquet.ParquetFile(file, buffer_size=2**20)
         groups = map(table.metadata.row_group, range(table.num_row_groups))
         size = max(1, sum(group.total_byte_size for group in groups))
         num_rows = max(1, min(BATCH_ROWS, BATCH_BYTES * table.metadata.num_rows // size))
@@ -188,13 +207,14 @@ def open_batches(file: IO[bytes], content: Content) -> pyarrow.RecordBatchReader
 
 
 def text_column(texts: Sequence[str | None]) -> pyarrow.Array:
-    builder = pyarrow.lib.StringBuilder()  # `pyarrow.array` would import pandas
+    # A builder avoids `pyarrow.array`, which would import pandas.
+    builder = pyarrow.lib.StringBuilder()
     builder.append_values(texts)
     return builder.finish()
 
 
 def text_batch(block: bytes) -> pyarrow.RecordBatch:
-    """Makes a prompt of each line of a block, and null of a blank one."""
+    """Converts a block of text to a batch with one prompt per line. Blank lines become null."""
     lines = block.decode().removesuffix("\n").split("\n")
     return pyarrow.record_batch([text_column([x if x.strip() else None for x in lines])], [PROMPT])
 
@@ -202,12 +222,13 @@ def text_batch(block: bytes) -> pyarrow.RecordBatch:
 # JSON
 
 JSON_SCHEMA = pyarrow.schema({JSON: pyarrow.string()})
-JSON_START = re.compile(r"(?:\s*(?://|#|```).*\n)*\s*[\[{]")  # after comments or a code fence
+# Matches the opening bracket of JSON, which may follow comment lines or a Markdown code fence.
+JSON_START = re.compile(r"(?:\s*(?://|#|```).*\n)*\s*[\[{]")
 FILLED = re.compile(rb"\S")
 
 
 def json_batch(block: bytes) -> pyarrow.RecordBatch:
-    """Makes a cell of each line of a block, with its line break."""
+    """Converts a block of JSON lines to a batch with one cell per line, including the newline."""
     ends = np.flatnonzero(np.frombuffer(block, np.uint8)[:-1] == ord("\n")) + 1
     offsets = np.concatenate([[0], ends, [len(block)]]).astype(np.int32)
     buffers = [None, pyarrow.py_buffer(offsets), pyarrow.py_buffer(block)]
@@ -216,13 +237,16 @@ def json_batch(block: bytes) -> pyarrow.RecordBatch:
 
 
 def json_buffer(batch: pyarrow.RecordBatch) -> pyarrow.Buffer:
-    """Returns the lines of a batch as one text. Arrow may have padded them with later lines."""
+    """Returns the JSON lines of a batch as one buffer.
+
+    The buffer is cut at the batch's end, since Arrow may have padded it with later lines.
+    """
     _, offsets, lines = batch[JSON].buffers()
     return lines[: int(np.frombuffer(offsets, np.int32, len(batch) + 1)[-1])]
 
 
 def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
-    """Returns blocks with a row on each line, for a JSON file of any layout."""
+    """Converts a JSON file of any layout to blocks of JSON Lines, with one row per line."""
     head = next(texts, "")
     start = JSON_START.match(head)
     if start and start[0].endswith("["):
@@ -235,7 +259,9 @@ def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
 
 
 def has_object_lines(blocks: Sequence[bytes]) -> bool:
-    """Tells whether the first line of a file is an object, and another line follows."""
+    """Returns whether a file looks like JSON Lines: one object on the first line, and more
+    lines.
+    """
     first = FILLED.search(blocks[0]) if blocks else None
     if first is None or first[0] != b"{":
         return False
@@ -245,7 +271,7 @@ def has_object_lines(blocks: Sequence[bytes]) -> bool:
 
 
 def joined_lines(rows: Iterable[str]) -> Iterator[bytes]:
-    """Yields blocks with each row on a line."""
+    """Joins rows into blocks of about BLOCK characters, with one row per line."""
     lines = []
     size = 0
     for row in rows:
@@ -260,7 +286,7 @@ def joined_lines(rows: Iterable[str]) -> Iterator[bytes]:
 
 
 def read_document(blocks: Iterable[bytes]) -> str:
-    """Reads a JSON file whole, since it has no array and no object on each line."""
+    """Reads a whole JSON file into memory, for files that are neither an array nor JSON Lines."""
     content = bytearray()
     for block in blocks:
         if excess := DOCUMENT.excess(size=len(content) + len(block)):
@@ -270,12 +296,13 @@ def read_document(blocks: Iterable[bytes]) -> str:
 
 
 def document_rows(text: str) -> Iterable[str]:
-    """The rows of a JSON document, each on one line as it is written there.
+    """Splits a JSON document into rows, each as its original text on a single line.
 
-    It has objects over several lines, or one object: a row or a table.
+    The document holds either a sequence of multi-line objects, or a single object, which is one row
+    or a whole table.
 
     Raises:
-        ValueError: a bracket closes nothing, or the object has several tables.
+        ValueError: a closing bracket has no opening one, or the object contains several tables.
     """
     if start := JSON_START.match(text):
         text = text[start.end() - 1 :].rstrip("` \r\n\t")
@@ -283,13 +310,18 @@ def document_rows(text: str) -> Iterable[str]:
         with suppress(json.JSONDecodeError):
             rows = [*array_elements(chain(blocks, ["]"]))]
             return (table_lines(text) if len(rows) == 1 else []) or rows
-    return text.removesuffix("\n").split("\n")  # some are invalid
+    # The text is not valid JSON as a whole. Treat each line as a row; some will be invalid.
+    return text.removesuffix("\n").split("\n")
 
 
 def table_lines(text: str) -> list[str]:
-    """Returns the rows of a JSON object as lines, if it is a table and not too deep to tell."""
+    """Returns the rows of a JSON object that holds a table, as one JSON line each.
+
+    The result is empty if the object is not a table, or is nested too deeply to parse.
+    """
     try:
-        if not table_rows(json.loads(text, parse_int=len, parse_float=len)):  # This is quicker.
+        # Check first with a parse that skips the conversion of numbers, which is faster.
+        if not table_rows(json.loads(text, parse_int=len, parse_float=len)):
             return []
         texts = [*map(json.dumps, table_rows(MARKING.decode(text)))]
     except RecursionError:
@@ -298,23 +330,26 @@ def table_lines(text: str) -> list[str]:
 
 
 def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
-    """The rows of a JSON object that is a table, as pandas and others write it; [] for others."""
+    """Returns the rows of a JSON object that is a table in a layout such as pandas', or else []."""
 
     def has_question(row: Any) -> bool:
-        names = {*QUESTIONS} - {"input"}  # also of tests
+        # `input` does not identify a question here, since test cases have that key too.
+        names = {*QUESTIONS} - {"input"}
         return isinstance(row, dict) and any(name.lower() in names for name in row)
 
-    if table.keys() >= {"columns", "index", "data"}:  # orient="split"
+    if table.keys() >= {"columns", "index", "data"}:  # pandas' orient="split"
         return [dict(zip(table["columns"], row, strict=True)) for row in table["data"]]
     lists = {name: cells for name, cells in table.items() if isinstance(cells, list) and cells}
     tables = [name for name, rows in lists.items() if has_question(rows[0])]
-    if tables and not has_question(table):  # {"data": [{...}, ...]}, also orient="table"
+    # The rows are a list under one key, as in {"data": [{...}, ...]} and pandas' orient="table".
+    if tables and not has_question(table):
         if len(tables) > 1:
             raise ValueError(f"it has the tables {', '.join(tables)}: save each as a file")
         return lists[tables[0]]
-    if all(map(has_question, table.values())):  # orient="index"
+    if all(map(has_question, table.values())):  # pandas' orient="index"
         return [*table.values()]
-    # {"question": {"0": ...}}, or lists in place of the inner objects, but no chat
+    # The object may map column names to cells: {"question": {"0": ...}} or {"question": [...]}. A
+    # list of dicts is a chat, and not such a column.
     columns = [dict(enumerate(c)) if isinstance(c, list) else c for c in table.values()]
     labels = [*columns[0]] if isinstance(columns[0], dict) else []
     is_table = (has_question(table) and len(labels) > 1) or all(str(x).isdigit() for x in labels)
@@ -327,17 +362,21 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
 
 # CSV
 
-_THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"  # with no-break spaces
-_COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"  # 1.209.600,50
-_DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"  # rules out the thousands of 1,209
-_NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"  # 0,125; 1209,500; 1 209,500
+# Matches a thousands separator: a dot or a space, including no-break and thin spaces.
+_THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"
+# Matches a number with an optional decimal comma, such as 1.209.600,50.
+_COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"
+# Matches only where a comma must be decimal. In 1,209 it could be a thousands separator.
+_DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"
+# Matches a comma that must be decimal because of the digits before it: 0,125; 1209,500; 1 209,500.
+_NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"
 
 
 def read_csv(path: Path, content: Content) -> pyarrow.Table:
-    """The cells of a CSV file as text, empty ones as null.
+    """Reads a CSV file into a table of strings, with null for empty cells.
 
-    Columns without a name are left out: the index that pandas writes, and what follows the
-    separator with which some spreadsheets end their lines.
+    Unnamed columns are dropped. They come from the index that pandas writes, or from the trailing
+    separator that some spreadsheets add to each line.
     """
     with open_file(path, content.packing) as file:
         separator, names, num_lines = find_header(first_lines(file, content))
@@ -348,7 +387,8 @@ def read_csv(path: Path, content: Content) -> pyarrow.Table:
         with open_file(path, content.packing) as file:
             table = read_short_rows(file, content, separator, names, num_lines)
     except pyarrow.ArrowInvalid as error:
-        if "straddl" not in str(error):  # Arrow has no class for a row that exceeds its blocks.
+        # Arrow has no exception class for a row longer than a block; its message says "straddles".
+        if "straddl" not in str(error):
             raise
         with open_file(path, content.packing) as file:
             table = read_long_rows(file, content, separator, names, num_lines)
@@ -357,7 +397,7 @@ def read_csv(path: Path, content: Content) -> pyarrow.Table:
 
 
 def first_lines(file: IO[bytes], content: Content) -> list[str]:
-    """Reads the lines that show how a CSV file is laid out; the last one may be cut off."""
+    """Reads the first lines of a CSV file, to detect its layout. The last line may be cut off."""
     start = io.TextIOWrapper(file, content.encoding, newline="")
     lines: list[str] = []
     room = CSV_BLOCK
@@ -370,7 +410,7 @@ def first_lines(file: IO[bytes], content: Content) -> list[str]:
 def read_short_rows(
     file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
 ) -> pyarrow.Table:
-    """Reads a CSV file with Arrow, which is quick, but takes no row that is longer than a block."""
+    """Reads a CSV file with Arrow, which is fast but fails on a row longer than CSV_BLOCK."""
     return pyarrow.csv.read_csv(
         file,
         pyarrow.csv.ReadOptions(
@@ -395,10 +435,13 @@ def read_short_rows(
 def read_long_rows(
     file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
 ) -> pyarrow.Table:
-    """Reads a CSV file with rows of any size up to the limit, and counts them for the error."""
+    """Reads a CSV file with Python's csv module, which handles rows too long for Arrow.
+
+    A row over the size limit raises an error that gives its number.
+    """
     text = io.TextIOWrapper(file, content.encoding, newline="")
     rows: list[list[str]] = []
-    size = 0  # The characters read so far of the current row.
+    size = 0  # characters of the current row read so far
 
     def lines() -> Iterator[str]:
         nonlocal size
@@ -426,10 +469,10 @@ csv.field_size_limit(ROW.size)
 
 
 def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
-    """The separator of a CSV file, the names of its columns, and the number of lines up to them.
+    """Returns a CSV file's separator, its column names, and the number of lines before the data.
 
-    Lines above the names are titles: only their first cell is filled, or a later line has two of
-    the usual names.
+    Title lines above the header are skipped. A line is a title if only its first cell is filled, or
+    if a later line contains two of the usual column names.
     """
     results = []
     for separator in ",\t;|":
@@ -441,11 +484,14 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
         for i, ((row, _), (below, _)) in enumerate(pairwise(rows)):
             index += [i] * (any(row[1:]) and len(row) <= len(below))
         (names, line), (below, next_line) = [*rows[[*index, 0][0] :], ([], 1), ([], 1)][:2]
-        if below and {*"".join(below)} <= {*"-: "}:  # of a Markdown table
+        # Skip the line of dashes below the header of a Markdown table.
+        if below and {*"".join(below)} <= {*"-: "}:
             line = next_line
-        elif not any(below[len(names) :]):  # only the header does not end with a separator
+        elif not any(below[len(names) :]):
+            # The data rows may end with a trailing separator that the header lacks.
             names = names + [""] * (len(below) - len(names))
-        elif len(below) == len(names) + 1 and separator == "\t":  # R does not name its row numbers
+        elif len(below) == len(names) + 1 and separator == "\t":
+            # R writes a first column of row numbers, and gives it no name in the header.
             names = ["", *names]
         num_known = len({name.lower() for name in names} & NAMES)
         results.append(((num_known, len(names) > 1, -line), separator, names, line))
@@ -453,11 +499,12 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
 
 
 def convert_commas(table: pyarrow.Table, parser_version: int) -> pyarrow.Table:
-    """1209600.50 for 1.209.600,50 in columns that hold only numbers with decimal commas."""
+    """Rewrites 1.209.600,50 as 1209600.50 in columns of numbers with decimal commas."""
     decimal_comma = _DECIMAL_COMMA if parser_version == 1 else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
     for i, name in enumerate(table.column_names):
         column = table[i]
-        if parser_version > 1:  # a space may follow each separator
+        # Trim the cells, since a space may follow each separator.
+        if parser_version > 1:
             column = pyarrow.compute.utf8_trim_whitespace(column)
         numbers = column.drop_null()
         is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)

@@ -1,4 +1,4 @@
-"""Finds the columns with images by what their cells hold. No image is decoded here."""
+"""Detects image columns from the contents of their cells, without decoding any image."""
 
 import logging
 import os
@@ -21,30 +21,37 @@ from rlzoo.types.images import IMAGE
 
 log = logging.getLogger(__name__)
 
-# Columns that are taken before any other, and with any model
+# The usual names of an image column. They take precedence, and are detected with any model.
 IMAGES = ("images", "image", "image_paths", "image_path", "image_url", "file_names", "file_name")
 IMAGE_NAME = re.compile(rf"""^data:image|\.({IMAGE_ENDINGS})($|[?"'])""", re.IGNORECASE)
-FILE_NAME = re.compile(rf"[^\n]+\.({IMAGE_ENDINGS})(\?\S*)?", re.IGNORECASE)  # or address
-BASE64_IMAGE = re.compile(  # the first bytes of PNG, JPEG, WebP, GIF, BMP, TIFF twice, and AVIF
+# Matches the path or URL of an image file.
+FILE_NAME = re.compile(rf"[^\n]+\.({IMAGE_ENDINGS})(\?\S*)?", re.IGNORECASE)
+# Matches the base64 magic bytes of PNG, JPEG, WebP, GIF, BMP, TIFF (both byte orders) and AVIF.
+BASE64_IMAGE = re.compile(
     r"(iVBORw0KGg|/9j/|UklGR|R0lGOD|Qk.{6}AAAAA|SUkqA|TU0AK|AAAA..Z0eXBhdm)[A-Za-z0-9+/\s]{24}"
 )
-SIGNATURE = re.compile(  # the same bytes
+# Matches the magic bytes of an image file, for the same formats as BASE64_IMAGE.
+SIGNATURE = re.compile(
     rb"\x89PNG|\xff\xd8\xff|RIFF....WEBP|GIF8|BM....\0\0\0\0|II\*\0|MM\0\*|....ftypavi", re.DOTALL
 )
-ANY_IMAGE = re.compile(rf"(?i:\.({IMAGE_ENDINGS}))|data:image|{BASE64_IMAGE.pattern}")  # in a text
-# Of an object, the first that is filled holds its image
+# Finds an image file extension, a data URL or a base64 image anywhere in a string.
+ANY_IMAGE = re.compile(rf"(?i:\.({IMAGE_ENDINGS}))|data:image|{BASE64_IMAGE.pattern}")
+# If a cell is a dict, the first of these keys that has a value holds the image.
 CELL_KEYS = ("bytes", "path", "image", "image_url", "url", "base64", "source", "data")
-LIST = re.compile(r"\s*\[.*\]\s*", re.DOTALL)  # as text, in a CSV file
-MARK = re.compile(r"<\|?([^<>|\n]{1,64})\|?>")  # may name a column: <image 1> for image_1
+# Matches a list that is serialized as a string, as in a CSV file.
+LIST = re.compile(r"\s*\[.*\]\s*", re.DOTALL)
+# Matches a placeholder in a prompt that may refer to a column, such as <image 1> for `image_1`.
+MARK = re.compile(r"<\|?([^<>|\n]{1,64})\|?>")
 MAX_PATH_CHARS = 4096
-NUM_ELEMENTS = 4  # of a list, by which it is recognized
+# Only this many leading elements of a list are checked to see whether it holds images.
+NUM_ELEMENTS = 4
 
 
 # Cells
 
 
 def image_cells(cell: Any) -> list[Any]:
-    """The elements of a cell with a list of images, or the cell itself, without empty ones.
+    """Returns the non-empty images of a cell as a list. The cell holds one image or a list.
 
     Raises:
         InvalidRow: a list that is written as text cannot be read.
@@ -55,31 +62,35 @@ def image_cells(cell: Any) -> list[Any]:
 
 
 def has_content(cell: Any) -> bool:
-    """Whether a cell is not empty. Arrow gives the objects of a column the same keys."""
+    """Returns whether a cell is non-empty. A dict counts as empty if all its values are.
+
+    Arrow gives all dicts of a column the same keys, so an empty dict may still have keys.
+    """
     return any(map(is_filled, cell.values())) if isinstance(cell, dict) else is_filled(cell)
 
 
 def image_value(cell: Any) -> Any:
-    """What holds the image of an object, at any depth; any other cell itself."""
+    """Unwraps nested dicts down to the value that holds the image. Other cells pass unchanged."""
     while isinstance(cell, dict) and (key := next(filter(cell.get, CELL_KEYS), None)):
         cell = cell[key]
     return cell
 
 
 def is_embedded(value: Any) -> bool:
-    """Whether a value is the content of an image file, as bytes or in base64."""
+    """Returns whether a value is the content of an image file, as bytes or in base64."""
     if isinstance(value, str):
         return value.startswith("data:image") or bool(BASE64_IMAGE.match(value))
     return isinstance(value, bytes) and bool(SIGNATURE.match(value))
 
 
 def is_image_file(value: Any, folders: Sequence[str]) -> bool:
-    """Whether a value is the path of a file that begins as an image does, whatever its ending."""
+    """Returns whether a value is the path of an existing file with an image's magic bytes."""
     if not isinstance(value, str) or len(value) > MAX_PATH_CHARS:
         return False
     name = value.strip().removeprefix("file://")
     for folder in (*folders, ""):
-        with suppress(OSError, ValueError):  # the latter for a text that no path can have
+        # A string that cannot be a path, such as one with a null byte, raises a ValueError.
+        with suppress(OSError, ValueError):
             path = os.path.join(folder, os.path.expanduser(name))
             if os.path.isfile(path):
                 with open(path, "rb") as file:
@@ -88,41 +99,46 @@ def is_image_file(value: Any, folders: Sequence[str]) -> bool:
 
 
 def is_image_name(value: Any) -> bool:
-    """Whether a value is a path or an address with the ending of an image, which may not exist."""
+    """Returns whether a value is a path or URL with an image extension. It need not exist."""
     is_short = isinstance(value, str) and len(value) <= MAX_PATH_CHARS
     return is_short and bool(FILE_NAME.fullmatch(value.strip()))
 
 
 def is_at_hand(value: Any, folders: Sequence[str]) -> bool:
-    """Whether a value is an image that can be read without a further setting."""
+    """Returns whether a value is an embedded image or a local image file, so needs no download."""
     return is_embedded(value) or is_image_file(value, folders)
 
 
 def column_values(name: str, rows: Iterable[Row]) -> list[Any]:
-    """The `image_value` of the first elements of a column's cells."""
+    """Returns the possible images in a column: the first few elements of each cell, unwrapped."""
     values: list[Any] = []
     for row in rows:
         cell = get_cell(row, name)
         elements = [cell]
-        # Other lists that are written as text, such as the tests of a program, may be very long.
+        # Parse a string only if it seems to name images. Other serialized lists, such as the tests
+        # of a program, may be very long.
         if not isinstance(cell, str) or ANY_IMAGE.search(cell, 0, MAX_PATH_CHARS):
-            with suppress(InvalidRow):  # a text in brackets
+            # A text in square brackets may look like a list without being one.
+            with suppress(InvalidRow):
                 elements = image_cells(cell[:NUM_ELEMENTS] if isinstance(cell, list) else cell)
         values += map(image_value, filter(is_filled, elements))
     return values
 
 
-# Marks
+# Image placeholders
 
 
 def mark_key(name: str) -> str:
-    """What the name of a column and a mark for it have in common."""
+    """Normalizes a column name or a placeholder, so that "image 1" matches `image_1`."""
     return re.sub(r"[\s_-]", "", name.lower())
 
 
 def marked_columns(text: str, names: Iterable[str]) -> list[str]:
-    """The column that each mark of a text names. `<image>` alone names none: it stands for the
-    next image."""
+    """Returns the column that each placeholder in a text, such as `<image 1>`, refers to.
+
+    If the text has only plain `<image>` placeholders, the result is empty: each of them stands for
+    the next image, not for a column.
+    """
     by_key = {mark_key(name): name for name in names}
     marks = [mark for mark in MARK.finditer(text) if mark_key(mark[1]) in by_key]
     if all(mark[0] == IMAGE for mark in marks):
@@ -131,7 +147,7 @@ def marked_columns(text: str, names: Iterable[str]) -> list[str]:
 
 
 def prompt_text(row: Row, names: Iterable[str]) -> str:
-    """All texts of a row's question and options, without the answers of a chat."""
+    """Joins the text of a row's question and option columns, without assistant messages."""
     cells = [get_cell(row, name) for name in names]
     parts = [part for cell in cells for part in (cell if isinstance(cell, list) else [cell])]
     return "\n".join(texts([part for part in parts if not is_answer(part)]))
@@ -141,7 +157,10 @@ def prompt_text(row: Row, names: Iterable[str]) -> str:
 
 
 def usual_image_column(rows: Sequence[Row]) -> str | None:
-    """The first of IMAGES that has an image. Such a column may also name containers."""
+    """Returns the first column with a usual name (IMAGES) that really holds images, or None.
+
+    The name alone is not enough, since a column `image` may also name container images.
+    """
 
     def is_image(cell: Any) -> bool:
         if isinstance(cell, list | dict):
@@ -157,7 +176,7 @@ def usual_image_column(rows: Sequence[Row]) -> str | None:
 def image_columns(
     names: Iterable[str], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[str, ...]:
-    """Those of some columns, or of the fields of their objects, in which most values are images."""
+    """Returns the columns among `names`, or their nested fields, that hold mostly images."""
 
     def holds_images(name: str) -> bool:
         values = column_values(name, rows)
@@ -174,14 +193,15 @@ def image_columns(
 def choose_images(
     table: Table, variants: Sequence[Columns], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[list[Columns], list[Row]]:
-    """The variants of a layout with columns of images under any name, if they have none yet.
+    """Adds image columns of any name to each variant of a layout that has none yet.
 
     Args:
-        rows: the first of the table. They are returned with later ones that show further columns.
-        folders: where a relative path may begin.
+        rows: the first rows of the table. They are returned too, extended by later rows in which
+            further image columns appear.
+        folders: the folders against which relative image paths are resolved.
 
     Raises:
-        UserError: several columns hold images, and the text marks none of them.
+        UserError: several columns hold images, and no placeholder in the prompts selects any.
     """
     text_columns = sorted({name for x in variants for name in (*x.question, *x.options)})
     rows = [*rows, *later_image_rows(table, text_columns)]
@@ -200,10 +220,11 @@ def pick_images(
     folders: Sequence[str],
     table: str,
 ) -> str | tuple[str, ...] | None:
-    """`Columns.image`: the columns of images that the texts of prompts mark, or the only one."""
+    """Picks the image columns that the prompts' placeholders refer to, or the only candidate."""
     if marked := {name for text in prompts for name in marked_columns(text, candidates)}:
         return tuple(name for name in candidates if name in marked)
-    # Beside the images themselves, a column may have the names or addresses that they once had.
+    # Prefer columns with readable images. Another column may only hold their original names or
+    # URLs.
     at_hand = [x for x in candidates if any(is_at_hand(v, folders) for v in column_values(x, rows))]
     names = at_hand or candidates
     if len(names) > 1:
@@ -216,7 +237,7 @@ def pick_images(
 
 
 def check_image_columns(table: Table, variants: Sequence[Columns], rows: Sequence[Row]) -> None:
-    """Raises a UserError if a table lacks a column of images; `rows` are its first ones."""
+    """Raises a UserError if a configured image column is in neither the first nor later `rows`."""
     for name in variants[0].images:
         if any(has_column(row, name) for row in rows):
             continue
@@ -225,7 +246,7 @@ def check_image_columns(table: Table, variants: Sequence[Columns], rows: Sequenc
 
 
 def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> None:
-    """Logs the unused columns that hold images, or that are named as if they did."""
+    """Warns of unused columns that hold images, or that have the usual name of an image column."""
     named = [name for name in filled_columns(IMAGES[:5], rows) if name in layout.unused]
     if unused := [*dict.fromkeys([*layout.unused_images, *named])]:
         names = dict.fromkeys(
@@ -242,13 +263,17 @@ def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> No
 
 
 def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
-    """For each column the first row in which it has an image, and the first whose text marks it.
+    """Finds, for each column, the first rows that have an image in it.
+
+    These are the first row whose prompt has a placeholder for the column, and the first without.
 
     A mixture of data sets may have images only after thousands of other rows.
     """
 
     def find() -> dict[str, Any]:
-        first: dict[tuple[str, bool], int] = {}  # by column, and whether it is marked
+        # Maps (column, whether the prompt has a placeholder for it) to the index of the first such
+        # row.
+        first: dict[tuple[str, bool], int] = {}
         for index, row in rows_near_images(table):
             names = [name for name in column_names([row]) if names_image(row, name)]
             marked = marked_columns(prompt_text(row, text_columns), names) if names else []
@@ -265,16 +290,17 @@ def names_image(row: Row, name: str) -> bool:
 
 
 def rows_near_images(table: Table) -> Iterator[tuple[int, Row]]:
-    """Index and cells of the rows of each batch that may have an image."""
+    """Yields (index, row) for all rows of those batches that may contain an image."""
     for start, batch in zip(table.starts.tolist(), table.batches, strict=False):
-        table.free_memory()  # of the batch before
+        # Release the pages of the previous batch.
+        table.free_memory()
         if any(map(may_have_images, batch.columns)):
             rows = enumerate(parse(batch), start)
             yield from ((index, row) for index, row in rows if isinstance(row, dict))
 
 
 def may_have_images(cells: pyarrow.Array) -> bool:
-    """A quick search of a column, which converts no cell to Python."""
+    """Checks quickly whether a column may hold images, without converting its cells to Python."""
     if isinstance(cells, pyarrow.ExtensionArray):
         return may_have_images(cells.storage)
     if isinstance(cells, pyarrow.DictionaryArray):

@@ -1,4 +1,4 @@
-"""Warnings about the rows of a table: columns and keys that the prompts lack, and damaged text."""
+"""Warns of damaged text in a table, and of columns and keys that the prompts leave out."""
 
 import logging
 import re
@@ -24,7 +24,8 @@ from rlzoo.types import get_cell
 
 log = logging.getLogger(__name__)
 
-OTHER_PARTS = (  # columns that usually belong to the prompt, and are never added to it
+# These columns usually belong in the prompt, but are never added to it automatically.
+OTHER_PARTS = (
     "history",
     "instructions",
     "examples",
@@ -37,14 +38,16 @@ OTHER_PARTS = (  # columns that usually belong to the prompt, and are never adde
     "table",
     "schema",
 )
-UNSUPPORTED_MEDIA = ("video", "videos", "audio", "audios")  # columns
-IMAGE_KEYS = (*CELL_KEYS, "type", "media_type", "mime_type")  # that say where and what an image is
+# Columns with these names hold media that rlzoo cannot read.
+UNSUPPORTED_MEDIA = ("video", "videos", "audio", "audios")
+# These keys of an image dict give its location or its type, so they are not reported as unused.
+IMAGE_KEYS = (*CELL_KEYS, "type", "media_type", "mime_type")
 
 
 def warn_of_unused_parts(
     rows: Sequence[Row], columns: Columns, settings: Columns, table: str
 ) -> None:
-    """Logs each column that is named like a part of a prompt, but does not reach the policy."""
+    """Warns of each column that is named like a part of a prompt but does not reach the policy."""
     used = {column for _, column in columns.names()}
     systems = SYSTEMS if settings.system == AUTO else ()
     for_template = {TOOLS: settings.tools, TEMPLATE_ARGUMENTS: settings.template_arguments}
@@ -65,7 +68,10 @@ def warn_of_unused_parts(
 
 
 def warn_of_unused_options(rows: Sequence[Row], columns: Columns, table: str) -> None:
-    """Logs detected options that bare questions lack, because no answer column confirms them."""
+    """Warns if multiple-choice options were detected but are missing from the prompts.
+
+    Detected options are added to a question only if an answer column confirms them.
+    """
     names = detect_options(rows)
     if not names or columns.is_prompt or columns.is_raw:
         return
@@ -86,8 +92,10 @@ def warn_of_unused_options(rows: Sequence[Row], columns: Columns, table: str) ->
 
 
 def unused_keys(row: Row, columns: Columns) -> Iterator[tuple[str, str]]:
-    """(column, key) of each value in a row's images, and in the parts of its messages, that does
-    not reach the policy. The chat template decides on the keys of the messages themselves."""
+    """Yields (column, key) for each ignored key in a row's image dicts and message parts.
+
+    Keys of the messages themselves are not checked, since the chat template may read them.
+    """
     for name in columns.images:
         for cell in image_cells(get_cell(row, name)):
             yield from ((name, key) for key in other_keys(cell, IMAGE_KEYS))
@@ -97,9 +105,11 @@ def unused_keys(row: Row, columns: Columns) -> Iterator[tuple[str, str]]:
 
 
 def content_parts(cell: Any) -> Iterator[dict[str, Any]]:
-    """The parts of a chat's messages whose content is a list; none if the cell is no chat."""
+    """Yields the parts of each message in a chat cell whose `content` is a list of parts."""
     if isinstance(cell, str) and "type" in cell and is_chat(cell):
-        with suppress(InvalidRow):  # it is joined with other columns, as text
+        # A cell that fails to parse may still be valid: joined with other columns, it is plain
+        # text.
+        with suppress(InvalidRow):
             cell = parse_text(cell, "chat")
     for message in cell if isinstance(cell, list) else ():
         content = message.get("content") if isinstance(message, dict) else None
@@ -108,7 +118,7 @@ def content_parts(cell: Any) -> Iterator[dict[str, Any]]:
 
 
 def other_keys(cell: Any, known: Sequence[str]) -> Iterator[str]:
-    """The keys with a value that an object has beside some known ones, also below these."""
+    """Yields the non-empty keys of a dict that are not `known`, searching below known keys too."""
     for key, value in cell.items() if isinstance(cell, dict) else ():
         if key in known:
             yield from other_keys(value, known)
@@ -117,7 +127,7 @@ def other_keys(cell: Any, known: Sequence[str]) -> Iterator[str]:
 
 
 def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
-    """Logs results of `unused_keys`."""
+    """Logs one warning per column for the (column, key) pairs from `unused_keys`."""
     for column in dict.fromkeys(column for column, _ in keys):
         log.warning(
             f"{table}: the keys {quoted(key for name, key in keys if name == column)} inside column"
@@ -128,11 +138,13 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
 
 # Damaged text
 
-NUM_SEARCHED = 2**14  # characters at each end of a text
+# Only this many characters at each end of a text are searched for damage.
+NUM_SEARCHED = 2**14
 SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
 IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
-DAMAGE = {  # pattern: description, after "12 of the first 200 rows"
-    # \frac, \beta, \theta and \rho in JSON with one backslash
+# Maps a regex to its warning, which continues a text such as "12 of the first 200 rows".
+DAMAGE = {
+    # With a single backslash, JSON reads the start of \frac, \beta, \theta and \rho as an escape.
     r"\x0c(?=rac|orall|lat)|\x08(?=ar\b|eta|egin|inom|oxed|ig|mod)|\r(?=ight|ho\b|angle)"
     r"|\t(?=heta|imes|ext|an\b|au\b|riangle|frac|ilde)|\n(?=eq\b|abla|u\b)": (
         r"have LaTeX commands without their backslash. In JSON, write \\frac"
@@ -158,7 +170,7 @@ def ends_of(text: str) -> str:
 
 
 def warn_of_damage(rows: Sequence[Row], columns: Columns, name: str) -> None:
-    """Logs each kind of damage in questions and answers, with the number of rows and an example."""
+    """Warns of each kind of damaged text in questions and answers, with a count and an example."""
     names = (*columns.question, *columns.options, *filter(None, [columns.answer]))
     row_texts = [[*map(ends_of, texts([get_cell(row, name) for name in names]))] for row in rows]
     for pattern, description in DAMAGE.items():

@@ -1,4 +1,4 @@
-"""Splits JSON text into rows and measures them, without parsing it and in bounded memory."""
+"""Splits JSON text into rows and checks their size, without parsing it and in bounded memory."""
 
 import json
 import re
@@ -11,9 +11,11 @@ from numpy.typing import NDArray
 
 from rlzoo.utils.input_limits import DOCUMENT, ROW, Excess, OverLimit
 
-PIECE = 2**16  # bytes that are scanned together
-GAP = re.compile(r"[\s,]*")  # between two elements
-# This decoder keeps numbers as marked text.
+# JSON is scanned in pieces of this many bytes.
+PIECE = 2**16
+# Matches the commas and white space between two elements of an array.
+GAP = re.compile(r"[\s,]*")
+# This decoder keeps each number as its original text, prefixed by a null character.
 MARKING = json.JSONDecoder(
     parse_float="\0{}".format, parse_int="\0{}".format, parse_constant="\0{}".format
 )
@@ -24,7 +26,7 @@ _MAY_PRECEDE_VALUE = np.array([chr(byte) in "[,: \t\r\n" for byte in range(256)]
 
 
 class Scanner:
-    """Follows the brackets and commas outside of strings, through the pieces of a JSON text."""
+    """Tracks the nesting depth and the number of values of a JSON text that arrives in pieces."""
 
     def __init__(self) -> None:
         self.depth = 0
@@ -32,10 +34,11 @@ class Scanner:
         self.num_values = 0
         self.size = 0
         self.in_string = False
-        self.is_escaped = False  # whether the last piece ended in a backslash that escapes
+        # Whether the previous piece ended in a backslash that escapes the first byte of the next.
+        self.is_escaped = False
 
     def scan(self, piece: bytes) -> int | None:
-        """Reads the next piece, and returns the first position in it at which a value ends."""
+        """Scans the next piece, and returns where the first top-level value ends, or None."""
         if self.is_escaped:
             piece = b" " + piece[1:]
         piece = piece.replace(b"\\\\", b"  ").replace(b'\\"', b"  ")
@@ -62,7 +65,7 @@ class Scanner:
 
 
 def json_excess(text: bytes | memoryview) -> Excess | None:
-    """Returns the limit of a row that a JSON text exceeds, if any."""
+    """Returns the limit on a row's depth or size that a JSON text exceeds, or None."""
     scanner = Scanner()
     for start in range(0, len(text), PIECE):
         scanner.scan(bytes(text[start : start + PIECE]))
@@ -76,22 +79,24 @@ def suspect_texts(codes: NDArray[np.uint8], offsets: NDArray[Any]) -> NDArray[An
 
     Args:
         codes: the bytes of all texts, one after the other.
-        offsets: [N + 1] where each begins, and the last ends.
+        offsets: [N + 1] the start of each text in `codes`, followed by the end of the last text.
     """
     sizes = np.diff(offsets)
-    if sizes.max(initial=0) > ROW.values:  # The positions of its brackets could fill the memory.
+    # Do not count brackets if a text is huge, since the array of their positions could fill memory.
+    if sizes.max(initial=0) > ROW.values:
         return np.flatnonzero(sizes > ROW.depth)
-    # One bit tells [ from {. Most braces of LaTeX stand where JSON has no value.
+    # `| 0x20` maps [ to {, so this finds both. The next line keeps only brackets where a JSON value
+    # can start, which excludes most braces of LaTeX.
     openings = np.flatnonzero((codes | 0x20) == ord("{"))
     openings = openings[_MAY_PRECEDE_VALUE[codes[openings - 1]]]
     return np.flatnonzero(np.diff(np.searchsorted(openings, offsets)) >= ROW.depth)
 
 
 def line_blocks(texts: Iterable[str]) -> Iterator[bytes]:
-    """Cuts a stream of text anew, into blocks of whole lines in UTF-8.
+    """Regroups a stream of text into UTF-8 blocks that each end at a line break.
 
     Raises:
-        OverLimit: a line is too large to look for its end.
+        OverLimit: a line exceeds the size limit before its end is found.
     """
     pending: list[bytes] = []
     num_lines = 0
@@ -108,7 +113,7 @@ def line_blocks(texts: Iterable[str]) -> Iterator[bytes]:
 
 
 def array_elements(blocks: Iterator[str]) -> Iterator[str]:
-    """Yields the elements of a JSON array as they are written, on one line each.
+    """Yields the original text of each element of a JSON array, on a single line.
 
     Args:
         blocks: the text after the opening bracket.
@@ -145,7 +150,11 @@ def array_elements(blocks: Iterator[str]) -> Iterator[str]:
 
 
 def element_end(text: str, start: int) -> int | None:
-    """Returns where an element ends; None if it is invalid, too deep, or may go on."""
+    """Returns where the JSON element at `start` ends.
+
+    The result is None if the element is invalid, is too deeply nested, or may continue in the next
+    block.
+    """
     try:
         _, end = MARKING.raw_decode(text, start)
     except (json.JSONDecodeError, RecursionError):
@@ -154,17 +163,22 @@ def element_end(text: str, start: int) -> int | None:
 
 
 def read_element(start: str, blocks: Iterator[str], number: int) -> tuple[str, str]:
-    """Reads an element to its end by its brackets. Returns it, and the rest of the last block.
+    """Reads a JSON element that may span blocks, and finds its end by matching brackets.
+
+    Returns the element and the rest of the last block that was read.
 
     Raises:
-        OverLimit: it is too large to look for its end, or it is too deep and has none.
+        OverLimit: the element exceeds the size limit before its end is found, or it is too deeply
+            nested and never ends.
     """
     scanner = Scanner()
     pieces: list[str] = []
     for block in chain([start], blocks):
         for offset in range(0, len(block), PIECE):
             piece = block[offset : offset + PIECE]
-            end = scanner.scan(piece.encode("ascii", "replace"))  # a byte for each character
+            # ASCII with replacement gives one byte per character, so `end` is also an index into
+            # the string.
+            end = scanner.scan(piece.encode("ascii", "replace"))
             if end is not None:
                 return "".join([*pieces, piece[:end]]), block[offset + end :]
             pieces.append(piece)
@@ -179,7 +193,10 @@ def read_element(start: str, blocks: Iterator[str], number: int) -> tuple[str, s
 
 
 def check_element(element: str) -> Excess | None:
-    """Returns the limit that an element exceeds; raises a JSONDecodeError if another is invalid."""
+    """Returns the limit that a JSON element exceeds, or None.
+
+    An element within the limits is parsed, which raises a JSONDecodeError if it is invalid.
+    """
     excess = json_excess(element.encode())
     if excess is None:
         MARKING.decode(element)

@@ -1,4 +1,4 @@
-"""Large sets of prompts: created on access and compared by hashes."""
+"""Large sequences of prompts, which are created on access and compared by their hashes."""
 
 import hashlib
 import logging
@@ -19,21 +19,27 @@ Array = NDArray[Any]
 
 log = logging.getLogger(__name__)
 
-CHUNK = 1024  # prompts that are created together
-SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")  # columns
-NUM_COMPARED = 16  # prompts whose tokens ranks compare
-NUM_HASHED = 64  # prompts whose tokens stand for all in a checkpoint
-IMAGE_TOKENS = 2**20  # more than any image has; a bound until its prompt is tokenized
+# Lazy prompts are created in chunks of this size.
+CHUNK = 1024
+# The usual names of a column that holds system prompts.
+SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")
+# To check that they tokenize alike, ranks compare the tokens of this many prompts per split.
+NUM_COMPARED = 16
+# A checkpoint hashes the tokens of only this many prompts, as a sample of all.
+NUM_HASHED = 64
+# An upper bound on the tokens of any image, used until its prompt has been tokenized.
+IMAGE_TOKENS = 2**20
 DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
 
 class PromptIndex(NamedTuple):
-    """What P prompts are compared by: 40 bytes each."""
+    """The hashes and lengths of P prompts, 40 bytes each, to compare them without loading them."""
 
-    ids: Array  # [P] uint64 hashes
+    ids: Array  # [P] uint64 hashes of the ids
     questions: Array  # [P] uint64, `Prompt.row_key`
     answers: Array  # [P] uint64 hashes of reference answers
-    max_tokens: Array  # [P] int64, an upper bound: bytes of the question until it is tokenized
+    # [P] int64, an upper bound on the token count. Before tokenization it is the length in bytes.
+    max_tokens: Array
     texts: Array  # [P] uint64, `Prompt.text_key`
 
     def at(self, indices: Array | slice) -> "PromptIndex":
@@ -41,14 +47,14 @@ class PromptIndex(NamedTuple):
 
 
 class SourceIndex(NamedTuple):
-    """The source of each of P prompts."""
+    """Records which data set of a mixture each of P prompts comes from."""
 
     names: tuple[str, ...]
     codes: Array  # [P] int16, index into names
 
     @classmethod
     def from_names(cls, sources: Sequence[Any]) -> "SourceIndex | None":
-        """From the name of each prompt's source; None unless all have one."""
+        """Builds the index from each prompt's source name. Returns None if any name is missing."""
         codes = {name: i for i, name in enumerate(dict.fromkeys(sources))}
         if not codes or None in codes:
             return None
@@ -58,20 +64,20 @@ class SourceIndex(NamedTuple):
         return self._replace(codes=self.codes[indices])
 
     def indices(self) -> dict[str, Array]:
-        """The indices of the prompts of each source that has any."""
+        """Returns the prompt indices of each source, and omits sources without prompts."""
         members = {name: np.flatnonzero(self.codes == i) for i, name in enumerate(self.names)}
         return {name: indices for name, indices in members.items() if len(indices)}
 
 
 @dataclass(eq=False)
 class LazyPrompts(Sequence[Prompt]):
-    """P prompts that may be created anew on each access."""
+    """A sequence of P prompts that are built on access, so that they need not all be in memory."""
 
-    hashes: PromptIndex  # of all prompts
-    create: Callable[[Array], Iterable[Prompt]]  # the prompts at some indices
-    sources: SourceIndex | None = None  # if the data has several
-    has_images: bool = False  # whether a prompt of the data has any
-    # If encoding has dropped prompts as too long, these are the hashes from before.
+    hashes: PromptIndex  # one entry per prompt
+    create: Callable[[Array], Iterable[Prompt]]  # builds the prompts at the given indices
+    sources: SourceIndex | None = None  # None unless the data has several sources
+    has_images: bool = False  # whether any prompt of the data has an image
+    # The hashes from before encoding dropped prompts as too long; None if it dropped none.
     hashes_as_loaded: PromptIndex | None = None
 
     def __len__(self) -> int:
@@ -105,17 +111,17 @@ def as_lazy(prompts: Sequence[Prompt]) -> LazyPrompts:
 
 
 def has_images(prompts: Sequence[Prompt]) -> bool:
-    """Whether any of some prompts has images; lazy ones are not created for it."""
+    """Returns whether any prompt has images, without creating lazy prompts."""
     if isinstance(prompts, LazyPrompts):
         return prompts.has_images
     return any(prompt.images for prompt in prompts)
 
 
 def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
-    """The prompts with these ids, by id; hardly any others are created.
+    """Returns the prompts with the given ids, keyed by id, and creates hardly any other prompts.
 
-    In a mixture an id is SOURCE/ID, where ID is hashed, and a repeat within an allocation is
-    SOURCE/ID#2.
+    In a mixture an id is SOURCE/ID, and the index holds only the hash of ID. A prompt that is
+    chosen twice in one allocation has the id SOURCE/ID#2 the second time.
     """
     originals = {text: re.sub(r"#\d+$", "", text) for text in ids}
     hashed = {*ids, *originals.values()}
@@ -143,7 +149,11 @@ def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
 
 
 def count_bytes(prompt: Prompt) -> int:
-    """The length of a prompt's text, with its system prompt, calls, thoughts, tools and images."""
+    """Returns a prompt's size in bytes, as an upper bound on its number of tokens.
+
+    This includes the system prompt, tool calls, reasoning and tool schemas, and IMAGE_TOKENS for
+    each image.
+    """
     turns = prompt.turns or ()
     texts = [turn["content"] for turn in turns] if prompt.is_text and turns else [prompt.question]
     texts += [str(x) for turn in turns for key, x in turn.items() if key not in ("role", "content")]
@@ -153,7 +163,7 @@ def count_bytes(prompt: Prompt) -> int:
 
 
 def default_id(row_key: int) -> str:
-    """The id of a prompt for which the data has none."""
+    """Returns the id for a prompt whose data has no id column."""
     return f"prompt-{row_key:016x}"
 
 
@@ -162,13 +172,13 @@ def hash_id(prompt_id: str) -> int:
 
 
 def first_occurrences(hashes: Array) -> Array:
-    """[P] index of the first element with the same hash."""
+    """Returns, for each of P hashes, the index at which that hash first occurs."""
     _, first, inverse = np.unique(hashes, return_index=True, return_inverse=True)
     return np.asarray(first[inverse])
 
 
 def digest(*parts: Array) -> str:
-    """A digest of arrays in their order."""
+    """Returns a hex digest of the contents of the arrays, which depends on their order."""
     hasher = hashlib.blake2b(digest_size=16)
     for part in parts:
         hasher.update(np.ascontiguousarray(part).tobytes())
@@ -176,7 +186,7 @@ def digest(*parts: Array) -> str:
 
 
 def uniform(hashes: Array, seed: int) -> Array:
-    """[P] numbers in [0, 1), each a function of its hash and the seed (SplitMix64)."""
+    """Maps each of P hashes to a pseudo-random number in [0, 1), using SplitMix64 and the seed."""
     with np.errstate(over="ignore"):
         mixed = hashes + np.uint64(seed)
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
@@ -188,15 +198,17 @@ def uniform(hashes: Array, seed: int) -> Array:
 
 
 def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn") -> LazyPrompts:
-    """The training prompts, without those of validation if `on_overlap` is "drop".
+    """Checks for training prompts that are also in validation, and returns the ones to train on.
 
-    Row keys are compared, not ids.
+    The shared prompts are removed only if `on_overlap` is "drop".
+
+    Prompts are compared by `Prompt.row_key`, not by id.
 
     Raises:
         UserError: a question is in both splits, and `on_overlap` is "error".
     """
     questions = train.hashes.questions
-    shared = np.isin(questions, val.hashes.questions)  # [P] of training
+    shared = np.isin(questions, val.hashes.questions)  # [P] bool, one per training prompt
     if not shared.any():
         return train
     first = train[int(shared.argmax())]
@@ -219,11 +231,12 @@ def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn")
 
 
 def check_same_on_ranks(train: Sequence[Prompt], val: Sequence[Prompt]) -> None:
-    """Raises a UserError on every rank unless all ranks have the same prompts; collective.
+    """Raises a UserError on every rank if the ranks' prompts differ. All ranks must call it.
 
-    A node may have an older copy of a file.
+    For example, one node may have an older copy of a file.
     """
-    from rlzoo.utils.ranks import all_gather  # imports torch
+    # Imported lazily, since this module loads torch.
+    from rlzoo.utils.ranks import all_gather
 
     hashes = [part for prompts in (train, val) for part in index_prompts(prompts)[:3]]
     inputs = [prompt.input_key for prompts in (train, val) for prompt in prompts[:NUM_COMPARED]]
@@ -236,12 +249,15 @@ def check_same_on_ranks(train: Sequence[Prompt], val: Sequence[Prompt]) -> None:
 
 
 def hash_prompts(prompts: Sequence[Prompt]) -> dict[str, Any]:
-    """Digests by which a resumed run recognizes its prompts, without creating all of them.
+    """Returns digests with which a resumed run checks that its prompts are unchanged.
+
+    Only a sample of the prompts is created.
 
     Returns:
-        `count`; digests of `ids`, of `texts` (row key and answer) and of the `tokens` (input key)
-        of some prompts, all in order; and `set`, a digest of the ids in any order. `system_column`
-        only if prompts have their system prompt from a column.
+        A dict with the `count` of prompts and these digests: `ids`, `texts` (row keys and answers)
+        and `tokens` (input keys of the sample), which depend on the order; and `set`, of the ids in
+        any order. The key `system_column` is present only if prompts take their system prompt from
+        a column.
     """
     prompts = as_lazy(prompts)
     index = prompts.hashes
@@ -267,7 +283,7 @@ def uses_system_column(prompt: Prompt) -> bool:
 
 
 def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> list[str]:
-    """The difference between the `hash_prompts` of a checkpoint and of this run, if any."""
+    """Describes how two results of `hash_prompts` differ. The list is empty if they are equal."""
     names = {"count": "number", "set": "ids", "ids": "order", "texts": "texts", "tokens": "tokens"}
     changes = [name for key, name in names.items() if before[key] != now[key]]
     if not changes:
@@ -281,11 +297,11 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
 def check_changes(
     changes: Sequence[str], newest_parser: int = PARSER_VERSION, has_images: bool = False
 ) -> None:
-    """Raises a UserError if the data are not those that a run began with.
+    """Raises a UserError if `changes` lists any difference from the data that a run began with.
 
     Args:
         newest_parser: the default of `data.parser_version` when the checkpoint was saved.
-        has_images: whether the prompts have any, which an earlier version may have overlooked.
+        has_images: whether the prompts have images, which an earlier version may have ignored.
     """
     if not changes:
         return

@@ -1,4 +1,4 @@
-"""The log of what reading data finds."""
+"""Silences the log messages about loading data."""
 
 import logging
 from collections.abc import Iterator
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_data_log() -> Iterator[None]:
-    """Context in which reading data logs nothing, because the data module reads it again."""
+    """Suppresses data warnings and info logs, for a read that the data module will repeat."""
     logger = logging.getLogger("rlzoo.data")
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -1,4 +1,4 @@
-"""Applies `datamodule.on_too_long` to rows and prompts, without tokenizing a huge text whole."""
+"""Applies `datamodule.on_too_long` to rows and prompts, without fully tokenizing huge texts."""
 
 from __future__ import annotations
 
@@ -13,17 +13,20 @@ from rlzoo.types import Prompt
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-MAX_COUNTED = 2**20  # A text with more characters may be tokenized only in part.
-FIRST_PART = 2**16  # characters
-CUT_TOKENS = 1024  # This is more than the tokens that a cut through a word can add.
+# A text with more characters than this may be tokenized only in part.
+MAX_COUNTED = 2**20
+# The first prefix of a huge text that is tokenized has at least this many characters.
+FIRST_PART = 2**16
+# A safety margin: cutting a text in the middle of a word adds fewer tokens than this.
+CUT_TOKENS = 1024
 
 
 class LeadingTokens(tuple[int, ...]):
-    """The first tokens of a text, which already exceed its limit."""
+    """The tokens of a prefix of a huge text, which alone already exceed the token limit."""
 
 
 class PromptTooLong(UserError):
-    """A prompt is over its limit of tokens; `naming_row` adds its file and line."""
+    """Raised for a prompt over the token limit. `naming_row` adds its file and line."""
 
     def __init__(self, message: str, prompt: Prompt | None = None) -> None:
         super().__init__(message)
@@ -44,25 +47,25 @@ def leading_tokens(
 
 
 def at_least(token_ids: Sequence[int]) -> str:
-    """Returns the words before a number of tokens that say whether all were counted."""
+    """Returns "at least " if only a prefix was tokenized, for use before a count in a message."""
     return "at least " if isinstance(token_ids, LeadingTokens) else ""
 
 
 def apply_on_too_long(source: object, on_too_long: str | None) -> None:
-    """Tells a source of files whether to leave out the rows that exceed the limits of size."""
+    """Tells a file-based prompt source whether to drop rows that exceed the size limits."""
     if hasattr(source, "drop_long_rows"):
         source.drop_long_rows(on_too_long == "drop")
 
 
 def row_prefix(source: object, prompt: Prompt | None) -> str:
-    """Returns the file and line of a prompt as the start of a message; empty if it has none."""
+    """Returns "FILE, line N: " for a prompt, to start a message; "" if its location is unknown."""
     location = source.locate(prompt) if prompt and hasattr(source, "locate") else None
     return f"{location}: " if location else ""
 
 
 @contextmanager
 def naming_row(source: object) -> Iterator[None]:
-    """Puts the file and line of a prompt that is too long before its error."""
+    """Catches a PromptTooLong, and raises it again with the prompt's file and line in front."""
     try:
         yield
     except PromptTooLong as error:

@@ -1,4 +1,4 @@
-"""The parts of a message besides its text, and whether a chat template writes them."""
+"""Handles tool calls and reasoning in chat messages, and checks that a template renders them."""
 
 import json
 import re
@@ -11,22 +11,27 @@ from rlzoo.types.images import IMAGE
 from rlzoo.utils.input_limits import load_json
 
 Message = dict[str, Any]
-Render = Callable[[list[Message]], str]  # a chat template with its arguments
-LossKey = Literal["weight", "loss", "step_loss_mask"]  # OpenAI, ms-swift, slime; 0: not trained
+# A function that applies a chat template, with its arguments already bound.
+Render = Callable[[list[Message]], str]
+# OpenAI, ms-swift and slime use these keys of a message. The value 0 excludes it from the loss.
+LossKey = Literal["weight", "loss", "step_loss_mask"]
 
-THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")  # a template reads some of them
+# These keys of a message may hold its reasoning. Each chat template reads only some of them.
+THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")
 LOSS_KEYS: tuple[LossKey, ...] = get_args(LossKey)
-LINK_KEYS = ("name", "tool_call_id")  # of a tool's result, which only say whose it is
-MARKER = "rlzoo_marker"  # stands for a part of a message, to see where a template writes it
+# These keys of a tool result only link it to its call, so a template may ignore them.
+LINK_KEYS = ("name", "tool_call_id")
+# This string is substituted for a part of a message, to see where a template renders that part.
+MARKER = "rlzoo_marker"
 
 
 def called_functions(message: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """The object with `name` and `arguments` of each call of a message."""
+    """Returns the dict with `name` and `arguments` for each tool call of a message."""
     return [call.get("function", call) for call in message.get("tool_calls") or ()]
 
 
 def with_functions(message: Message, functions: Sequence[dict[str, Any]]) -> Message:
-    """A message with others in place of its `called_functions`."""
+    """Returns a copy of a message whose tool calls have the given names and arguments."""
     if not functions:
         return message
     pairs = zip(message["tool_calls"], functions, strict=True)
@@ -35,7 +40,7 @@ def with_functions(message: Message, functions: Sequence[dict[str, Any]]) -> Mes
 
 
 def message_text(message: Mapping[str, Any]) -> str:
-    """What stands for a message in ids, logs and hints: its text, or else its calls."""
+    """Returns a message's text, or else its tool calls as JSON, for use in ids, logs and hints."""
     text: str = message["content"].strip()
     if text or not message.get("tool_calls"):
         return text
@@ -43,29 +48,33 @@ def message_text(message: Mapping[str, Any]) -> str:
 
 
 def text_arguments(messages: Sequence[Message]) -> list[str]:
-    """The arguments of calls that are JSON text, as OpenAI's interface has them."""
+    """Returns the tool call arguments that are JSON strings, as in OpenAI's API, and not dicts."""
     values = (f.get("arguments") for message in messages for f in called_functions(message))
     return [value for value in values if isinstance(value, str)]
 
 
 def parse_arguments(message: Message) -> Message:
-    """A message with objects in place of its `text_arguments`."""
+    """Returns a copy of a message with its tool call arguments parsed from JSON strings."""
     functions = [dict(function) for function in called_functions(message)]
     for function in functions:
         if isinstance(function.get("arguments"), str):
-            with suppress(ValueError):  # a tool may take plain text
+            # Arguments that are not JSON stay unchanged, since a tool may take plain text.
+            with suppress(ValueError):
                 function["arguments"] = load_json(function["arguments"] or "{}")
     return with_functions(message, functions)
 
 
 def further_keys(message: Message) -> set[str]:
-    """The keys with a value that nothing but a chat template could read."""
+    """Returns the non-empty keys of a message that have no effect unless a template reads them."""
     known = ("role", "content", *LOSS_KEYS, *(LINK_KEYS if message["role"] == "tool" else ()))
     return {key for key, value in message.items() if key not in known and value not in ("", [], {})}
 
 
 def reads_key(key: str, messages: Sequence[Message], source: str, render: Render) -> bool:
-    """Whether a chat template with this source names a key of messages, or writes it anyway."""
+    """Returns whether a chat template uses a key of the messages.
+
+    It does if its `source` mentions the key, or if removing the key changes the rendered text.
+    """
     if re.search(rf"""[.'"]{re.escape(key)}\b""", source):
         return True
     without = [{name: x for name, x in message.items() if name != key} for message in messages]
@@ -77,20 +86,21 @@ def without_spaces(text: str) -> str:
 
 
 def missing_part(messages: Sequence[Message], text: str, render: Render) -> str | None:
-    """The name of a part of a chat that a template leaves out; None if it writes all.
+    """Returns the name of a part of a chat that a template drops, or None if it renders all.
 
-    Templates shorten earlier answers on purpose, so only the calls of these count. Calls, thoughts
-    and results of tools may be escaped or reformatted: markers are rendered in their place.
+    Templates shorten earlier assistant turns on purpose, so only the tool calls of those turns are
+    checked. Tool calls, reasoning and tool results may be escaped or reformatted, so they are
+    checked by rendering markers in their place.
 
     Args:
-        text: `render(messages)`.
+        text: the result of `render(messages)`.
     """
     characters = cache(partial(without_spaces, text))
-    position = 0  # where the last message that was found ends
-    names: dict[str, str] = {}  # of the parts, by their markers
+    position = 0  # the end of the last message found in `text`
+    names: dict[str, str] = {}  # marker -> name of the part that it replaces
 
     def is_written(content: str) -> bool:
-        # Searching on from the last message keeps the time linear in the number of messages.
+        # Start the search after the previous message, which keeps the time linear in their number.
         nonlocal position
         content = content.strip()
         if (start := text.find(content, position)) >= 0:
@@ -111,7 +121,7 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
             markers["content"] = mark(f"the {role} turn")
         elif role != "assistant" and not is_written(message["content"]):
             return f"the {role} turn"
-        if message.get("function_call"):  # OpenAI's earlier form of a call
+        if message.get("function_call"):  # OpenAI's legacy format of a tool call
             markers["function_call"] = {"name": mark("function_call"), "arguments": "{}"}
         thoughts = [key for key in THOUGHT_KEYS if str(message.get(key) or "").strip()]
         if thoughts and role == "assistant" and number == len(messages):
