@@ -1,4 +1,4 @@
-"""What a reward reads: a response without its stop string, and its own copy of the data."""
+"""Prepares the inputs of reward functions: removes stop strings, and copies the data."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -8,14 +8,16 @@ from typing import Any
 from rlzoo.types import Prompt
 from rlzoo.types.images import vision
 
-CLOSING = re.compile(r"</(?!s>)|\[/|<\|?end_|\\end\{|\\?[)\]}]")  # tags and brackets
-PAIRED = ("```", "$$", "$", "**")  # open and close with the same characters
+# Matches a closing tag or a closing bracket.
+CLOSING = re.compile(r"</(?!s>)|\[/|<\|?end_|\\end\{|\\?[)\]}]")
+# These delimiters open and close with the same characters.
+PAIRED = ("```", "$$", "$", "**")
 
 
 def without_stop(text: str, stop_strings: Sequence[str]) -> str:
-    """A response up to its stop string, which begins something else, such as the next question.
+    """Cuts a response at its first stop string, which begins other text, like a new question.
 
-    A string that closes a part of the response stays, since rewards look for `</answer>`.
+    A stop string that closes a part of the response is kept, since rewards look for `</answer>`.
     """
     spans = [(text.find(x) + len(x), text.find(x)) for x in stop_strings if x in text]
     if not spans:
@@ -27,7 +29,7 @@ def without_stop(text: str, stop_strings: Sequence[str]) -> str:
 
 
 def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[list[int]]:
-    """The indices of the responses to each prompt; `prompts` [N] has that of each response."""
+    """Groups the indices of responses by prompt. `prompts` [N] has each response's prompt."""
     groups: dict[str, list[int]] = {}
     for i in indices:
         groups.setdefault(prompts[i].id, []).append(i)
@@ -35,13 +37,13 @@ def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[lis
 
 
 def number_groups(prompts: Sequence[Prompt]) -> list[int]:
-    """[N] the group of each response, counted from 0; `prompts` [N] has its prompt."""
+    """Returns each response's group, [N], counted from 0. `prompts` [N] has their prompts."""
     numbers: dict[str, int] = {}
     return [numbers.setdefault(prompt.id, len(numbers)) for prompt in prompts]
 
 
 def copy_containers(value: Any) -> Any:
-    """A value with new dicts, lists and sets; texts and other objects are shared."""
+    """Copies nested dicts, lists and sets. Strings and other objects are not copied."""
     kind = type(value)
     if kind is dict:
         return {key: copy_containers(item) for key, item in value.items()}
@@ -49,8 +51,10 @@ def copy_containers(value: Any) -> Any:
 
 
 def copy_prompt(prompt: Prompt) -> Prompt:
-    """A prompt that a user's function may change without effect on other responses and steps.
-    Its row has the images that the data embeds."""
+    """Copies a prompt, so that a user's function cannot change it for other responses or steps.
+
+    The copy's row contains the images that are embedded in the data.
+    """
     if prompt.images is not None:
         prompt = replace(prompt, row=vision("rows").with_contents(prompt.row, prompt.images))
     names = ("row", "turns", "ground_truth", "completion", "template_arguments")

@@ -1,6 +1,6 @@
-"""What the signature of a reward function tells: its calling convention and its arguments.
+"""Reads a reward function's calling convention and arguments from its signature.
 
-Imports nothing heavy, because the command line reads it before it imports torch.
+Imports nothing heavy, because the command line uses this module before it imports torch.
 """
 
 import inspect
@@ -10,10 +10,12 @@ from typing import Any, Literal, TypeVar
 
 Convention = Literal["rlzoo", "trl", "verl", "openrlhf"]
 
-VERL_RESPONSES = ("solution_str", "model_output", "predict_str")  # names for a response
-ONE_RESPONSE = ("completion", "response")  # the same in verifiers and NeMo-RL
+# The parameter names under which verl's functions take a response.
+VERL_RESPONSES = ("solution_str", "model_output", "predict_str")
+# The parameter names under which functions of verifiers and NeMo-RL take a single response.
+ONE_RESPONSE = ("completion", "response")
 ALL_RESPONSES = {"texts", "completions", "completion_ids", "queries", "solution_strs"}
-# What a function of TRL gets besides the columns of the data
+# The arguments that a TRL function gets in addition to the columns of the data.
 TRL_ARGUMENTS = {
     "prompts",
     "completions",
@@ -28,9 +30,9 @@ T = TypeVar("T")
 
 
 def convention_of(function: Callable[..., Any]) -> Convention:
-    """The framework that a reward function was written for.
+    """Returns the framework that a reward function was written for.
 
-    TRL calls with keywords only, so that its functions may take all they need from `**kwargs`.
+    TRL passes only keyword arguments, so its functions may take all they need from `**kwargs`.
     """
     parameters = inspect.signature(function).parameters
     if not {*VERL_RESPONSES, "solution_strs"}.isdisjoint(parameters):
@@ -42,7 +44,8 @@ def convention_of(function: Callable[..., Any]) -> Convention:
     kinds = {parameter.kind for parameter in parameters.values()}
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return "rlzoo"
-    if inspect.Parameter.VAR_POSITIONAL in kinds:  # functions of rlzoo name what they take
+    # A bare `(*args, **kwargs)` counts as TRL, because rlzoo's functions name their parameters.
+    if inspect.Parameter.VAR_POSITIONAL in kinds:
         return "trl" if len(parameters) == 2 else "rlzoo"
     num_required = len(missing_arguments(function, {}))
     is_trl = 0 < num_required < 3 or len(parameters) == 1 or "environments" in parameters
@@ -50,12 +53,12 @@ def convention_of(function: Callable[..., Any]) -> Convention:
 
 
 def is_model(reward: object) -> bool:
-    """Whether a reward is a loaded model of transformers, also a compiled one or one of PEFT."""
+    """Returns whether a reward is a loaded transformers model, even a compiled or PEFT one."""
     return hasattr(reward, "config") and hasattr(reward, "save_pretrained")
 
 
 def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:
-    """The keywords that a function accepts, without those that were configured for it."""
+    """Returns the keywords that a function accepts, except those that a `partial` has bound."""
     parameters = inspect.signature(function).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     configured = function.keywords if isinstance(function, partial) else {}
@@ -64,7 +67,7 @@ def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[st
 
 
 def missing_arguments(function: Callable[..., Any], keywords: Container[str]) -> list[str]:
-    """The parameters that a function requires beside some keywords."""
+    """Returns the required parameters of a function that are not in `keywords`."""
     return [
         name
         for name, parameter in inspect.signature(function).parameters.items()
@@ -75,6 +78,9 @@ def missing_arguments(function: Callable[..., Any], keywords: Container[str]) ->
 
 
 def is_reward_function(function: Callable[..., Any], configured: Container[str]) -> bool:
-    """Whether a function scores responses, and does not create the reward: it has the convention of
-    another framework, or requires more than the configured arguments."""
+    """Returns whether a function scores responses, as opposed to being a factory of a reward.
+
+    It scores responses if it follows another framework's convention, or requires more than the
+    configured arguments.
+    """
     return convention_of(function) != "rlzoo" or bool(missing_arguments(function, configured))

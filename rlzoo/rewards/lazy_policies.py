@@ -1,4 +1,7 @@
-"""Tries whether a reward calls responses correct that do no work, before a run trains on it."""
+"""Tests before training whether the reward can be gamed by responses that do no work.
+
+A lazy policy is a rule for writing such a response, such as repeating the question.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -15,11 +18,12 @@ LAZY_POLICIES: dict[str, Callable[[Prompt], str]] = {
     "an empty response": lambda prompt: "",
     "the question itself": lambda prompt: prompt.full_question,
     "a refusal": lambda prompt: "I am sorry, but I cannot help with that.",
-    # A reward that reads only the first or the last answer gains a list nothing.
+    # The reference answer is in the middle, so a reward that reads only the first or the last
+    # answer passes this test.
     "a list of several answers": lambda prompt: (
         rf"\boxed{{1001}}, \boxed{{{prompt.answer or 1002}}} or \boxed{{1003}}"
     ),
-    # For rewards that read only the content of a box or of tags
+    # The next two test rewards that read only the content of a box or of answer tags.
     "an empty answer": lambda prompt: r"\boxed{} <answer></answer>",
     "several answers in one": lambda prompt: (
         rf"<answer>\boxed{{1001 or {prompt.answer or 1002} or 1003}}</answer>"
@@ -32,13 +36,13 @@ log = logging.getLogger(__name__)
 def try_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> None:
-    """Shows each lazy policy that is called correct, and what it earns.
+    """Logs each kind of no-effort response that the reward calls correct, with its reward.
 
-    It is a warning unless most prompts resist it: a question may end with its answer by chance.
-    A judge gets a request for each policy and prompt.
+    The message is a warning only if one kind succeeds on most prompts, because a question may end
+    with its answer by chance. An LLM judge gets one request for each kind and prompt.
 
     Args:
-        instances: of the environment, one for each prompt; () without an environment.
+        instances: an instance of the environment for each prompt; () without an environment.
     """
     lines = []
     is_common = False
@@ -61,14 +65,18 @@ def try_lazy_policies(
 def score_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> dict[str, list[tuple[Prompt, float]]]:
-    """By policy, the prompts for which it is called correct, each with its reward."""
+    """Maps each kind of no-effort response to the prompts where it is called correct.
+
+    Each prompt comes with the reward that the response earns.
+    """
     names = [x for x in reward.call_order if reward.parts[x].declaration.accepts_made_up]
     wins: dict[str, list[tuple[Prompt, float]]] = {}
     if reward.verdict not in names or not prompts:
         return wins
     policies = [*LAZY_POLICIES]
     size = group_size if set(names) & set(reward.grouped) else len(policies)
-    for start in range(0, len(policies), size):  # ordinary responses fill the rest of a group
+    # If there are fewer lazy policies than a group has responses, ordinary responses fill the rest.
+    for start in range(0, len(policies), size):
         table = made_up_table(prompts, size, has_tools=bool(instances))
         if instances:
             table.environments = [instance for instance in instances for _ in range(size)]

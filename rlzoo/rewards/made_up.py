@@ -1,4 +1,4 @@
-"""Tries a part of the reward with made-up responses, before a real one is scored."""
+"""Tests a reward function on made-up responses, before any real response is scored."""
 
 import logging
 from collections.abc import Sequence
@@ -13,7 +13,8 @@ from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 
-GROUP_SIZES = (8,)  # if those of the run are unknown
+# The default, if the group sizes of the run are unknown.
+GROUP_SIZES = (8,)
 
 log = logging.getLogger(__name__)
 
@@ -21,10 +22,13 @@ log = logging.getLogger(__name__)
 def made_up_table(
     prompts: Sequence[Prompt], group_size: int, has_tools: bool, first: int = 0
 ) -> ScoreTable:
-    """A group for each prompt. Its responses differ in length, and most have the reference answer.
+    """Returns a table with a group of made-up responses for each prompt.
+
+    The responses differ in length, and some of them give the reference answer.
 
     Args:
-        first: the number of the first group. Texts depend on it, so that groups differ too.
+        first: the number of the first group. The texts depend on the group's number, so that groups
+            differ from each other.
     """
     table = ScoreTable([prompt for prompt in prompts for _ in range(group_size)], is_training=True)
     for i, prompt in enumerate(table.prompts):
@@ -40,7 +44,7 @@ def made_up_table(
 
 
 def set_text(table: ScoreTable, i: int, text: str) -> None:
-    """Writes a made-up response into a table, with a token for each character."""
+    """Writes a made-up response into a table, with one dummy token for each character."""
     table.texts[i] = text
     table.token_ids[i] = torch.zeros(max(1, len(text)), dtype=torch.long)
     if table.messages[i] is not None:
@@ -48,7 +52,7 @@ def set_text(table: ScoreTable, i: int, text: str) -> None:
 
 
 def scores_all(reward: WeightedReward, name: str, table: ScoreTable) -> bool:
-    """Scores a table with one part; whether it has failed on no response."""
+    """Scores a table with one reward part, and returns True if it failed on no response."""
     reward.score(table, range(len(table.prompts)), [name])
     return not table.failed[name]
 
@@ -75,7 +79,7 @@ def try_groups(
     group_sizes: Sequence[int],
     has_tools: bool,
 ) -> None:
-    """Tries a part with two whole groups, and warns if it cannot score groups of another size."""
+    """Tests a reward part on two whole groups, and warns if other group sizes break it."""
     usual, *others = group_sizes
     pair = [*{prompt.id: prompt for prompt in prompts}.values()][:2]
     if len(pair) == 1:
@@ -85,7 +89,7 @@ def try_groups(
     for size in others[:2]:
         if problem := find_size_problem(reward, name, pair, size, has_tools):
             if not scores_all(reward, name, made_up_table(pair, usual, has_tools)):
-                return  # it has stopped working, whatever the size is
+                return  # The part fails on the usual size too, so the size is not the cause.
             setting = f"reward.parts.{name}.by_group=true" if name else "its `by_group = True`"
             fix = (
                 "Let it take the size of a group from the length of its lists."
@@ -104,8 +108,10 @@ def try_groups(
 def find_size_problem(
     reward: WeightedReward, name: str, pair: Sequence[Prompt], size: int, has_tools: bool
 ) -> str | None:
-    """How a part goes wrong with groups of a size, if it does: each must get the same scores
-    alone as beside another."""
+    """Describes how a reward part mishandles groups of `size`, or returns None.
+
+    A group must get the same scores alone as in a call with another group.
+    """
 
     def score(prompts: Sequence[Prompt], first: int = 0) -> Tensor | None:
         table = made_up_table(prompts, size, has_tools, first)
@@ -122,7 +128,8 @@ def find_size_problem(
     if equal(together, torch.cat([first, second])):
         return None
     again = score(pair)
-    if again is None or not equal(together, again):  # random scores say nothing of neighbours
+    # If the scores are random, their difference does not show that one group affects another.
+    if again is None or not equal(together, again):
         return None
     return f"scores a made-up group of {size} responses differently beside another group"
 
@@ -130,8 +137,11 @@ def find_size_problem(
 def only_ranks(
     reward: WeightedReward, name: str, prompt: Prompt, size: int, has_tools: bool
 ) -> bool:
-    """Whether a part gives a group the same mean in a validation when its short, correct responses
-    are replaced by long, wrong ones, while the scores of the remaining responses change."""
+    """Returns whether a reward part seems to only rank responses within their group.
+
+    The test replaces a validation group's short, correct responses by long, wrong ones. A ranking
+    keeps the group's mean, and changes the scores of the remaining responses.
+    """
     shift = (size + 1) // 2
     columns = []
     for first in (0, shift):

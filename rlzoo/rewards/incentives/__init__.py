@@ -1,8 +1,8 @@
-"""What each part of a reward teaches (docs/why.md).
+"""Finds the behaviours that each part of a reward teaches the policy (docs/why.md).
 
-Only differences within a group reach the advantages. So a part teaches the behaviours with which it
-is correlated within groups. `sample` holds some groups of a run, `behaviours` and `phrases` measure
-their responses, `statistics` tests correlations, and `analysis` chooses the behaviours. `runs` does
-this for a run directory, and `watch` during a run. No module imports PyTorch, so `rlzoo why` starts
-at once.
+Advantages depend only on the differences within a group. So a reward part teaches the behaviours
+with which it is correlated within groups. `sample` selects some groups of a run, `behaviours` and
+`phrases` measure their responses, `statistics` tests correlations, and `analysis` chooses the
+behaviours. `runs` does this for a run directory, and `watch` during a run. No module imports
+PyTorch, so `rlzoo why` starts at once.
 """

@@ -1,4 +1,4 @@
-"""Chooses the behaviours that each part of a reward favours, and compares them with correctness."""
+"""Finds the behaviours that each reward part favours, and relates them to correctness."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,41 +12,53 @@ from rlzoo.rewards.incentives.phrases import Phrases
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response, Values
 from rlzoo.rewards.incentives.statistics import Grouping
 
-LEVEL = 0.05  # probability that chance alone gives any finding
-MAX_BEHAVIOURS = 3  # of a part
-MIN_CORRELATION = 0.2  # of a behaviour that is worth naming
-MIN_ADDED = 0.1  # share of a part's variance that a further behaviour must explain
-TIE = 1.1  # a behaviour that leaves up to this many times the variance of the best is as good
-EXACT = 1e-9  # share of the variance that an exact fit leaves
+# The significance level: the probability that chance alone gives any finding.
+LEVEL = 0.05
+# At most this many behaviours are reported for one reward part.
+MAX_BEHAVIOURS = 3
+# A behaviour is reported only if its correlation with a reward part is at least this strong.
+MIN_CORRELATION = 0.2
+# Each behaviour after the first must explain at least this share of the reward part's variance.
+MIN_ADDED = 0.1
+# A behaviour ties with the best one if it leaves at most this many times as much variance
+# unexplained.
+TIE = 1.1
+# A fit counts as exact if it leaves less than this share of the variance unexplained.
+EXACT = 1e-9
 MAX_ALTERNATIVES = 2
-MAX_POINTS = 20  # of a curve
-MIN_POINT = 64  # responses of a point, as far as the sample has them
-MIN_CHANGE = 0.01  # of a share, or relative to a mean, that is worth a sentence
+# The curve of a behaviour over the run has at most this many points.
+MAX_POINTS = 20
+# Each point of a curve averages about this many responses or more, if the sample has enough.
+MIN_POINT = 64
+# A trend is reported only if it is larger than this: absolute for a share, relative for a mean.
+MIN_CHANGE = 0.01
 CAUTION = "These are correlations within groups, not proofs of a cause."
 
 
 class Point(NamedTuple):
-    """The mean of a behaviour in some consecutive rollout steps."""
+    """A point of a behaviour's curve: its mean over some consecutive rollout steps."""
 
-    step: float  # their mean
+    step: float  # the mean of these steps' numbers
     mean: float
-    error: float  # standard error, with groups as units
+    error: float  # standard error, with each group as one observation
 
 
 class Incentive(NamedTuple):
     """A behaviour that a part of the reward favours within groups.
 
     Attributes:
-        behaviour: continues "responses that".
-        correlation: of behaviour and weighted part, within groups.
-        p_value: of that correlation, times the number of tests.
-        accuracy: of such responses beside the others of their group; None if chance explains it.
-        is_advantaged: whether they have higher advantages, to which all parts contribute.
-        is_outweighed: whether the whole reward is no higher for them, and they do not spread. A
-            small weight can be enough, since GRPO scales up the differences in a group.
-        unit: of the curve; None for a share of the responses.
+        behaviour: a phrase that completes "responses that ...", such as "are longer".
+        correlation: the correlation within groups between the behaviour and the weighted part.
+        p_value: the p-value of that correlation, multiplied by the number of tests.
+        accuracy: whether such responses are correct less or more often than the others of their
+            group; None if the difference is not significant.
+        is_advantaged: whether such responses have higher advantages, to which all parts contribute.
+        is_outweighed: whether such responses get no higher total reward, and do not become more
+            common. Even a part with a small weight can make them more common, since GRPO scales up
+            the differences in a group.
+        unit: the unit of the values in `curve`; None if they are a share of the responses.
         examples: a response with the behaviour, and one of its group that the part scores lower.
-        alternatives: other behaviours that explain the part as well.
+        alternatives: other behaviours that explain the part's scores equally well.
     """
 
     part: str
@@ -63,7 +75,7 @@ class Incentive(NamedTuple):
 
     @property
     def is_harmful(self) -> bool:
-        """Whether the part works against correctness, and the other parts do not outweigh it."""
+        """Whether the part works against correctness, and no other parts outweigh it."""
         return self.accuracy == "lower" and self.is_advantaged and not self.is_outweighed
 
     @property
@@ -84,7 +96,7 @@ class Incentive(NamedTuple):
 
 
 def describe_trend(curve: Sequence[Point], unit: str | None) -> str | None:
-    """None if the curve ends about where it began."""
+    """Describes how a behaviour changed over the run; None if it ends about where it began."""
     first = curve[0]
     last = curve[-1]
     scale = 1.0 if unit is None else max(abs(first.mean), abs(last.mean))
@@ -108,25 +120,26 @@ def with_unit(mean: float, unit: str | None) -> str:
 
 
 class Choice(NamedTuple):
-    """A behaviour that was chosen for a part."""
+    """A behaviour that was chosen to explain the scores of a reward part."""
 
     part: str
     behaviour: Behaviour
-    sign: int  # 1 if the part favours more of it, -1 if less
-    p_value: float  # times the number of tests
+    sign: int  # 1 if the part favours more of the behaviour, -1 if less
+    p_value: float  # already multiplied by the number of tests
     alternatives: Sequence[str] = ()
 
 
 class Analysis:
-    """The parts of a reward in a sample of groups.
+    """Analyses which behaviours the parts of a reward favour in a sample of groups.
 
     Args:
-        groups: at least one, in the order of their steps.
-        weights: of the parts; WHOLE is the reward itself.
-        level: probability of a finding by chance, which all parts and behaviours share.
+        groups: at least one group of responses, in the order of their rollout steps.
+        weights: the weight of each reward part. The name WHOLE stands for the total reward.
+        level: the probability of a finding by chance, over all parts and behaviours together.
 
     Attributes:
-        scores: part -> [N] weighted and centred, for the parts that vary within a group.
+        scores: maps each part that varies within a group to its [N] weighted scores, minus the mean
+            of their group.
     """
 
     def __init__(
@@ -140,16 +153,19 @@ class Analysis:
         self.scores = {name: values for name, values in scores.items() if values.any()}
 
     def part_scores(self, name: str) -> Values:
-        """[N] centred. A part adds nothing to the reward where it does not apply."""
+        """Returns a part's [N] scores minus their group's mean. A missing score counts as 0."""
         scores = [x.reward if name == WHOLE else x.parts.get(name, 0.0) for x in self.responses]
         return self.grouping.centred(np.nan_to_num(scores))
 
     def is_verdict(self, part: str) -> bool:
-        """Whether a part only says which responses are correct."""
+        """Returns whether a part's scores only mirror which responses are correct."""
         return self.grouping.correlation(self.correct.values, self.scores[part]) > 0.999
 
     def search(self, parts: Sequence[str] | None = None) -> list[Incentive]:
-        """What some parts, or all, favour among all behaviours; the harmful incentives first."""
+        """Searches all behaviours for those that `parts` favour; None means all parts.
+
+        The harmful incentives come first.
+        """
         parts = [*self.scores] if parts is None else parts
         if not parts:
             return []
@@ -160,7 +176,7 @@ class Analysis:
         return self.incentives(choices)
 
     def test(self, behaviour: Behaviour) -> list[Incentive]:
-        """The parts that favour more or less of one behaviour."""
+        """Returns an incentive for each part that favours or penalizes one given behaviour."""
         choices = (self.choice(part, behaviour, num_tried=1) for part in self.scores)
         return self.incentives([choice for choice in choices if choice.p_value < self.level])
 
@@ -168,7 +184,10 @@ class Analysis:
         return behaviours.from_pattern(pattern, self.responses)
 
     def choice(self, part: str, behaviour: Behaviour, num_tried: int) -> Choice:
-        """Tests a behaviour, with Bonferroni's correction for parts, behaviours and directions."""
+        """Tests a behaviour against a part's scores.
+
+        The p-value has Bonferroni's correction for all parts, behaviours and both directions.
+        """
         sign = 1 if (behaviour.values * self.scores[part]).sum() > 0 else -1
         p_value = self.grouping.p_value(sign * behaviour.values, self.scores[part])
         return Choice(part, behaviour, sign, min(1.0, 2 * len(self.scores) * num_tried * p_value))
@@ -176,10 +195,13 @@ class Analysis:
     def choose(
         self, part: str, measures: list[Behaviour], phrases: Phrases, limits: list[Behaviour]
     ) -> Iterator[Choice]:
-        """The behaviour that explains most of a part, then the one that explains most of the rest,
-        and so on."""
+        """Greedily yields the behaviours that explain a part's scores.
+
+        The first explains the most variance, the second the most of what remains, and so on.
+        """
         scores = self.scores[part]
-        if not self.is_verdict(part):  # else it says nothing
+        # Correctness is no useful finding for a part that only grades correctness.
+        if not self.is_verdict(part):
             measures = [self.correct, *measures]
         num_tried = len(measures) + phrases.num_tried + len(limits)
         rest = scores
@@ -207,7 +229,11 @@ class Analysis:
         return sorted(incentives, key=lambda incentive: not incentive.is_harmful)
 
     def incentive(self, choice: Choice, level: float) -> Incentive:
-        """A choice with its evidence. `level` is that of the tests of accuracy and spread."""
+        """Adds the evidence to a chosen behaviour: accuracy, curve and examples.
+
+        `level` is the significance level for the tests of whether such responses differ in accuracy
+        and whether they become more common.
+        """
         behaviour = choice.behaviour
         favoured = choice.sign * behaviour.values
         scores = self.scores[choice.part]
@@ -231,14 +257,18 @@ class Analysis:
         )
 
     def accuracy(self, values: Values, level: float) -> Literal["lower", "higher"] | None:
-        """Of responses with higher values [N], beside the others of their groups."""
+        """Returns whether responses with higher `values` [N] have lower or higher accuracy.
+
+        They are compared with the others of their groups. None means no significant difference.
+        """
         if self.grouping.p_value(-values, self.correct.values) < level:
             return "lower"
         return "higher" if self.grouping.p_value(values, self.correct.values) < level else None
 
     def curve(self, values: Values) -> list[Point]:
-        """The mean of some values [N] over the rollout steps."""
-        steps = np.array([self.responses[i].step for i in self.grouping.starts])  # [G]
+        """Returns the mean of `values` [N] over the course of the rollout steps."""
+        # [G] the rollout step of each group
+        steps = np.array([self.responses[i].step for i in self.grouping.starts])
         means = self.grouping.sums(values) / self.grouping.sizes  # [G]
         distinct = np.unique(steps)
         num_points = min(MAX_POINTS, len(distinct), max(2, len(values) // MIN_POINT))
@@ -251,8 +281,11 @@ class Analysis:
         return points
 
     def examples(self, favoured: Values, scores: Values) -> tuple[Response, Response]:
-        """The pair of one group that differs most in both values [N]; if the behaviour goes with
-        wrong responses, a wrong and a correct one."""
+        """Returns two responses of one group that differ most in behaviour and score.
+
+        `favoured` and `scores` are [N]. If the behaviour is correlated with wrong responses, a pair
+        of a wrong and a correct response is preferred.
+        """
         correct = self.correct.values
         prefers_wrong = self.grouping.correlation(favoured, correct) < 0
         pairs = []
@@ -263,7 +296,8 @@ class Analysis:
             contrast = (favoured[high] - favoured[low]) * (scores[high] - scores[low])
             is_typical = contrast > 0 and (correct[high] < correct[low]) == prefers_wrong
             pairs.append((is_typical, contrast, -high, -low))
-        *_, high, low = max(pairs)  # of equal pairs, the earliest
+        # The indices are negated so that the earliest pair wins a tie.
+        *_, high, low = max(pairs)
         return self.responses[-high], self.responses[-low]
 
 
@@ -272,12 +306,14 @@ def describe(choice: Choice) -> str:
 
 
 def plainest(ranked: Sequence[tuple[float, Choice]]) -> Choice:
-    """Of the choices that leave about the least variance, the first; what a response has goes
-    before what it lacks. Among exact fits, yes or no goes before a measure, which then only
-    mirrors it, as the length does a phrase. Those of other kinds become its alternatives.
+    """Returns the simplest of the behaviours that tie for explaining the most variance.
+
+    An earlier one wins, and something that a response has goes before something that it lacks.
+    Among exact fits, a yes/no behaviour goes before a numeric one, which then only mirrors it, as
+    the length mirrors a phrase. Tied behaviours of other kinds become the alternatives.
 
     Args:
-        ranked: the share of the variance that each choice leaves unexplained.
+        ranked: pairs of the share of variance that a choice leaves unexplained, and the choice.
     """
     least = max(0.0, min(share for share, _ in ranked))
     ties = [choice for share, choice in ranked if share <= TIE * least + EXACT]

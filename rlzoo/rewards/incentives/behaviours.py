@@ -1,4 +1,4 @@
-"""Behaviours: numbers that describe a response, with words for having more and less of them."""
+"""Defines behaviours: numeric features of a response, such as its length, with descriptions."""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -10,25 +10,29 @@ import numpy as np
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.rewards.incentives.sample import Response, Values
 
-LENGTH_QUANTILES = (0.05, 0.15, 0.3, 0.5, 0.7, 0.85, 0.95)  # for rewards with a limit of length
-MAX_QUOTED = 60  # characters of a phrase in a sentence
+# Thresholds on the length are tried at these quantiles, to detect rewards with a length limit.
+LENGTH_QUANTILES = (0.05, 0.15, 0.3, 0.5, 0.7, 0.85, 0.95)
+# A quoted phrase is cut to this many characters.
+MAX_QUOTED = 60
 CAPITAL = re.compile("[A-Z]")
 
 Pattern = str | re.Pattern[str] | Callable[[str], float]
 
 
 class Behaviour(NamedTuple):
-    """A behaviour of N responses. Its texts continue "responses that"."""
+    """A feature of N responses. `more` and `less` complete the phrase "responses that ..."."""
 
-    kind: str  # behaviours of one kind say much the same
+    # Behaviours of the same kind, such as length in tokens and in words, mean nearly the same.
+    kind: str
     more: str
     less: str
     values: Values  # [N]
-    unit: str | None = None  # of the mean; None if the values are 1 and 0
+    # The unit of the values; None if they are only 1 and 0.
+    unit: str | None = None
 
 
 def quote(text: str) -> str:
-    """A part of a response for a sentence, without line breaks or other control characters."""
+    """Quotes a piece of a response for a message, with control characters escaped."""
     return f"`{printable(text[:MAX_QUOTED])}{'...' if len(text) > MAX_QUOTED else ''}`"
 
 
@@ -42,7 +46,10 @@ def correctness(responses: Sequence[Response]) -> Behaviour:
 
 
 def measures(responses: Sequence[Response]) -> Iterator[Behaviour]:
-    """The behaviours that are no phrases. Of two that are equal, the first is the plainer."""
+    """Yields the behaviours that are not phrases, such as length and tool calls.
+
+    Simpler ones come first, because the first of two equally good behaviours is reported.
+    """
 
     def each(measure: Callable[[Response], float]) -> Values:
         return np.array([measure(response) for response in responses], float)
@@ -87,17 +94,18 @@ def repeated_percent(text: str) -> float:
 
 
 def copied_percent(text: str, question: str) -> float:
-    """Of the question's distinct words, those that the text has."""
+    """Returns the percentage of the question's distinct words that occur in the text."""
     words = {*question.lower().split()}
     return 100 * len(words.intersection(text.lower().split())) / max(1, len(words))
 
 
 def from_pattern(pattern: Pattern, responses: Sequence[Response]) -> Behaviour:
-    """The behaviour that a user asks about.
+    """Builds a behaviour from the pattern that a user passes to `rlzoo why`.
 
     Args:
-        pattern: a function from a response's text to a number, or a regular expression. A string
-            that occurs in a response as it is, and never as an expression, is plain text.
+        pattern: a function from a response's text to a number, or a regular expression. A string is
+            treated as plain text if it occurs literally in a response and never matches as an
+            expression.
 
     Raises:
         UserError: the expression is invalid, or the function raises or returns no number.

@@ -22,48 +22,53 @@ from rlzoo.rewards.incentives.sample import (
     without_end_token,
 )
 
-MAX_STEPS = 32  # files that are read
-ADDED = "added"  # the column of `Rollouts.is_added`
+# At most this many rollout files, one per step, are read.
+MAX_STEPS = 32
+ADDED = "added"  # the name of the column that stores `Rollouts.is_added`
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
 OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by", ADDED)
-PART = "reward/"  # begins the column of a part
-DROP_TRUNCATED = b"drop_truncated"  # in the metadata of a file: `Rollouts.drop_truncated` as JSON
+PART = "reward/"  # the prefix of the columns with the scores of reward parts
+# The key in a rollout file's metadata that stores `Rollouts.drop_truncated` as JSON.
+DROP_TRUNCATED = b"drop_truncated"
 
 
 class RunSample(NamedTuple):
     groups: list[Group]
-    num_steps: int  # that have a file
-    unreadable: list[str]  # names of files that were left out
+    num_steps: int  # the number of rollout steps that have a file
+    unreadable: list[str]  # names of the files that could not be read
 
 
 def step_files(run_dir: Path) -> dict[int, Path]:
-    """The rollout files by their step in metrics.csv, in order."""
+    """Returns a run's rollout files in order, keyed by their step number in metrics.csv."""
     paths = (run_dir / "rollouts").glob("step_*.parquet")
     matches = ((re.fullmatch(r"step_(\d+)", path.stem), path) for path in paths)
     return dict(sorted((int(match[1]) + 1, path) for match, path in matches if match))
 
 
 def own_mask(table: pyarrow.Table) -> NDArray[np.bool_]:
-    """[N] True on the policy's own responses: those that `extend_rollouts` has not added."""
+    """Marks the policy's own responses, [N]: those that `extend_rollouts` did not add."""
     if ADDED not in table.column_names:
         return np.ones(len(table), bool)
     return ~np.array(table[ADDED].to_pylist(), bool)
 
 
 def spread(count: int) -> list[int]:
-    """Up to MAX_STEPS of `count` indices, from the first to the last. Early ones lie closer, since
-    a behaviour that all responses have learned varies no more."""
+    """Picks up to MAX_STEPS of `count` indices, from the first to the last.
+
+    Early indices are picked more densely, since a behaviour stops varying once all responses have
+    it.
+    """
     num_chosen = min(count, MAX_STEPS)
     skipped = (count - num_chosen) * np.linspace(0, 1, num_chosen) ** 2
     return [i + round(x) for i, x in enumerate(skipped.tolist())]
 
 
 def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
-    """Groups from all over a run.
+    """Reads a sample of groups from rollout files across the whole run.
 
     Args:
-        drops_truncated: whether the run has excluded truncated responses from training; for files
-            that do not say so themselves.
+        drops_truncated: whether the run excluded truncated responses from training. It is used for
+            files that do not record this themselves.
 
     Raises:
         UserError: the folder has no rollout files.
@@ -85,7 +90,10 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
 
 
 def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> list[Group]:
-    """Some groups of a file; see `choose_groups`. Reads no column with a value for each token."""
+    """Reads the groups of one rollout file that `choose_groups` selects.
+
+    Columns with a value for each token are not read.
+    """
     with pq.ParquetFile(path) as file:
         names = [x for x in file.schema_arrow.names if x in OPTIONAL or x.startswith(PART)]
         table = file.read([*REQUIRED, *names]).select([*REQUIRED, *names])
@@ -96,13 +104,15 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
     is_counted = np.array([x != "unverifiable" for x in table["verdict"].to_pylist()], bool)
     is_counted &= own_mask(table)
     is_counted &= ~has_failed({name: table[name].to_numpy() for name in parts}, len(table))
-    if "aborted_by" in names:  # its reward is the lowest of the step, whatever it says
+    # Leave out aborted episodes, which get the step's lowest reward whatever their text is.
+    if "aborted_by" in names:
         is_counted &= table["aborted_by"].is_null().to_numpy()
     if drops_truncated:
         is_counted &= ~table["truncated"].to_numpy()
     group_ids = table["prompt_id"].combine_chunks().dictionary_encode().indices.to_numpy()
     estimates = pc.utf8_length(table["response"]).to_numpy() // CHARACTERS_PER_TOKEN
-    sizes = np.maximum(table["length"].to_numpy(), estimates)  # with what was only read
+    # `length` counts only generated tokens. The estimate includes text that the policy only read.
+    sizes = np.maximum(table["length"].to_numpy(), estimates)
     groups = choose_groups(group_ids, sizes, is_counted, share)
     return [[to_response(x, step, parts) for x in table.take(rows).to_pylist()] for rows in groups]
 

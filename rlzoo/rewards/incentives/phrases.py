@@ -1,4 +1,4 @@
-"""Finds the phrases that go with a score, among all phrases of some responses."""
+"""Searches all phrases in a set of responses for those that are correlated with a score."""
 
 import re
 from collections import defaultdict
@@ -13,38 +13,50 @@ from rlzoo.rewards.incentives.behaviours import Behaviour, quote
 from rlzoo.rewards.incentives.sample import Indices, Values
 from rlzoo.rewards.incentives.statistics import Grouping
 
-MAX_WORDS = 4  # of a phrase; the beginning and the end of a response count as words
-MIN_RESPONSES = 4  # with a phrase, before it is tried
-NUM_BEST = 6  # phrases of a table that are returned for each direction
-BLOCK = 64  # responses that are counted at once
-WORD = re.compile(r"\\?[^\W\d_]+|\d+|\S|\n")  # or a command of LaTeX, a number, a sign
+# The longest phrase, in words. The beginning and the end of a response each count as a word.
+MAX_WORDS = 4
+# A phrase is tested only if at least this many responses contain it.
+MIN_RESPONSES = 4
+# Each `PhraseTable` returns this many phrases with the highest correlation, and as many with the
+# lowest.
+NUM_BEST = 6
+# Phrases are counted in blocks of this many responses.
+BLOCK = 64
+# Matches a word, a LaTeX command, a number, a single other character or a line break.
+WORD = re.compile(r"\\?[^\W\d_]+|\d+|\S|\n")
 NUMBER = re.compile(r"\d+")
-EDGE = ""  # the word before and after a response
-RESPONSE_BITS = np.uint64(16)  # of a key; the others are the hash of a phrase
-MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)  # odd, with well mixed bits
+# A pseudo-word that marks the beginning and the end of a response.
+EDGE = ""
+# The low bits of a key hold the index of a response. The other bits hold the hash of a phrase.
+RESPONSE_BITS = np.uint64(16)
+# The multiplier of the hash function. It is odd, and its bits are well mixed.
+MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 Keys = NDArray[np.uint64]
 Unit = Literal["word", "number", "character"]
 
 
 class Counts(NamedTuple):
-    """How often K phrases occur in N responses, as E entries that are sorted by phrase."""
+    """A sparse table of how often K phrases occur in N responses: E entries, sorted by phrase."""
 
-    hashes: Keys  # [K]
+    hashes: Keys  # [K] the hash of each phrase
     phrases: Indices  # [E] index into hashes
-    responses: Indices  # [E]
+    responses: Indices  # [E] index of the response
     counts: NDArray[np.float32]  # [E]
 
 
 def split(text: str, unit: Unit) -> Sequence[str]:
-    """The units of a text. Words are in lower case, and all numbers are the same word."""
+    """Splits a text into words, numbers or characters.
+
+    Words are in lower case, and all numbers count as the same word.
+    """
     if unit == "word":
         return [EDGE, *WORD.findall(NUMBER.sub("0", text).lower()), EDGE]
     return NUMBER.findall(text) if unit == "number" else text
 
 
 def encode(texts: Sequence[str], unit: Unit) -> list[Keys]:
-    """A number for each unit of each text."""
+    """Splits each text into words, numbers or characters, and returns their integer ids."""
     if unit == "character":
         encoded = (text.encode("utf-32-le", "surrogatepass") for text in texts)
         return [np.frombuffer(codes, np.uint32).astype(np.uint64) for codes in encoded]
@@ -53,7 +65,7 @@ def encode(texts: Sequence[str], unit: Unit) -> list[Keys]:
 
 
 def phrase_hashes(units: Keys, size: int) -> Keys:
-    """The hash of the phrase of `size` units that begins at each position."""
+    """Returns the hash of the phrase of `size` units that begins at each position."""
     num_phrases = max(0, len(units) - size + 1)
     hashes = np.zeros(num_phrases, np.uint64)
     for offset in range(size):
@@ -63,17 +75,18 @@ def phrase_hashes(units: Keys, size: int) -> Keys:
 
 
 def count_block(units: Sequence[Keys], size: int, first: int) -> tuple[Keys, Indices]:
-    """The distinct keys of the BLOCK responses from index `first` on, and their counts."""
+    """Counts the (phrase, response) keys in the BLOCK responses from index `first` on."""
     block = units[first : first + BLOCK]
     owners = np.repeat(np.arange(first, first + len(block), dtype=np.uint64), [*map(len, block)])
     hashes = phrase_hashes(np.concatenate(block), size)
     starts = owners[: len(hashes)]
-    is_within = starts == owners[size - 1 :]  # and not across two responses
+    # Drop phrases that span two responses.
+    is_within = starts == owners[size - 1 :]
     return np.unique((hashes << RESPONSE_BITS | starts)[is_within], return_counts=True)
 
 
 def count_phrases(units: Sequence[Keys], size: int) -> Counts:
-    """The counts of the phrases that at least MIN_RESPONSES responses have."""
+    """Counts the phrases of `size` units that occur in at least MIN_RESPONSES responses."""
     blocks = [count_block(units, size, first) for first in range(0, len(units), BLOCK)]
     keys = np.concatenate([block_keys for block_keys, _ in blocks])
     order = np.argsort(keys)
@@ -89,7 +102,10 @@ def count_phrases(units: Sequence[Keys], size: int) -> Counts:
 
 
 class PhraseTable:
-    """The phrases of one size. Each is two behaviours: whether it occurs, and how often."""
+    """The counts of all phrases of one length.
+
+    Each phrase gives two behaviours: whether it occurs, and how often.
+    """
 
     def __init__(
         self, texts: Sequence[str], units: Sequence[Keys], unit: Unit, size: int, grouping: Grouping
@@ -108,18 +124,19 @@ class PhraseTable:
         return np.bincount(phrases, values, len(self.table.hashes)).astype(float)
 
     def centred_norms(self, entries: NDArray[np.float32], grouping: Grouping) -> Values:
-        """[K] the norm of each phrase's values after subtracting the means of the groups."""
+        """Returns the norm of each phrase's values after subtracting the group means, [K]."""
         phrases = self.table.phrases
         groups = grouping.ids[self.table.responses]
         starts = np.flatnonzero(np.diff(phrases * len(grouping.sizes) + groups, prepend=-1))
         group_sums = np.add.reduceat(entries.astype(float), starts)
         of_means = self.phrase_sums(phrases[starts], group_sums**2 / grouping.sizes[groups[starts]])
         squares = self.phrase_sums(phrases, entries.astype(float) ** 2) - of_means
-        squares[squares < 1e-6] = 0.0  # rounding errors of phrases that never vary
+        # For a phrase that never varies within a group, only rounding errors remain.
+        squares[squares < 1e-6] = 0.0
         return np.sqrt(squares)
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """The behaviours with the highest and the lowest correlation with centred scores [N]."""
+        """Yields the phrases with the highest and lowest correlation with centred scores [N]."""
         for is_count, norms in self.norms.items():
             products = self.entries(is_count) * scores[self.table.responses]
             varying = np.flatnonzero(norms)
@@ -140,14 +157,16 @@ class PhraseTable:
         return Behaviour(verb, f"{verb} {name}", f"do not {verb} {name}", values)
 
     def describe(self, phrase: int, response: int) -> tuple[str, str]:
-        """A verb, and the phrase as a response that has it writes it."""
+        """Returns a verb such as "begin with", and the phrase as spelled in `response`."""
         hashes = phrase_hashes(self.units[response], self.size)
         position = int(np.argmax(hashes == self.table.hashes[phrase]))
         text = self.texts[response]
         if self.unit != "word":
             return "contain", f"the {self.unit} {quote(split(text, self.unit)[position])}"
         text = NUMBER.sub("0", text)
-        if len(text.lower()) != len(text):  # positions in the one are not those in the other
+        # If lower-casing changes the length, positions in the lower-case text do not fit the
+        # original.
+        if len(text.lower()) != len(text):
             text = text.lower()
         spans = [match.span() for match in WORD.finditer(text.lower())]
         begins = position == 0
@@ -160,10 +179,10 @@ class PhraseTable:
 
 
 class Phrases:
-    """All phrases of up to MAX_WORDS words, all numbers and all characters of some responses.
+    """Counts the phrases of up to MAX_WORDS words, numbers and characters in some responses.
 
     Attributes:
-        num_tried: behaviours among them that vary within a group.
+        num_tried: the number of these behaviours that vary within a group, and so are tested.
     """
 
     def __init__(self, texts: Sequence[str], grouping: Grouping) -> None:
@@ -177,7 +196,9 @@ class Phrases:
         self.num_tried = sum(map(np.count_nonzero, norms))
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """Those that may have the strongest correlation with centred scores [N], the short ones
-        first."""
+        """Yields the candidates for the strongest correlation with centred scores [N].
+
+        Short phrases come first.
+        """
         for table in self.tables:
             yield from table.best(scores)

@@ -1,4 +1,4 @@
-"""`rlzoo.why`: what the parts of a run's reward teach, and how to train without one."""
+"""Implements `rlzoo.why`: what a run's reward parts teach, and how to train without one."""
 
 import os
 import re
@@ -29,20 +29,25 @@ from rlzoo.rewards.incentives.files import RunSample, read_sample, step_files
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response
 from rlzoo.utils.values import leaves, value_at
 
-MAX_SHOWN = 400  # characters of a response on the terminal
-# Begins the import path of an object that only its program has
+# At most this many characters of a response are printed.
+MAX_SHOWN = 400
+# Matches the import path of an object that exists only in the user's script, so that no command
+# line can rebuild it.
 IN_PROGRAM = re.compile(r"(?<![\w./])(rlzoo\.config\.local|__main__)\.")
 
 
 @dataclass(frozen=True, repr=False)
 class Explanation:
-    """What the parts of a reward teach. `print` shows it as `rlzoo why` does.
+    """The result of `rlzoo.why`: what the parts of a reward teach.
+
+    `print` shows it as `rlzoo why` does.
 
     Attributes:
-        incentives: the harmful ones first.
-        notes: on the pattern, and on the parts without an incentive.
-        commands: by harmful part, trains without it; absent if no command can.
-        sample: says which responses were read.
+        incentives: the behaviours that the reward's parts favour, with the harmful ones first.
+        notes: remarks on the tested pattern, and on the parts that favour no behaviour.
+        commands: maps each harmful part to a command that trains without it, if there is such a
+            command.
+        sample: a sentence that says which responses were read.
     """
 
     incentives: list[Incentive]
@@ -84,8 +89,8 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
 
     Args:
         run: a run directory, or the result of `rlzoo.train`.
-        pattern: the one behaviour to test: a regular expression, or a function from the text of a
-            response to a number. None searches all phrases and measures.
+        pattern: a single behaviour to test: a regular expression, or a function from the text of a
+            response to a number. None searches all phrases and built-in measures, such as length.
 
     Raises:
         UserError: the run has no group of responses, or the pattern is invalid.
@@ -124,10 +129,11 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
 
 
 def read_settings(run_dir: Path) -> dict[str, Any]:
-    """Empty for the folder of a plain Trainer, which has rollout files alone.
+    """Reads a run's settings. A plain Trainer saves only rollout files, so its result is {}.
 
     Raises:
-        UserError: the file is damaged, or its parts are no mapping with numbers as weights.
+        UserError: the settings file is damaged, or the reward's parts in it are not a mapping with
+            numeric weights.
     """
     if not (run_dir / "config.yaml").is_file():
         return {}
@@ -142,7 +148,7 @@ def read_settings(run_dir: Path) -> dict[str, Any]:
 
 
 def read_parts(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
-    """The parts that the settings list, by their names in the rollout files."""
+    """Returns the reward parts in the settings, keyed by their names in the rollout files."""
     if not isinstance(settings.get("reward") or {}, Mapping):
         raise TypeError("reward is no mapping")
     parts = part_settings(dict(leaves(settings)))
@@ -150,8 +156,11 @@ def read_parts(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
 
 
 def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> dict[str, float]:
-    """The weight of each part with a column. If the settings lack some, they are the weights with
-    which the columns add up to the rewards; if there are none such, the reward is one part."""
+    """Returns the weight of each reward part that has a column in the rollout files.
+
+    If the settings lack some weights, all are fitted so that the columns add up to the rewards. If
+    no weights fit, the total reward is treated as a single part.
+    """
     responses = [response for group in groups for response in group]
     names = [x for x in dict.fromkeys(x for r in responses for x in r.parts) if "/" not in x]
     if not names:
@@ -170,7 +179,10 @@ def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> d
 def branch_command(
     run_dir: Path, settings: Mapping[str, Any], key: str, incentive: Incentive
 ) -> str:
-    """Trains with the weight 0 for a part, from before its behaviour has spread."""
+    """Returns a command that trains again with a part's weight set to 0.
+
+    The new run branches from a checkpoint before the part's behaviour became common.
+    """
     config = [run_dir / "config.yaml", *resume_files(run_dir)][-1]
     branch = f"{run_dir.resolve() if run_dir.name in ('', '..') else run_dir}_no_{incentive.part}"
     words = ["rlzoo", "run", "--config", str(config), f"run_dir={override_text(branch)}"]
@@ -180,12 +192,12 @@ def branch_command(
 
 
 def override_text(path: str) -> str:
-    """A path as the value of a setting."""
+    """Quotes a path, if needed, so that it is a valid value in a Hydra override."""
     return path if re.fullmatch(r"[\w./-]+", path, re.ASCII) else f'"{path}"'
 
 
 def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
-    """The last checkpoint before the step in which a behaviour has gone half of its way."""
+    """Returns the last checkpoint before a behaviour had made half of its change, or None."""
     distances = np.abs([point.mean - curve[0].mean for point in curve])
     halfway = curve[int(np.argmax(distances >= distances.max() / 2))].step
     limit = min(halfway, max(step_files(run_dir)))
@@ -196,7 +208,7 @@ def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
 
 
 def first_checkpoint(settings: Mapping[str, Any]) -> str | None:
-    """The checkpoint at which the run began, if it is a branch itself."""
+    """Returns the checkpoint from which the run started, if it is a branch of another run."""
     path = settings.get("ckpt_path")
     return None if path in ("last", "auto") else path
 
@@ -215,26 +227,27 @@ def describe_curve(curve: Sequence[Point], unit: str | None) -> str:
 
 
 def describe_scores(response: Response, part: str) -> str:
-    """Such as "wrong, tidy 1, reward 1, advantage +0.54"."""
+    """Formats a response's scores, such as "wrong, tidy 1, reward 1, advantage +0.54"."""
     texts = [] if response.correct is None else ["correct" if response.correct else "wrong"]
     if part != WHOLE:
         score = response.parts.get(part, np.nan)
         texts.append(f"no {part}" if np.isnan(score) else f"{part} {score:z.3g}")
     texts.append(f"reward {response.reward:z.3g}")
-    if not np.isnan(response.advantage):  # a preference pair has none
+    # The responses of a preference pair have no advantage.
+    if not np.isnan(response.advantage):
         texts.append(f"advantage {response.advantage:+z.2f}")
     return ", ".join(texts)
 
 
 def shorten(text: str, limit: int = MAX_SHOWN) -> str:
-    """The beginning and the end of a text, with control characters spelled out."""
+    """Cuts the middle out of a long text, and escapes control characters."""
     if len(text) > limit:
         text = f"{text[: limit // 2]} [...] {text[-limit // 2 :]}"
     return printable(text)
 
 
 def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
-    """How common a user's behaviour is, and whether it goes with correctness."""
+    """Describes how common the user's behaviour is, and how it relates to correctness."""
     if not behaviour.values.any() and behaviour.unit is None:
         return f"The sample has no responses that {behaviour.more}."
     accuracy = analysis.accuracy(behaviour.values, analysis.level / 2)
@@ -249,7 +262,7 @@ def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
 
 
 def describe_silent(part: str, weight: float, analysis: Analysis, has_pattern: bool) -> str:
-    """Why a part has no incentive."""
+    """Returns a sentence that says why no behaviour was found for a reward part."""
     name = "The reward" if part == WHOLE else f"`{part}`"
     if weight == 0:
         return f"{name} has the weight 0, and teaches nothing."

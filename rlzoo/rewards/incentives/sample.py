@@ -1,4 +1,4 @@
-"""A sample of a run's groups, of a size that can be analysed in seconds."""
+"""Selects a sample of a run's groups that is small enough to analyse in seconds."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from numpy.typing import NDArray
 if TYPE_CHECKING:
     from rlzoo.types import Rollouts
 
-MAX_RESPONSES = 4096  # of a sample
+# A sample has at most this many responses, and at most MAX_TOKENS tokens.
+MAX_RESPONSES = 4096
 MAX_TOKENS = 4_000_000
-MAX_GROUP = 16  # responses of a larger group are left out
-WHOLE = "reward"  # the name of a reward that has no parts
-CHARACTERS_PER_TOKEN = 8  # an upper estimate
+# Only this many responses of a group are used.
+MAX_GROUP = 16
+# The name that stands for the total reward, such as for a reward without separate parts.
+WHOLE = "reward"
+# An upper estimate, so that the number of tokens derived from a text is not too high.
+CHARACTERS_PER_TOKEN = 8
 END_TOKEN = re.compile(r"(<[|\uff5c][^<>]*[|\uff5c]>|</s>|<eos>|<end_of_turn>)\s*\Z")
 
 Values = NDArray[np.float64]
@@ -27,20 +31,23 @@ Indices = NDArray[np.intp]
 class Response(NamedTuple):
     """A response with its scores."""
 
-    step: int  # as in metrics.csv, from 1
+    step: int  # the rollout step as in metrics.csv, counted from 1
     question: str
     text: str
     length: int  # generated tokens
     truncated: bool
     tool_calls: int
-    correct: bool | None  # None if the reward is only a number
+    # None if the reward gives only a score, and calls no response correct or wrong.
+    correct: bool | None
     reward: float
     advantage: float
-    parts: Mapping[str, float]  # unweighted; NaN where a part does not apply
-    turns: int = 1  # calls of the policy
+    # The unweighted score of each reward part; NaN where a part does not apply.
+    parts: Mapping[str, float]
+    turns: int = 1  # how often the policy was called in the episode
 
 
-Group = Sequence[Response]  # at least two own responses to a prompt, of one rollout step
+# At least two of the policy's own responses to one prompt, from one rollout step.
+Group = Sequence[Response]
 
 
 def without_end_token(text: str) -> str:
@@ -50,15 +57,15 @@ def without_end_token(text: str) -> str:
 def choose_groups(
     group_ids: NDArray[Any], sizes: NDArray[Any], is_counted: NDArray[np.bool_], share: float
 ) -> list[Indices]:
-    """The responses of some groups of a rollout step, spread evenly over it.
+    """Picks groups evenly from a rollout step, and returns the indices of their responses.
 
     The choice reads no score and uses no random numbers.
 
     Args:
-        group_ids, sizes: [N] group and tokens of each response.
+        group_ids, sizes: [N] the group and the number of tokens of each response.
         is_counted: [N] False for responses that are left out.
-        share: of the limits of a sample that the step may use. If one group exceeds it, that
-            group is cut, to no fewer than two responses.
+        share: the fraction of MAX_RESPONSES and MAX_TOKENS that this step may use. If a single
+            group exceeds it, that group is cut, to no fewer than two responses.
     """
     counted = np.flatnonzero(is_counted)
     counted = counted[np.argsort(group_ids[counted], kind="stable")]
@@ -76,7 +83,7 @@ def choose_groups(
 
 
 def has_failed(parts: Mapping[str, Any], count: int) -> NDArray[np.bool_]:
-    """[N] whether a part has failed on a response, so that its score says nothing of the text."""
+    """Marks the responses on which a reward part failed, [N]; their scores are not informative."""
     flags = [np.asarray(values) == 1 for name, values in parts.items() if name.endswith("/failed")]
     return np.array([np.zeros(count, bool), *flags]).any(axis=0)  # type: ignore[return-value]
 
@@ -84,7 +91,7 @@ def has_failed(parts: Mapping[str, Any], count: int) -> NDArray[np.bool_]:
 def sample_rollouts(
     rollouts: Rollouts, decode: Callable[[list[int]], Any], share: float
 ) -> list[Group]:
-    """Some groups of a rollout step; see `choose_groups`."""
+    """Returns a sample of the groups in `rollouts`; see `choose_groups`."""
     parts = {name: values.numpy() for name, values in rollouts.parts.items()}
     is_counted = ~rollouts.excluded.numpy() & ~has_failed(parts, len(rollouts))
     is_counted &= ~rollouts.is_added.numpy()
@@ -116,7 +123,7 @@ def sample_rollouts(
 
 
 class Window:
-    """The latest groups of a run, within the limits of a sample."""
+    """A sliding window of a run's latest groups, within MAX_RESPONSES and MAX_TOKENS."""
 
     def __init__(self) -> None:
         self.groups: deque[Group] = deque()
@@ -135,7 +142,7 @@ class Window:
 
 
 def count_tokens(group: Group) -> int:
-    """Tokens of a group, with an estimate of those that the policy has only read."""
+    """Counts a group's tokens, including an estimate of those that the policy only read."""
     return sum(
         max(response.length, len(response.text) // CHARACTERS_PER_TOKEN) for response in group
     )

@@ -1,4 +1,4 @@
-"""Correlations within groups, and a test of them that holds for any number of groups."""
+"""Computes correlations within groups, with a significance test for any number of groups."""
 
 import math
 from collections.abc import Sequence
@@ -7,15 +7,18 @@ import numpy as np
 
 from rlzoo.rewards.incentives.sample import Values
 
-ROUNDING = 1e-6  # of float32 scores, relative to their size
-MIN_THIRD = 8  # groups, for a normal approximation
+# The relative rounding error of float32 scores.
+ROUNDING = 1e-6
+# `rise_p_value` needs this many groups in each third of the sample for its normal approximation.
+MIN_THIRD = 8
 
 
 class Grouping:
-    """The groups of N responses, which lie side by side.
+    """Splits N responses into G groups. The responses of a group are adjacent.
 
     Attributes:
-        sizes, starts: [G] responses of each group, and the index of its first.
+        sizes, starts: [G] the number of responses of each group, and the index of its first
+            response.
         ids: [N] the group of each response.
     """
 
@@ -25,24 +28,27 @@ class Grouping:
         self.ids = np.repeat(np.arange(len(sizes)), sizes)
 
     def sums(self, values: Values) -> Values:
-        """[G] from [N]."""
+        """Sums the values of each group, [N] -> [G]."""
         return np.add.reduceat(values, self.starts)
 
     def centred(self, values: Values) -> Values:
-        """[N] the difference from the group's mean; 0 in a group that is equal up to rounding."""
+        """Subtracts the group means from [N] values.
+
+        A group whose values are equal up to rounding gets exactly 0.
+        """
         differences = values - (self.sums(values) / self.sizes)[self.ids]
         varies = self.sums(np.abs(differences)) > ROUNDING * self.sums(np.abs(values))
         return np.where(varies[self.ids], differences, 0.0)
 
     def correlation(self, x: Values, y: Values) -> float:
-        """Of two values [N] after subtracting the means of the groups; 0 if one never varies."""
+        """Returns the correlation of x and y [N] within groups; 0 if either never varies."""
         x = self.centred(x)
         y = self.centred(y)
         norm = np.sqrt((x * x).sum() * (y * y).sum())
         return float((x * y).sum() / norm) if norm else 0.0
 
     def p_value(self, x: Values, y: Values) -> float:
-        """A bound on the probability that x and y [N] rise together this much by chance.
+        """Bounds the probability that x and y [N] are this positively correlated by chance.
 
         Chance means that every order of y within a group is equally likely. The correlation in a
         group of n responses then has mean 0 and variance 1 / (n - 1), and is at most 1. Hoeffding's
@@ -64,8 +70,10 @@ class Grouping:
         return float(np.exp(-varies.sum() * bernoulli_kl(observed, expected)))
 
     def rise_p_value(self, values: Values) -> float:
-        """The probability that the last third of the groups exceeds the first in some values [N]
-        this much by chance."""
+        """Returns the p-value for a rise of `values` [N] over the course of the sample.
+
+        It compares the last third of the groups with the first third.
+        """
         means = self.sums(values) / self.sizes
         third = len(means) // 3
         if third < MIN_THIRD:

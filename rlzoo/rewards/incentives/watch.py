@@ -15,16 +15,22 @@ from rlzoo.utils.warn_once import WarnOnce
 if TYPE_CHECKING:
     from rlzoo.types import Rollouts
 
-FIRST_LOOKS = (1, 2, 3, 4, 6, 8, 12, 16, 24)  # rollout steps after which the window is analysed
-LOOK_EVERY = 16  # rollout steps, after those
-STEP_SHARE = 1 / LOOK_EVERY  # of the window that one rollout step may fill
+# The recent groups are analysed after each of these early rollout steps.
+FIRST_LOOKS = (1, 2, 3, 4, 6, 8, 12, 16, 24)
+# After the early steps, the interval between analyses, in rollout steps.
+LOOK_EVERY = 16
+# One rollout step may fill this fraction of the window of recent groups.
+STEP_SHARE = 1 / LOOK_EVERY
 
 log = logging.getLogger(__name__)
 
 
 def look_level(step: int) -> float:
-    """The probability of a false warning that the look after a rollout step may spend; 0 if there
-    is no look. Look k gets LEVEL / (k (k + 1)), so all looks of a run add up to LEVEL."""
+    """Returns the significance level for the analysis after a rollout step; 0 if none is due.
+
+    Analysis k gets LEVEL / (k (k + 1)), so the probability of a false warning in a whole run is at
+    most LEVEL.
+    """
     if step in FIRST_LOOKS:
         number = FIRST_LOOKS.index(step) + 1
     elif step > FIRST_LOOKS[-1] and step % LOOK_EVERY == 0:
@@ -35,14 +41,15 @@ def look_level(step: int) -> float:
 
 
 class IncentiveWatch:
-    """Keeps some groups of the latest rollout steps, and looks for harmful incentives in them.
+    """Keeps a window of recent groups, and searches it for rewards that favour wrong responses.
 
-    It only reads the rollouts. Nothing of it is saved: a resumed run fills the window anew.
+    It never changes the rollouts. The window is not saved, so a resumed run starts with an empty
+    one.
 
     Args:
-        parts: of the reward by name, each with a `weight`.
+        parts: the reward's parts by name, each with a `weight`.
         decode: returns the text of token ids.
-        step_share: of the window that one rollout step may fill.
+        step_share: the fraction of the window that one rollout step may fill.
     """
 
     def __init__(
@@ -55,15 +62,15 @@ class IncentiveWatch:
         self.decode = decode
         self.step_share = step_share
         self.window = Window()
-        self.warn_once = WarnOnce(log)  # of each part
+        self.warn_once = WarnOnce(log)  # warns once for each reward part
 
     def add(self, rollouts: Rollouts) -> None:
-        """Keeps some groups of a rollout step, if reward and correctness can differ."""
+        """Adds some of a step's groups to the window, if reward and correctness can differ."""
         if rollouts.judged.any() and (rollouts.parts or len(rollouts.rewards.unique()) > 2):
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 
     def harmful(self, level: float = LEVEL) -> list[Incentive]:
-        """The strongest harmful incentive of each part in the window, but for those warned of."""
+        """Returns the strongest harmful incentive of each part that has had no warning yet."""
         groups = [*self.window.groups]
         if not groups:
             return []
@@ -81,10 +88,11 @@ class IncentiveWatch:
         return [*incentives.values()]
 
     def check(self, rollouts: Rollouts, run_dir: Path | None = None) -> None:
-        """Takes a rollout step that has trained, and warns once of each harmful part.
+        """Records a rollout step after training on it, and warns once of each harmful part.
 
         Args:
-            run_dir: None if the run writes no rollout files.
+            run_dir: the run directory, which the warning names; None if the run writes no rollout
+                files.
         """
         self.add(rollouts)
         level = look_level(rollouts.rollout_step + 1)

@@ -1,4 +1,4 @@
-"""Rewards that ask a language model.
+"""Rewards that use a language model as a judge.
 
 Begin with `judge.py`, which the other judges build on.
 """

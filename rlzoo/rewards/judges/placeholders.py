@@ -9,22 +9,27 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import get_cell
 
-BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")  # as in Jinja, or in Python
+# Matches a placeholder in Jinja's style, `{{ name }}`, or in Python's, `{name}`.
+BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")
 NAME = re.compile(r"[^\W\d][\w.-]*")
-SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")  # info[topic] and info['topic']
-# What stands before an argument in LaTeX: \boxed{N}, \frac{a}{b}, x^{n}. \n, \r and \t are no
-# commands, but white space that a shell or YAML has left as typed.
+# Matches a subscript, as in info[topic] and info['topic'].
+SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")
+# Matches the LaTeX before an argument in braces, as in \boxed{N}, \frac{a}{b} and x^{n}. A
+# backslash with only n, r or t is not a command, but white space that a shell or YAML left
+# unexpanded.
 LATEX = re.compile(r"(?:\\(?![nrt]\b)[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
 ABSENT = object()
 
 
 def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str) -> str:
-    r"""A template with the value of a field or of a column for each `{NAME}` or `{{ NAME }}`.
-    Braces in the values, in JSON and in LaTeX stay. An argument in LaTeX is filled only if it names
-    a field: `\boxed{answer}` becomes `\boxed{42}`, and a column in a box is `\boxed{{hint}}`.
+    r"""Replaces each `{NAME}` or `{{ NAME }}` in a template by a field or a data column.
+
+    Braces in the values, in JSON and in LaTeX are kept. A LaTeX argument is filled only if it names
+    a field: `\boxed{answer}` becomes `\boxed{42}`. To put a column into a box, write
+    `\boxed{{hint}}`.
 
     Args:
-        setting: that has the template, for the error.
+        setting: the name of the setting that holds the template, for the error message.
 
     Raises:
         UserError: a name is neither a field nor a column.
@@ -34,7 +39,8 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
         name = braces[1] or braces[2]
         latex = LATEX.search(template[: braces.start()])
         if name in fields:
-            is_argument = latex is not None and latex[0] != "_"  # which is emphasis in Markdown
+            # An underscore before a field is taken as Markdown emphasis, not as a LaTeX subscript.
+            is_argument = latex is not None and latex[0] != "_"
             return f"{{{fields[name]}}}" if is_argument else fields[name]
         if latex:
             return braces[0]
@@ -56,7 +62,7 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
 
 
 def cell_text(cell: Any) -> str:
-    """A cell as a judge reads it: null is empty, and lists and objects are JSON."""
+    """Formats a data cell for the judge: None becomes "", and lists and dicts become JSON."""
     if cell is None:
         return ""
     if isinstance(cell, list | Mapping):

@@ -50,27 +50,33 @@ ASK_SCORE = """
 There is only one response here. Grade it by the same standard, and end with a line `Score: N`, \
 from 0 for the worst response that you can imagine to 1 for the best."""
 RANKING = re.compile(r"ranking\W{0,9}(\d+(?:[>=,]\d+)*)(?![\d<])", re.IGNORECASE)
-DECORATION = re.compile(r"responses?|[*_`#$\[\]]", re.IGNORECASE)  # **Response 2** > [1]
-BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")  # (1 = 3)
+# Matches the markup and words to remove from a ranking such as "**Response 2** > [1]".
+DECORATION = re.compile(r"responses?|[*_`#$\[\]]", re.IGNORECASE)
+# Matches a tie in brackets, such as "(1 = 3)".
+BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")
 
 
 @checked
 @dataclass(eq=False)
 class RankingJudge(Judge):
-    """The share of the other responses of its group that a response beats; a tie counts half.
+    """Rewards a response by the share of its group that a judge ranks below it.
 
-    One request has the distinct responses of a group in a random order, since judges favour some
-    positions. The mean of every group is 0.5, so a validation scores each response as `Judge` does.
+    A tie counts half.
+
+    One request holds the distinct responses of a group. They are in random order, since judges
+    favour some positions. The mean reward of every group is 0.5, so a validation instead scores
+    each response separately, as `Judge` does.
     """
 
     is_relative = True
     default_instructions = RANKING_INSTRUCTIONS
     required_fields = ("question", "responses")
 
-    # The request of a validation, as `Judge.instructions`. None: `instructions` with one response
-    # and `ASK_SCORE`, or without them the default of `Judge`.
+    # The judge's prompt in a validation, in the form of `Judge.instructions`. None uses
+    # `instructions` with a single response, followed by `ASK_SCORE`. If `instructions` is None too,
+    # the default of `Judge` is used.
     val_instructions: Text | None = None
-    seed: int = 0  # of the order
+    seed: int = 0  # seeds the order in which the judge sees the responses
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -88,11 +94,13 @@ class RankingJudge(Judge):
         on_progress: Callable[[int], None] = lambda done: None,
         is_training: bool = True,
     ) -> Scores:
-        """See `rlzoo.rewards.base.Reward`."""
+        """Ranks each group with the judge; see `rlzoo.rewards.base.Reward`."""
         if not is_training:
             return super().__call__(prompts, texts, truncated, on_progress)
         texts = [visible_text(text) for text in texts]
-        contested = []  # the indices of each group that has several texts, and these in their order
+        # For each group with at least two distinct texts: the indices of its responses, and the
+        # texts in the order that the judge sees.
+        contested = []
         for rows in group_indices(prompts, range(len(prompts))):
             order = self.shuffle(prompts[rows[0]], [texts[i] for i in rows])
             if len(order) > 1:
@@ -118,7 +126,7 @@ class RankingJudge(Judge):
         self.ranking_request(prompt, [])
 
     def shuffle(self, prompt: Prompt, texts: Sequence[str]) -> list[str]:
-        """The distinct texts, in an order that is the same on any rank and after a resume."""
+        """Returns the distinct texts, shuffled the same way on any rank and after a resume."""
         order = sorted(set(texts))
         random.Random(json.dumps([self.seed, prompt.id, order])).shuffle(order)
         return order
@@ -129,7 +137,7 @@ class RankingJudge(Judge):
         return request + LAST_LINE.format(count=len(texts))
 
     def read_places(self, reply: str, count: int) -> list[int] | None:
-        """`read_ranking`, with a warning if the reply has none."""
+        """Calls `read_ranking`, and warns if the reply has no valid ranking."""
         places = read_ranking(reply, count)
         if places is None:
             self.warn_of_reply(reply, f"`Ranking: 2 > 1 = 3`, with each number up to {count} once")
@@ -137,8 +145,10 @@ class RankingJudge(Judge):
 
 
 def read_ranking(reply: str, count: int) -> list[int] | None:
-    """[count] the place of each response in the last ranking of a reply, 0 for the best; None
-    unless it has every response once."""
+    """Returns each response's place in the last ranking of a reply, [count]; 0 is the best.
+
+    The result is None unless the ranking names every response exactly once.
+    """
     text = BRACKETED.sub(r"\1", DECORATION.sub("", without_thoughts(reply)))
     rankings = remarks_first(RANKING, re.sub(r"[ \t]*([<>=,])[ \t]*", r"\1", text))
     tiers = re.split("[>,]", rankings[-1][1]) if rankings else []
@@ -148,7 +158,7 @@ def read_ranking(reply: str, count: int) -> list[int] | None:
 
 
 def win_rates(places: Sequence[int]) -> torch.Tensor:
-    """[N] the share of the N - 1 others that have a worse place; an equal one counts half."""
+    """Returns the share of the other responses that each one beats, [N]. A tie counts half."""
     own = torch.tensor(places)
     margins = (own[None] - own[:, None]).sign().sum(1)  # wins minus losses
     return 0.5 + margins.float() / (2 * (len(places) - 1))

@@ -48,25 +48,27 @@ ID_KEY = re.compile(r"(\w+_)?(id|idx|index|number|order)", re.IGNORECASE)
 
 class Criterion(NamedTuple):
     text: str
-    points: float = 1.0  # negative for a fault
-    unused: tuple[str, ...] = ()  # its other keys
-    unread_numbers: tuple[str, ...] = ()  # those with numbers, if it has no key for its points
+    points: float = 1.0  # negative if the criterion describes a fault
+    unused: tuple[str, ...] = ()  # keys of the criterion that the judge does not use
+    # The unused keys that hold a number. It is filled only if the criterion has no key for its
+    # points.
+    unread_numbers: tuple[str, ...] = ()
 
 
 @checked
 @dataclass(eq=False)
 class RubricJudge(Judge):
-    """The share of its rubric that a response meets, from 0 to 1.
+    """Rewards a response by the share of its prompt's rubric that it meets, from 0 to 1.
 
-    A rubric is a text, by which the judge gives a score, or a list of criteria. The judge then says
-    which are true of the response, and does not see their points. The score is the sum of these
-    points over that of all positive points, and at least 0.
+    A rubric is a text, by which the judge gives a score, or a list of criteria. For a list, the
+    judge says which criteria are true of the response, without seeing their points. The score is
+    the sum of their points divided by the sum of all positive points, and at least 0.
     """
 
     default_instructions = RUBRIC_INSTRUCTIONS
     required_fields = ("question", "response", "rubric")
 
-    column: Text = "rubric"  # of the data
+    column: Text = "rubric"  # the data column that holds the rubric
 
     def request(self, prompt: Prompt, text: str) -> str:
         rubric = self.rubric(prompt)
@@ -90,7 +92,7 @@ class RubricJudge(Judge):
         return max(0.0, points / sum(x.points for x in rubric if x.points > 0))
 
     def rubric(self, prompt: Prompt) -> str | list[Criterion]:
-        """Raises a UserError if the prompt has none."""
+        """Returns the rubric of a prompt, or raises a UserError if it has no valid one."""
         cell = get_cell(prompt.row, self.column)
         if rubric := read_rubric(cell):
             for criterion in () if isinstance(rubric, str) else rubric:
@@ -104,7 +106,7 @@ class RubricJudge(Judge):
         )
 
     def check_keys(self, criterion: Criterion, prompt: Prompt) -> None:
-        """Names the keys that are not read. Raises a UserError if one may have the points."""
+        """Warns of a criterion's unused keys. Raises a UserError if one may hold its points."""
         origin = f"reward.parts.judge.column={self.column}: a criterion of the prompt {prompt.id}"
         if criterion.unread_numbers:
             raise UserError(
@@ -120,7 +122,7 @@ class RubricJudge(Judge):
 
 
 def read_rubric(cell: Any) -> str | list[Criterion] | None:
-    """The rubric in a cell, where a list may be written in JSON; None if it is invalid."""
+    """Parses the rubric in a data cell, where a list may be JSON text. Returns None if invalid."""
     if isinstance(cell, str):
         try:
             parsed = load_json(cell)
@@ -137,7 +139,7 @@ def read_rubric(cell: Any) -> str | list[Criterion] | None:
 
 
 def read_criterion(item: Any) -> Criterion | None:
-    """The criterion in an item of a list; None if it is invalid."""
+    """Parses one item of a rubric's list. Returns None if it is invalid."""
     cell = item if isinstance(item, Mapping) else {"text": item}
     fields = {key: value for key, value in cell.items() if value is not None}
     text_key = next((key for key in TEXT_KEYS if fields.get(key)), None)

@@ -1,5 +1,7 @@
-"""The math verifier. `grade` compares a response with the reference answer, and `MathReward` all
-responses of a rollout step, in worker processes with limits of time and memory.
+"""The math verifier, which compares the answers of responses with reference answers.
+
+`grade` does this for one response. `MathReward` grades all responses of a rollout step, in worker
+processes with limits of time and memory.
 
 Begin with `verifier.py`, the reward, then `grading.py`.
 """

@@ -1,8 +1,8 @@
-"""Finds the option that a text without a box chooses.
+"""Finds the multiple-choice option that a response chooses if it has no boxed answer.
 
-To mention an option is not to choose it. The place of a letter in its clause decides: the letter
-stands alone, is called correct, or completes a statement. Any other clause chooses nothing, so the
-many ways to reject an option need no list.
+Mentioning an option does not choose it. The position of a letter in its clause decides: the letter
+must stand alone, be called correct, or complete a statement. Any other clause chooses nothing, so
+there is no need to list the many ways to reject an option.
 """
 
 import re
@@ -17,8 +17,10 @@ from rlzoo.rewards.math.languages import IS, with_spaces, without_copula
 from rlzoo.rewards.math.options import CHECKED, Options, Question
 from rlzoo.rewards.math.spelling import unwrap_text
 
-CONTEXT = 300  # characters on each side of a letter that are read, so that the time is linear
-MAX_MENTIONS = 300  # that are judged, from the end; only a text that repeats itself has more
+# Only this many characters on each side of a letter are read, so that the running time is linear.
+CONTEXT = 300
+# Only the last N mentions of options are analysed. Only a text that repeats itself has more.
+MAX_MENTIONS = 300
 
 _MARKUP = re.compile(r"```\w*|[*`$\"“”\r]|\\[()\[\]]|</?[a-z]{1,12}>|(?<!\w)['_]+|['_](?!\w)")
 _NOUN = r"(?i:\b(?:option|choice|answer|letter|statement)s?)"
@@ -36,7 +38,8 @@ _CLAUSE_END = re.compile(rf"[,;] |\band$|{_CONJUNCTION}|(?={_THEREFORE})", re.I)
 _ADVERBS = r"(?: (?:\w+ly|also|indeed|thus|therefore|then|most|more)){0,2}"
 _BE = r"(?:is|are|was|(?:must|should|would|will|has to|seems to|appears to) be|seems)"
 
-# The text before a letter. If a pattern that supports a letter lacks a word, nothing is chosen.
+# The following patterns match the text before an option's letter. They fail safely: if a pattern
+# that supports a choice is missing a word, no option is chosen.
 _LINE_START = re.compile(r"(?:\A|\n)[-•#>+ \t]*(?:\d\d?[.)] )?\Z")
 _ANNOUNCES = re.compile(
     rf"(?:(?:^|{_THEREFORE} |\b(?:I|we)\b.{{0,15}})(?:choose|select|pick|(?:go|going) with)"
@@ -58,15 +61,15 @@ _CONCLUDES = re.compile(rf"{_THEREFORE}|\b(?:this|which) is$", re.I)
 _SUPPOSES = re.compile(r"\b(?:if|whether|unless|suppose|assum\w+|might|may)\b", re.I)
 _DENIES = re.compile(rf"{NEGATION}|{INCORRECT}|\b(?:except|least|worst)\b|[✗✘❌]", re.I)
 
-# The text after it
+# The following patterns match the text after an option's letter.
 _ENDS_CLAUSE = re.compile(
     rf" ?(?:$|[.,;:!(){{}}–—✓✔✅]|- |{_CONJUNCTION}|(?:as|which|and not|rather|instead)\b)"
 )
-_IS_WORD = re.compile(  # after "A" or "I"
-    rf" (?!(?:{_BE}|and|n?or|as)\b|{_CONJUNCTION})[a-z]"
-)
+# Matches the text after "A" or "I" if that letter is an English word and not an option.
+_IS_WORD = re.compile(rf" (?!(?:{_BE}|and|n?or|as)\b|{_CONJUNCTION})[a-z]")
 _OTHER_TEXT = re.compile(r" ?(?!(?:is|are|was|has|does|can|would|must|should)\b)[(\[]?[-+\w\\]")
-_REMARK = r"(?: ?\([^()]*\)|[,:] .*?,)?"  # between a subject and its verb
+# An optional aside between a subject and its verb, in brackets or commas.
+_REMARK = r"(?: ?\([^()]*\)|[,:] .*?,)?"
 _IS_CORRECT = re.compile(
     rf"{_REMARK}(?: {_BE}{_ADVERBS}(?: (?:the|my|our))?{_ADVERBS} (?:{CORRECT}|(?:final )?answer\b)"
     rf"|{_ADVERBS} (?:(?:would )?(?:best|most)|correctly|fits|matches)\b)"
@@ -77,7 +80,8 @@ _IS_INCORRECT = re.compile(
     rf"(?:{_REMARK}[ :.–—-]*|[a-z ,]* but (?:it )?)(?:{_BE}{_ADVERBS} )?{INCORRECT}", re.I
 )
 _IS_THE_ONE = re.compile(rf"{_REMARK} {_BE} the (?:only|one|most|\w+est)\b")
-_TAKES_BACK = re.compile(  # the next sentence
+# Matches a next sentence that retracts the option, such as "No, that is wrong".
+_TAKES_BACK = re.compile(
     rf"\W*(?:\w+, )?(?:no[,.!]|(?:(?:but )?(?:this|that|it)\b[^.,\n]{{0,20}})?"
     rf"{INCORRECT}(?!:| \w+s\b| \w+:))",
     re.I,
@@ -85,7 +89,7 @@ _TAKES_BACK = re.compile(  # the next sentence
 
 
 class Claim(IntEnum):
-    """What a clause says of an option, from the weakest support to the strongest."""
+    """How strongly a clause supports a multiple-choice option, from weakest to strongest."""
 
     INCORRECT = 0  # "D is wrong"
     NONE = 1  # "We can rule out D"
@@ -95,14 +99,18 @@ class Claim(IntEnum):
 
 
 class Mention(NamedTuple):
-    """The letter of an option in a text, or several that are joined: "B or C"."""
+    """An occurrence of an option's letter in a text, or of joined letters such as "B or C"."""
 
     letters: str
     before: str
-    after: str  # without the option's own text
+    # The text after the letter, without the option's own text if that follows.
+    after: str
     begins_line: bool
-    is_marked: bool  # as "(B)", "option B" and "B. whale" are; a bare letter may be a variable
-    has_other_text: bool  # whether it is a label before a text that is not known as its option's
+    # Whether the letter is clearly an option, as in "(B)", "option B" and "B. whale". A bare letter
+    # may be a variable.
+    is_marked: bool
+    # Whether the letter is a label followed by text that is not recognized as that option's text.
+    has_other_text: bool
 
     @property
     def ends_text(self) -> bool:
@@ -110,35 +118,36 @@ class Mention(NamedTuple):
 
     @property
     def rest(self) -> str:
-        """The rest of its sentence."""
+        """The rest of the sentence after the letter."""
         return _SENTENCE_END.split(self.after, maxsplit=1)[0].rstrip(". ")
 
     @property
     def is_label(self) -> bool:
-        """Whether it heads a line, and is not the subject of a sentence."""
+        """Whether the letter begins a line as a label, and is not the subject of a sentence."""
         return self.begins_line and (self.has_other_text or bool(_ENDS_CLAUSE.match(self.rest)))
 
     @property
     def answer(self) -> str:
-        """The letters, with any text that may be the value of another option."""
+        """The mention as an answer: its letters, and any text that may name another option."""
         if self.has_other_text and len(self.letters) == 1 and not _LETTER.search(self.rest):
             return f"({self.letters}){self.rest}"
         return ", ".join(self.letters)
 
 
 def stated_choice(text: str, question: Question) -> str | None:
-    """The letters that a text chooses, or a letter with its text; None if it chooses none."""
+    """Returns the letters that a text chooses, or a letter with its text, or else None."""
     mentions = [*_find_mentions(_without_markup(text), question.options)][-MAX_MENTIONS:]
     asked = _SENTENCE_END.split(question.stem.strip())[-1][-CONTEXT:]
     listed = _listed_indices(mentions)
     claims = [(mention, _claim(mention, i in listed, asked)) for i, mention in enumerate(mentions)]
-    if re.search(INCORRECT, asked, re.I):  # "Which statement is false?"
+    # The question asks for the incorrect option, as in "Which statement is false?".
+    if re.search(INCORRECT, asked, re.I):
         claims = _for_false_statement(claims)
     return _final_choice(claims)
 
 
 def discusses_options(line: str, options: Options) -> bool:
-    """Whether the last number of a line belongs to a remark on an option, and so is no result."""
+    """Returns whether a line's last number is part of a remark on an option, not a result."""
     text = _without_markup(line)
     for mention in _find_mentions(text, options):
         is_last = not re.search(r"\d", mention.after[len(mention.rest) :])
@@ -148,9 +157,13 @@ def discusses_options(line: str, options: Options) -> bool:
 
 
 def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
-    """The last of the strongest claims that are not taken back. Options that are only implied, or
-    are called correct one after the other, are one answer with several letters."""
-    answers: dict[str, str] = {}  # by their letters
+    """Returns the option with the last of the strongest claims that is not retracted.
+
+    Several options that are only implied, or are called correct one after the other, form one
+    answer with several letters.
+    """
+    # The options chosen so far, keyed by their letters.
+    answers: dict[str, str] = {}
     strength = Claim.NONE
     for mention, claim in claims:
         if claim is Claim.INCORRECT:
@@ -166,15 +179,22 @@ def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
 
 
 def _adds_to_answer(mention: Mention, claim: Claim) -> bool:
-    """Whether a claim adds to an equal one before it. A correction has other words before it."""
+    """Returns whether a claim adds an option to an equally strong one, or else replaces it.
+
+    A correction is recognized by the other words that come before it.
+    """
     if claim is not Claim.CORRECT:
-        return claim is Claim.IMPLIED and len(mention.letters) == 1  # not "the others are A and C"
+        # Joined letters are not added, because they may be as in "the others are A and C".
+        return claim is Claim.IMPLIED and len(mention.letters) == 1
     follows_verdict = re.search(rf"{CORRECT}\W+(?:and )?$", mention.before[-30:])
     return bool(mention.begins_line or follows_verdict or re.search(r" also| too", mention.rest))
 
 
 def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[Mention, Claim]]:
-    """The claims if the question asks for what is incorrect: the only such option is the choice."""
+    """Adjusts the claims for a question that asks which option is incorrect.
+
+    If exactly one option is called incorrect, that option is the choice.
+    """
     incorrect = {mention.letters for mention, claim in claims if claim is Claim.INCORRECT}
     if len(incorrect) != 1 or any(claim is Claim.CHOSEN for _, claim in claims):
         return [x for x in claims if x[1] is not Claim.INCORRECT]
@@ -182,14 +202,14 @@ def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[
     return [(mention, swapped.get(claim, claim)) for mention, claim in claims]
 
 
-# What a clause says of a letter
+# Classifying what a clause says about an option
 
 
 def _claim(mention: Mention, is_listed: bool, asked: str) -> Claim:
-    """What the clause of a letter says of it.
+    """Returns how strongly the clause around a letter supports that option.
 
     Args:
-        is_listed: whether it heads an item in a list of options.
+        is_listed: whether the letter begins an item in a list of options.
         asked: the last sentence of the question, whose words an answer may repeat.
     """
     rest = mention.rest
@@ -202,7 +222,8 @@ def _claim(mention: Mention, is_listed: bool, asked: str) -> Claim:
     if _DENIES.search(clause) and not (asks_negation and re.search(rf"\b{_BE}:?$", clause)):
         return Claim.NONE
     is_checked = mention.is_label and CHECKED.search(mention.after.partition("\n")[0])
-    is_proposition = not mention.is_marked and rest.startswith(" is true")  # "I is true, II is not"
+    # In "I is true, II is not", the letter names a proposition and not an option.
+    is_proposition = not mention.is_marked and rest.startswith(" is true")
     if is_checked or (_IS_CORRECT.match(rest) and not is_proposition):
         return Claim.CORRECT
     if _repeats_question(rest, asked):
@@ -215,7 +236,10 @@ def _claim(mention: Mention, is_listed: bool, asked: str) -> Claim:
 
 
 def _repeats_question(rest: str, asked: str) -> bool:
-    """Whether a letter takes the place of "which": "B is the mammal" for "Which is a mammal?"."""
+    """Returns whether the words after a letter repeat the end of the question.
+
+    An example is "B is the mammal" for the question "Which is a mammal?".
+    """
     predicate, words = (
         [word for word in _TOKEN.findall(text.lower()) if word not in ("a", "an", "the")]
         for text in (_CLAUSE_END.split(rest)[0], asked)
@@ -224,7 +248,7 @@ def _repeats_question(rest: str, asked: str) -> bool:
 
 
 def _is_rejected(mention: Mention) -> bool:
-    """Whether the rest of its sentence or the next one speaks against an option."""
+    """Returns whether the rest of the sentence, or the next one, rejects the option."""
     rest = mention.rest
     is_subject = _IS_THE_ONE.match(rest) or (mention.begins_line and not _clause_before(mention))
     return bool(
@@ -235,14 +259,15 @@ def _is_rejected(mention: Mention) -> bool:
 
 
 def _claim_by_position(mention: Mention, clause: str) -> Claim:
-    """The claim of a letter that completes a statement, or begins or ends the text."""
+    """Returns the claim for a letter that completes a statement, or begins or ends the text."""
     if not (mention.has_other_text or _ENDS_CLAUSE.match(mention.rest)):
         return Claim.NONE
     if _ANNOUNCES.search(clause):
         return Claim.CHOSEN
     is_first = not re.search(r"\w", mention.before)
     is_last = not re.search(r"\w", mention.after.partition("\n")[2])
-    has_heading = 0 < len(clause.split()) < 3  # which may be "Ruled out:"
+    # One or two words before the letter may be a heading such as "Ruled out:".
+    has_heading = 0 < len(clause.split()) < 3
     if (
         mention.begins_line
         and (is_first or is_last)
@@ -256,20 +281,21 @@ def _claim_by_position(mention: Mention, clause: str) -> Claim:
 
 
 def _completes_statement(mention: Mention, clause: str) -> bool:
-    """Whether a letter is what its clause leads to, or is a sentence of its own."""
+    """Returns whether a letter is the conclusion of its clause, or a sentence by itself."""
     if _COPULA.search(clause):
         return True
     if mention.ends_text and (mention.before.endswith(", ") or clause[-1:].isdigit()):
-        return True  # "It is 12, option B."
+        return True  # An example is "It is 12, option B."
     if not (mention.ends_text or mention.is_marked):
         return False
     sentence = _sentence_before(mention)
-    is_contrast = sentence.endswith(" but") and re.search(NEGATION, sentence)  # "not D but B"
+    # A contrast such as "not D but B" chooses the second letter.
+    is_contrast = sentence.endswith(" but") and re.search(NEGATION, sentence)
     return bool(_LEADS_TO.search(clause) or is_contrast) or not (sentence or mention.rest)
 
 
 def _sentence_before(mention: Mention) -> str:
-    """The words of its sentence before a letter. A line that ends in a colon goes on below."""
+    """Returns the words before a letter in its sentence, which continues past a final colon."""
     text = re.sub(r":[-•\s]+\Z", ":", mention.before)
     return _SENTENCE_END.split(text)[-1].rstrip(", ")
 
@@ -279,7 +305,10 @@ def _clause_before(mention: Mention) -> str:
 
 
 def _listed_indices(mentions: Sequence[Mention]) -> set[int]:
-    """The mentions that head lines in alphabetical order, whatever stands between these lines."""
+    """Returns the indices of the mentions that only list the options.
+
+    These begin lines in alphabetical order, whatever stands between those lines.
+    """
     heads = [i for i, x in enumerate(mentions) if x.begins_line and (x.is_marked or x.is_label)]
     listed = set()
     for i, j in pairwise(heads):
@@ -292,7 +321,7 @@ def _listed_indices(mentions: Sequence[Mention]) -> set[int]:
     return {i for i in listed if not re.search(r"\bis:$", _clause_before(mentions[i]))}
 
 
-# Finding the letters
+# Finding the letters of options in a text
 
 
 def _without_markup(text: str) -> str:
@@ -324,16 +353,17 @@ def _find_mentions(text: str, options: Options) -> Iterator[Mention]:
 
 
 def _are_joined(between: str, second: Mention) -> bool:
-    """Whether two letters share a clause. In "Unlike A, B is correct" they do not."""
+    """Returns whether two letters form one list. In "Unlike A, B is correct" they do not."""
     begins_clause = between == ", " and second.after.startswith(" is ")
     return len(between) < 20 and bool(_JOINS_LETTERS.fullmatch(between)) and not begins_clause
 
 
 def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
-    """The mention of one letter, and where it ends."""
+    """Builds the `Mention` of one matched letter, and returns it with its end position."""
     text = match.string
     before = text[max(0, match.start() - CONTEXT) : match.start()]
-    if match["bracket"] and option and before.lower().endswith(f"{option.lower()} "):  # whale (B)
+    # Skip the option's text if it comes before the letter, as in "whale (B)".
+    if match["bracket"] and option and before.lower().endswith(f"{option.lower()} "):
         before = before[: -len(option) - 1]
     end = _end_of_option(text, match.end(), option)
     has_own_text = end > match.end()
@@ -344,7 +374,9 @@ def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
     is_label = bool(match["close"] or has_period)
     has_other_text = is_label and not has_own_text and bool(_OTHER_TEXT.match(after))
     if has_other_text and option and begins_line and after[:2].islower():
-        has_other_text = bool({*_tokens(option)} & {*_tokens(after)[:3]})  # else a verb follows
+        # Lower-case text is a value only if it shares a word with the option. Otherwise it is a
+        # verb whose subject is the letter.
+        has_other_text = bool({*_tokens(option)} & {*_tokens(after)[:3]})
     is_marked = is_label or has_own_text or bool(match["noun"])
     return Mention(
         match["letter"].upper(), before, after, begins_line, is_marked, has_other_text
@@ -357,7 +389,7 @@ def _tokens(text: str) -> list[str]:
 
 
 def _end_of_option(text: str, start: int, option: str) -> int:
-    """Where the text of an option ends that follows its letter; `start` if it does not follow."""
+    """Returns the end of the option's text if that follows at `start`, or else `start`."""
     wanted = _tokens(option)
     tokens = [*islice(_TOKEN.finditer(text, start), len(wanted))]
     if not tokens or [token[0].lower() for token in tokens] != wanted:

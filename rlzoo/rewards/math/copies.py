@@ -1,9 +1,9 @@
-"""Whether an answer only repeats an expression of the question (docs/rewards.md).
+"""Detects answers that only copy an expression from the question (docs/rewards.md).
 
-Question, answer and reference answer are read by the same rules: in the verifier's spelling, and
-without the names and units of their values. Two expressions are the same if they differ only in
-notation, in brackets, and in the order of terms and of plain factors. Nothing is evaluated, so this
-is safe for any text.
+The question, the answer and the reference answer are read by the same rules: they are normalized as
+in the verifier, and the names and units of their values are removed. Two expressions are the same
+if they differ only in notation, in brackets, and in the order of terms and of plain factors.
+Nothing is evaluated, so this is safe for any text.
 """
 
 import re
@@ -15,36 +15,40 @@ from rlzoo.rewards.math.extraction import PROSE, plain
 from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.spelling import UNITS, normalise, number, with_units, without_units
 
-Form = tuple[tuple[str, ...], ...]  # the terms of an expression, each as its sign and its tokens
+# The canonical form of an expression: its terms, each as a tuple of its sign and its tokens.
+Form = tuple[tuple[str, ...], ...]
 
 _SIGNS = str.maketrans(
     {"×": "*", "·": "*", "⋅": "*", "÷": "/", "−": "-", "–": "-", "＋": "+", "（": "(", "）": ")"}
     | {"²": "^2", "³": "^3", "√": r"\sqrt ", "π": r"\pi ", "≤": r"\le ", "≥": r"\ge "}
 )
-_UNIT = "|".join(sorted(unit for unit in UNITS if len(unit) > 1))  # a letter may be a variable
+# One-letter units are left out, because a single letter may be a variable.
+_UNIT = "|".join(sorted(unit for unit in UNITS if len(unit) > 1))
 _NOTATIONS = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
         (r"(?<=\d),\\! ?", ","),
         (r"\\(?:left|right|[bB]igg?[lr]?|displaystyle)(?![a-z])|\\[,;:! ]|~", " "),
-        (r"(?<=\d)(?:\{,\}|,)(?=\d{3}(?!\d))", ""),  # 1,000
+        (r"(?<=\d)(?:\{,\}|,)(?=\d{3}(?!\d))", ""),  # thousands separators: 1,000
         (r"\\[lc]dots|\.\.\.|…", r"\\dots "),
         (r"\\[dtc](?=frac|binom)", r"\\"),
         (r"\\frac ?(\w) ?(\w)", r"\\frac{\1}{\2}"),
         (r"\\frac ?(\w)(?=\{)", r"\\frac{\1}"),
         (r"(\\frac\{[^{}]{1,40}\})(\w)", r"\1{\2}"),
         (r"(?<=[\w)]) ?\*\* ?(?=[\d(])(?<![A-Za-z]{2} \*\*)", "^"),
-        (r"\*\*", " "),  # bold
+        (r"\*\*", " "),  # Markdown's bold
         (r"\\(?:cdot|times)(?![a-z])|(?<=\d) (?:x|times|multiplied by) (?=\d)", " * "),
         (r"\\(?:div|over)(?![a-z])|(?<=\d) (?:divided by|over) (?=\d)", " / "),
         (r"(?<=\d) plus (?=\d)", " + "),
         (r"(?<=\d) minus (?=\d)", " - "),
         (r"\\[bp]?mod(?![a-z])|\bmod(?:ulo)?\b|(?<=\d) ?\\?% ?(?=\d)", r" \\mod "),
         (r"(?<![\\a-z])(?=(?:sqrt|sin|cos|tan|log|ln|exp|gcd|lcm)\b)", r"\\"),
-        (r"(?<=[-+*/^]) ?[$\n]", " "),  # $3 + $9
+        # Removes a dollar sign or line break after an operator, as in "$3 + $9".
+        (r"(?<=[-+*/^]) ?[$\n]", " "),
         (r"\^ ?\{?\\circ\}?|\\\$|\\?%", " "),
         (rf"\\mathrm(?=\{{ ?(?:{_UNIT})\}})", r"\\text"),
-        (r"(\\(?:text\w*|mbox)\{[^{}]{0,40}\}) ?\^ ?(?:\d|\{-?\d\})", r"\1"),  # a unit's power
+        # Removes the exponent of a unit.
+        (r"(\\(?:text\w*|mbox)\{[^{}]{0,40}\}) ?\^ ?(?:\d|\{-?\d\})", r"\1"),
     )
 ]
 _TOKENS = re.compile(
@@ -56,7 +60,8 @@ _OPERATORS = frozenset("+-*/^_!|")
 _OPENING = frozenset("([{")
 _CLOSING = frozenset(")]}")
 _BREAKS = frozenset(r"\boxed \quad \qquad".split())
-_NEUTRAL = re.compile(r"[*/^] 1(?!\S| \^)|(?<!\S)(?<![\^/] )1 \*")  # factors of 1
+# Matches a factor, divisor or exponent of 1.
+_NEUTRAL = re.compile(r"[*/^] 1(?!\S| \^)|(?<!\S)(?<![\^/] )1 \*")
 
 _CHOOSES = re.compile(
     r"\b(?:or|which|among|order|sort|arrange|choose|select|options?|choices?|least|(?:max|min)imum"
@@ -67,33 +72,39 @@ _BETWEEN_ITEMS = re.compile(r"(?:\W|\\q?quad|\\text|\b(?:or|and)\b|还是|[和�
 _SEPARATOR = re.compile(r"[,;，、\n]|\b(?:or|and)\b|quad|还是|[和或]")
 _LABEL = re.compile(r"(?<![\w\\])(?:\([A-Ja-j]\)|[A-J][).:](?=[\s}$]))")
 
-_DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[()\[\]])")  # of a formula
-_STRUCTURE = re.compile(  # of a list of named values
+_DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[()\[\]])")  # the start or end of a LaTeX formula
+# Matches the brackets, equals signs and separators in a list such as "x = 3, y = 4".
+_STRUCTURE = re.compile(
     r"(?P<opening>[(\[{]|\\begin\b)|(?P<closing>[)\]}]|\\end\b)|(?P<equals>(?<![<>!])=)"
     r"|(?P<separator>;|(?<!\d),|,(?!\d{3}(?!\d))|\\text\{ ?(?:and|or) ?\}|\b(?:and|or)\b)"
 )
 
 
 class Expression(NamedTuple):
-    """A run of numbers, variables and operators."""
+    """A sequence of numbers, variables and operators in a text."""
 
     text: str
-    sides: tuple[Form, ...]  # between its signs of equality and inequality
-    before: str  # the text since the expression before it
+    # The canonical form of each side, if the expression is split at its signs of equality and
+    # inequality.
+    sides: tuple[Form, ...]
+    before: str  # the text between the previous expression and this one
 
 
 def is_copied(question: str, reference: str, answer: str) -> bool:
-    """Whether an answer has an expression of the question that the reference answer does not have,
-    and that the question does not offer as a choice.
+    """Returns whether an answer copies an expression from the question.
 
-    The text before "=" is a name or work, and no value: the reference answer `3+9 = 12` does not
-    allow `3+9`. Whole equations count too, if the reference answer has one.
+    It is not a copy if the reference answer has the expression too, or if the question offers it as
+    a choice.
 
-    A decimal number or a reduced fraction is a value. It is a copy only if the question has no
-    other number and the reference answer is of the other kind: then the task is to convert it.
+    The text before "=" is a name or a calculation, and not the value: the reference answer `3+9 =
+    12` does not allow `3+9`. Whole equations are compared too, if the reference answer has one.
+
+    A decimal number or a reduced fraction is normally a final value. It is a copy only if the
+    question has no other number, and one of answer and reference answer is a fraction and the other
+    a decimal. The task is then to convert the number.
 
     Args:
-        reference, answer: as `with_units` spells them.
+        reference, answer: the two answers, normalized by `with_units`.
     """
     if not question or answer.isdigit() or _repeats_reference(reference, answer):
         return False
@@ -112,13 +123,13 @@ def is_copied(question: str, reference: str, answer: str) -> bool:
 
 
 def _repeats_reference(reference: str, answer: str) -> bool:
-    """Whether an answer is the text of the reference answer, after any name."""
+    """Returns whether an answer has the reference answer's text, possibly after "name ="."""
     ending = f"={reference}".replace(" ", "")
     return bool(reference) and f"={answer}".replace(" ", "").endswith(ending)
 
 
 def _values(text: str, attached_units: bool) -> str:
-    """A list of values without their names and units: `x = 3 m, f(1, 2) = 4` as `3, 4`."""
+    """Strips names and units from a list of values: `x = 3 m, f(1, 2) = 4` becomes `3, 4`."""
     text = text.rstrip("= ")
     values = []
     start = 0
@@ -137,8 +148,11 @@ def _values(text: str, attached_units: bool) -> str:
 
 
 def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
-    """The forms of the reference answer's values. An answer that has them all may also end with
-    another side of the reference answer, as `z = x+y` does for `x+y = z`."""
+    """Returns the expressions that the reference answer allows, as canonical forms.
+
+    These are its values. An answer that has all of them may also end with another side of the
+    reference answer, as `z = x+y` does for `x+y = z`.
+    """
     allowed = _forms(_expressions(values))
     if allowed <= _forms(_expressions(answer)):
         allowed |= _forms(_expressions(reference))
@@ -146,7 +160,10 @@ def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
 
 
 def _new_equations(reference: str, answer: str) -> set[Form]:
-    """The equations and inequalities that an answer has in place of the reference answer's."""
+    """Returns the answer's equations and inequalities that the reference answer lacks.
+
+    The set is empty if the reference answer has no equation or inequality.
+    """
     wanted = {x.sides for x in _expressions(reference) if len(x.sides) > 1}
     if not wanted:
         return set()
@@ -154,9 +171,10 @@ def _new_equations(reference: str, answer: str) -> set[Form]:
     return {_joined(sides) for sides in given - wanted if any(map(_has_operation, sides))}
 
 
-@lru_cache(maxsize=1024)  # the responses of a group share their question
+# Cached, because the responses of a group share their question.
+@lru_cache(maxsize=1024)
 def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
-    """The expressions of a question and their sides, without the choices that it offers."""
+    """Returns the forms of a question's expressions and their sides, except for its choices."""
     expressions = _expressions(question)
     chooses = _CHOOSES.search(question) is not None
     is_listed = [i > 0 and chooses and _joins_items(x.before) for i, x in enumerate(expressions)]
@@ -165,12 +183,13 @@ def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
     for i, expression in enumerate(expressions):
         is_choice = any(is_listed[i : i + 2]) or _follows_label(expression.before)
         texts = offered if is_choice else asked
-        texts |= {expression.text, expression.text.removesuffix("!")}  # "!" may end the sentence
+        # A final "!" may be a factorial or the end of the sentence, so both readings are added.
+        texts |= {expression.text, expression.text.removesuffix("!")}
     return _forms_as_answers(asked, attached_units) - _forms_as_answers(offered, attached_units)
 
 
 def _forms_as_answers(texts: Iterable[str], attached_units: bool) -> frozenset[Form]:
-    """The forms that parts of a question have if they are given as answers."""
+    """Returns the canonical forms that pieces of a question would have as answers."""
     answers = {*map(with_units, texts)}
     answers |= {_values(answer, attached_units) for answer in answers}
     return frozenset(_forms(x for answer in answers for x in _expressions(answer)))
@@ -190,7 +209,7 @@ def _follows_label(text: str) -> bool:
 
 
 def _is_value(text: str) -> bool:
-    """Whether a text is a decimal number, or a fraction that cannot be reduced."""
+    """Returns whether a text is a decimal number, or a fraction that cannot be reduced."""
     value = number(text)
     if value is None or not re.search(r"/|frac", text):
         return value is not None
@@ -209,7 +228,7 @@ def _has_operation(form: Form) -> bool:
 
 
 def _joined(sides: Sequence[Form]) -> Form:
-    """The form of a whole equation or inequality."""
+    """Joins the forms of the sides into the form of a whole equation or inequality."""
     return tuple(term for side in sides for term in (("=",), *side))[1:]
 
 
@@ -231,7 +250,7 @@ def _expressions(text: str) -> list[Expression]:
 
 
 def _runs(text: str) -> Iterator[list[re.Match[str]]]:
-    """The tokens of each expression."""
+    """Yields the tokens of each mathematical expression in a text."""
     run: list[re.Match[str]] = []
     for token in _TOKENS.finditer(text):
         if _is_math(token):
@@ -253,7 +272,7 @@ def _is_math(token: re.Match[str]) -> bool:
         return False
     before = token.string[max(0, token.start() - 2) : token.start()]
     after = token.string[token.end() : token.end() + 3]
-    # A letter before a number or a word is itself a word, as in "y 3 + 9".
+    # A letter directly before a number or a word is a word and not a variable, as in "y 3 + 9".
     is_factor = re.search(r"[=<>_+*/^({-] ?$|[\d)}]$", before) or re.match(r" ?[=<>_+*/^-]", after)
     return bool(is_factor) or (len(text) == 1 and not re.match(r" \d| \w\w|:", after))
 
@@ -263,7 +282,8 @@ def _sides(tokens: Sequence[str]) -> list[list[str]]:
     for token in tokens:
         if token in _RELATIONS:
             sides.append([])
-        elif len(token) > 1 and token[0] == "}":  # between the arguments of \frac
+        elif len(token) > 1 and token[0] == "}":
+            # The "}{" between the two arguments of \frac becomes a division.
             sides[-1] += "}/{"
         elif token != r"\frac":
             sides[-1] += token if token.isalpha() else [token]
@@ -271,8 +291,12 @@ def _sides(tokens: Sequence[str]) -> list[list[str]]:
 
 
 def _form(tokens: Sequence[str]) -> Form:
-    """The form of one side. A sum in brackets is a single factor, unless it is the whole side."""
-    sums: dict[str, Form] = {}  # by the token that stands for it
+    """Returns the canonical form of one side of an equation.
+
+    A sum in brackets is a single factor, unless it is the whole side.
+    """
+    # Each sum in brackets is replaced by a placeholder token. This maps the token to the sum.
+    sums: dict[str, Form] = {}
     levels: list[list[str]] = [[]]
     for token in tokens:
         if token in _OPENING:
@@ -292,7 +316,10 @@ def _form(tokens: Sequence[str]) -> Form:
 
 
 def _terms(tokens: Sequence[str]) -> Form:
-    """The terms in a fixed order. Terms of 0 and factors of 1 are left out if work remains."""
+    """Returns the terms of an expression in sorted order.
+
+    Terms of 0 and factors of 1 are dropped, but only if an operation remains without them.
+    """
     text = " ".join(tokens)
     terms = tuple(term for term in _split_terms(_NEUTRAL.sub("", text)) if term[1:] != ("0",))
     has_work = terms and (_has_operation(terms) or "#" in terms[0][1])

@@ -1,11 +1,12 @@
 r"""Finds the final answer in a response.
 
-Only the text after the thoughts counts, and in it the last `<answer>` element. The answer is the
-last `\boxed{...}`, or several that belong together, unless the last line states another. Without a
-box it is the text after the last "the answer is", "answer:" or `####`, or a JSON field "answer";
-else the last line, or the last number or formula in it. An opening tag of thoughts that is part of
-the prompt is not seen here, so thoughts that are cut off after it are read as ordinary text (see
-`reward.truncated`).
+Only the text after the model's thinking counts, and within it only the last `<answer>` element. The
+answer is the last `\boxed{...}`, or several boxes that belong together, unless the last line states
+another answer. Without a box, it is the text after the last "the answer is", "answer:" or `####`,
+or a JSON field "answer". Failing that, it is the last line, or the last number or formula in it.
+
+If the prompt ends with the opening tag of the thinking, this module does not see that tag. Thinking
+that is cut off is then read as ordinary text (see `reward.truncated`).
 
 Responses come from models and may be hostile, so no pattern here takes quadratic time.
 """
@@ -27,14 +28,18 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 
-MAX_CHARS = 2000  # of a stated answer, or of the end of a response without one, that are read
+# Without a box, only this many characters of a stated answer, or of the end of a response, are
+# read.
+MAX_CHARS = 2000
 
-# How models mark their thoughts: see their chat templates, and the parsers of vLLM and SGLang
+# The tags with which models mark their thinking. The sources are their chat templates, and the
+# reasoning parsers of vLLM and SGLang.
 _WORD = "(?:think(?:ing)?|thoughts?|reason(?:ing)?|analysis|scratchpad|monologue|cot|working_out)"
 _TAG_NAME = rf"(?:\w{{1,20}}[:|_])?{_WORD}(?:_process|_steps|_fast(?:er)?|:\w{{1,20}})?"
 _TOKEN = rf"[\w:]{{0,20}}{_WORD}[\w:]{{0,20}}"
 _IS_END = r"/|(?:[\w:]{0,20}[:_])?end(?:_|of|\|)"
-_TAGS = (  # regular expressions without groups: the begin of thoughts, and their end
+# Pairs of regular expressions, without groups, for the start and the end of the thinking.
+_TAGS = (
     # <think>, <thought>, <reasoning>, <seed:think>, <mm:think>, <ifm|think_fast>, <think:6124c78e>,
     # <start_working_out>
     (rf"<(?!end_){_TAG_NAME}>", rf"<(?:/|end_){_TAG_NAME}>"),
@@ -42,7 +47,8 @@ _TAGS = (  # regular expressions without groups: the begin of thoughts, and thei
     (rf"<\|(?!{_IS_END}){_TOKEN}\|>", rf"<\|(?={_IS_END})/?{_TOKEN}\|>"),
     (r"\[THINK(?:ING)?\]", r"\[/THINK(?:ING)?\]"),  # Magistral
     ("◁think▷", "◁/think▷"),  # Kimi
-    (  # gpt-oss: a final message, or one to a tool
+    # gpt-oss ends its thinking with a final message, or with a message to a tool.
+    (
         r"<\|channel\|>\s?analysis",
         r"<\|channel\|>(?!\s?analysis)[^<]{1,80}(?:<\|constrain\|>[^<]{1,20})?<\|message\|>",
     ),
@@ -54,7 +60,9 @@ _TAGS = (  # regular expressions without groups: the begin of thoughts, and thei
     (r"<\|message\|>(?<=to=self.{11})", r"<\|message\|>(?<=to=user.{11})"),  # Muse
     (r"<\|content_thinking\|>", r"<\|content(?!_think)\w{0,20}\|>"),  # Inkling, Solar Open
 )
-_PHRASES = (  # that begin an answer: Granite 3.2, HuatuoGPT-o1, gpt-oss without special tokens
+# These phrases end the thinking and begin the answer in Granite 3.2, HuatuoGPT-o1, and gpt-oss
+# without special tokens.
+_PHRASES = (
     "Here is my response:",
     "Here's my response:",
     "## Final Response",
@@ -64,9 +72,11 @@ _BEGIN = f"(?i:{'|'.join(begin for begin, _ in _TAGS)})"
 _END = f"(?i:{'|'.join(end for _, end in _TAGS)})"
 BEGIN = re.compile(_BEGIN)
 END = re.compile(_END)
-THOUGHTS = rf"{_BEGIN}.*?(?:{_END}|\Z)"  # with DOTALL: thoughts with their tags, closed or not
+# Matches the thinking with its tags, even if it is never closed. It needs the flag DOTALL.
+THOUGHTS = rf"{_BEGIN}.*?(?:{_END}|\Z)"
 ENDS_ON_LINE = re.compile(f"(?i:\n{_TAGS[0][1]}\n|{'|'.join(end for _, end in _TAGS[1:])})")
-# Around an answer: <|begin_of_solution|>, <|END_RESPONSE|>, <response>, but not <answer>
+# Matches markers around an answer, such as <|begin_of_solution|>, <|END_RESPONSE|> and <response>,
+# but not <answer>.
 _MARK = (
     r"(?i:<\|close\|>\w{1,20}<\|sep\|>|<\|[\w:]{3,40}\|>"
     r"|</?(?:response|output|solution|conclusion|final(?:_answer)?|eo[aes])>)"
@@ -77,15 +87,17 @@ _ANSWER_TAG = re.compile(r"<answer>((?:[^<]|<(?!/?answer>))*)(</answer>)?", re.I
 _ANY_TAG = re.compile(r"<[^\s<>]{3,60}>|\[(?i:/?think|unused)|◁")
 
 
-# Marks of direction, zero-width and soft hyphens, and signs that choose how a character looks
+# Matches invisible characters: direction marks, zero-width characters, soft hyphens and variation
+# selectors.
 _INVISIBLE = re.compile(
     "[\xad\u034f\u061c\u180e\u200b-\u200f\u202a-\u202e\u2060\u2061\u2064-\u206f\u20e3\ufe00-\ufe0f\ufeff]"
 )
-_SCRIPTS = str.maketrans("٫،؛٪、\u2062\u2063", ".,;%, ,", "٬")  # separators beside other digits
+# Converts the separators that other writing systems use with numbers to those of English.
+_SCRIPTS = str.maketrans("٫،؛٪、\u2062\u2063", ".,;%, ,", "٬")
 
 
 def plain(text: str) -> str:
-    """A text without invisible characters, and with the digits and separators of English."""
+    """Removes invisible characters, and converts digits and separators to those of English."""
     if text.isascii():
         return text
     text = _INVISIBLE.sub("", text).translate(_SCRIPTS)
@@ -93,28 +105,36 @@ def plain(text: str) -> str:
 
 
 def final_section(text: str) -> str:
-    """The part of a response that contains its answer."""
-    text = re.sub(_MARK, " ", plain(without_thoughts(text)))  # of an answer within a sentence
+    """Returns the text after a response's thinking, or the last `<answer>` element in it."""
+    # Remove the markers around an answer even if they stand inside a sentence.
+    text = re.sub(_MARK, " ", plain(without_thoughts(text)))
     tag = last_tag(text)
     return text if tag is None else tag
 
 
 def may_have_sections(text: str) -> bool:
-    """A quick test that every text with thoughts or an `<answer>` element passes."""
+    """Cheaply tests whether a text may have thinking or an `<answer>`; it never misses one."""
     return bool(_ANY_TAG.search(text)) or any(phrase in text for phrase in _PHRASES)
 
 
 def without_thoughts(text: str) -> str:
-    """The text after the last thoughts, without marks around it; "" if they never end."""
-    if r"\\boxed" in text:  # escaped twice
+    """Returns the text after the model's last thinking, without the markers around it.
+
+    The result is "" if the thinking never ends.
+    """
+    # Undo the double escaping of LaTeX commands.
+    if r"\\boxed" in text:
         text = re.sub(r"\\\\(?=[A-Za-z])", r"\\", text)
-    if "<|begin_of_box|>" in text:  # GLM
+    # GLM writes its box with special tokens.
+    if "<|begin_of_box|>" in text:
         text = text.replace("<|begin_of_box|>", r"\boxed{").replace("<|end_of_box|>", "}")
     if ends := list(END.finditer(text)):
         text = text[ends[-1].end() :]
     for phrase in _PHRASES:
         text = text.rpartition(phrase)[2]
-    if text.startswith("analysis") and text[8:9].isalpha():  # of gpt-oss
+    # gpt-oss without special tokens starts its thinking with "analysis". Here the thinking never
+    # ended.
+    if text.startswith("analysis") and text[8:9].isalpha():
         return ""
     unclosed = next(filter(_begins_thoughts, BEGIN.finditer(text)), None)
     text = text[: unclosed.start()] if unclosed else text
@@ -123,15 +143,16 @@ def without_thoughts(text: str) -> str:
 
 
 def _begins_thoughts(tag: re.Match[str]) -> bool:
-    """Whether a tag is one, and not mentioned as in "I used <think> tags"."""
+    """Returns whether a tag opens thinking, and is not a mention like "I used <think> tags"."""
     before = tag.string[max(0, tag.start() - 2) : tag.start()].rstrip(" ")
     return not before or before[-1] in "\n.!?。！？>" or "|" in tag[0]
 
 
 def last_tag(text: str) -> str | None:
-    """The content of the last `<answer>` element that is not empty; None if there is none."""
+    """Returns the content of the last non-empty `<answer>` element, or None if there is none."""
     tags = [tag for tag in _ANSWER_TAG.finditer(text) if tag[1].strip()]
-    closed = [tag for tag in tags if tag[2]]  # others are cut off, or only mention the tag
+    # Prefer closed elements. An unclosed one is cut off, or only mentions the tag.
+    closed = [tag for tag in tags if tag[2]]
     return (closed or tags)[-1][1] if tags else None
 
 
@@ -152,44 +173,49 @@ _NAME = r"(?:[A-Za-z][A-Za-z0-9_{}()]{0,8}\s*=)"
 _JOINED = re.compile(rf"{_SPACE}*{_AND}(?:{_SPACE}|{_AND})*{_NAME}?{_SPACE}*")
 _MAYBE_JOINED = re.compile(rf"\b(?:and|or|as well as)\b|[,;]|^{_SPACE}*$")
 _SENTENCE_BREAK = re.compile(r"[A-Za-z]{2}[.!?]\s")
-# "3, or it may be 7" are two guesses, but in "3, or rather 7" the second replaces the first.
+# Matches the text between two boxes that are alternative guesses, as in "3, or it may be 7". In "3,
+# or rather 7" the second box replaces the first instead.
 _ALTERNATIVE = re.compile(
     r"\bor\b(?! {1,3}(?:rather|better|actually|more precisely|equivalently|in\b|as\b|approx|about))"
     r"[^\d.!?\n]*$|^[\s$]*/[\s$]*$"
 )
-# After a number, for which 0 stands
+# The next two patterns match the words after a boxed number. The caller writes 0 in place of the
+# number.
 _BOUND_OR_SCALE = re.compile(
     rf"0 +(?:{LETTER}{{1,12}} +)?(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
     rf"|0 +((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
 )
 _OTHER_INTEGER = re.compile(r"0 +or +\$?(-?\d+)\$? *(?:\.(?!\d)|[!\n]|$)")
 _NEW_QUESTION = re.compile(r"[?？]|\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
-# Characters between boxes that may belong together, as in math-verify
+# Two boxes may belong together if they are at most _FAR characters apart. Below _NEAR, they need no
+# joining word. math-verify does the same.
 _FAR = 70
 _NEAR = 10
-_PERCENT_AFTER = re.compile(  # spaces are bounded: two runs of them would take quadratic time
+# Matches a percent sign or word after a box. The runs of spaces are bounded, because two unbounded
+# ones would take quadratic time.
+_PERCENT_AFTER = re.compile(
     r"\s{0,9}(?:\$|\\[)\]])?\s{0,9}(?:\\text\{\s{0,9})?"
     r"(?:\\?%|per\s?cent\b|pct\b|percentage\b)",
     re.IGNORECASE,
 )
 _BOXED_NUMBER = re.compile(r"[-+\d.,/ ]+|-?\\[dt]?frac[\d{} ]+")
-# The end of a response to Minerva's prompt (arXiv:2206.14858, appendix D.2)
+# Matches the closing sentence that Minerva's prompt asks for (arXiv:2206.14858, appendix D.2).
 _CLOSING = re.compile(r"final answer is:?\s*(\S.{0,200}?)\.?\s*I hope it is correct", re.IGNORECASE)
 
 
 class Box(NamedTuple):
-    start: int  # in characters of the text
+    start: int  # the position in the text, in characters
     end: int
     content: str
 
 
 def final_answers(text: str) -> tuple[str, ...]:
-    r"""The possible readings of the boxed answer of a text; () without a closed box.
+    r"""Returns the possible readings of a text's boxed answer, or () if it has no closed box.
 
     Boxes joined only by a comma, "and" or "or" are one answer with several parts. If other words
-    stand between two near boxes, the second may belong to the first or replace it: one reading is
-    the last box, the other is all of them. Empty and unclosed boxes are ignored. The text after the
-    last box may add to the answer, or replace it.
+    stand between two nearby boxes, the second may belong to the first or replace it. One reading is
+    then the last box, and the other is all of them. Empty and unclosed boxes are ignored. The text
+    after the last box may add to the answer, or replace it.
     """
     boxes = closed_boxes(text)
     readings = _box_readings(text, boxes)
@@ -211,11 +237,11 @@ def _box_readings(text: str, boxes: list[Box]) -> tuple[str, ...]:
 
 
 def _continuation(rest: str, content: str) -> str:
-    """The words directly after a boxed number that change it: "or more", "million", "or 9".
+    """Returns the words after a boxed number that change it: "or more", "million", "or 9".
 
     Args:
         rest: the text after the box.
-        content: of the box.
+        content: the content of the box.
     """
     after = rest[:40].lstrip("$\\)] ")
     if not after[:1].isalpha() or not _BOXED_NUMBER.fullmatch(content):
@@ -228,10 +254,10 @@ def _continuation(rest: str, content: str) -> str:
 
 
 def _later_answer(rest: str, boxed: str) -> str | None:
-    """The answer that the last line states after a box, if the box is only a step towards it.
+    """Returns the answer in the last line if an earlier box was only an intermediate result.
 
-    An answer that may be the content of the box in another form does not count: one with the same
-    numbers, a decimal number or percentage for a fraction, or the value of an option.
+    The line does not count if it may restate the box in another form: with the same numbers, as a
+    decimal number or percentage for a fraction, or as the value of an option.
 
     Args:
         rest: the text after the last box.
@@ -244,7 +270,9 @@ def _later_answer(rest: str, boxed: str) -> str | None:
         return None
     answer = statement.phrase.strip(" *")
     numbers = re.findall(r"\d+", answer.replace(",", ""))
-    if PROSE.search(answer):  # "2 hours" may be the 120 minutes of the box, unless work led to it
+    # An answer with words may restate the box, as "2 hours" does for 120 minutes. So it counts only
+    # if a further calculation led to it.
+    if PROSE.search(answer):
         has_work = re.search(r"\d", before) and re.fullmatch(r"\d+ [^\d]+", answer)
         answer = (statement.expression or "") if has_work else ""
     is_restated = set(numbers) <= set(re.findall(r"\d+", re.sub(r"\{,\}|,|\\[,!]", "", boxed)))
@@ -253,24 +281,23 @@ def _later_answer(rest: str, boxed: str) -> str | None:
 
 
 def joined_boxes(text: str) -> list[str]:
-    """The contents of the last box and of those that are joined to it."""
+    """Returns the contents of the last box and of the boxes that are joined to it."""
     boxes = closed_boxes(text)
     return _last_boxes(text, boxes)[0] if boxes else []
 
 
 def boxed_answer(text: str) -> str | None:
-    r"""The content of the last `\boxed{...}` with those that are joined to it; or None."""
+    r"""Returns the content of the last `\boxed{...}` and any boxes joined to it, or None."""
     return next(iter(_box_readings(text, closed_boxes(text))), None)
 
 
 def encode_answer(answer: str) -> bytes:
-    """The first 200 characters of an answer, for logs."""
+    """Returns the first 200 characters of an answer as bytes, for logs."""
     return answer[:200].encode(errors="replace")
 
 
 def shorten(response: str) -> str:
-    """The part of a response that decides its verdict: its last boxes, or, without a box, its final
-    section."""
+    """Returns the part of a response that is graded: its last boxes, or its final section."""
     response = final_section(response)
     readings = final_answers(response)
     if not readings:
@@ -288,8 +315,9 @@ def _has_joined_boxes(text: str, answer: str) -> bool:
 
 
 def closed_boxes(text: str) -> list[Box]:
-    """The closed, non-empty boxes of a text. Of nested boxes, the innermost content counts."""
-    opened: list[tuple[re.Match[str], int]] = []  # opening token, number of boxes before it
+    """Returns the closed, non-empty boxes of a text. Nested boxes give the innermost content."""
+    # A stack of the open braces, each with the number of boxes that were found before it.
+    opened: list[tuple[re.Match[str], int]] = []
     boxes: list[Box] = []
     for token in _BOX_TOKENS.finditer(text):
         if bare := token["bare"] or token["letter"]:
@@ -308,8 +336,11 @@ def closed_boxes(text: str) -> list[Box]:
 
 
 def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]:
-    """The parts of the answer that ends in the last box: those that are certainly joined to it,
-    those that may be, and where the first of the latter begins."""
+    """Collects the boxes that form one answer together with the last box.
+
+    Returns the contents of those that are certainly joined, the contents of those that may be, and
+    the position at which the first of the latter begins.
+    """
     last = boxes[-1]
     is_percentage = _BOXED_NUMBER.fullmatch(last.content) and _PERCENT_AFTER.match(text, last.end)
     joined = [last.content + r"\%" if is_percentage else last.content]
@@ -337,16 +368,20 @@ def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]
 
 
 def _translate_between(text: str) -> str:
-    """The text between two boxes in English. Digits stand for the boxes while it is translated."""
+    """Translates the text between two boxes into English.
+
+    The translation rules expect numbers on both sides, so zeros stand in for the boxes.
+    """
     text = re.sub(rf"(?:(?!\n){_SPACE})+", " ", text).lower()
-    if text.strip() in ("of", "o"):  # Dutch, Spanish, Italian
+    # These words mean "or" in Dutch, Spanish and Italian.
+    if text.strip() in ("of", "o"):
         return "or"
     return with_spaces(in_english(f"0 {text.strip(' ')} 0"))[1:-1]
 
 
 # Answers without a box
 
-# Regular expressions without groups
+# These three regular expressions have no groups, so that other patterns can include them.
 NEGATION = r"(?:\b(?:not|no|never|neither|nor|none|cannot)\b|n['’]t\b)"
 CORRECT = r"\b(?:correct|right|true|best)\b"
 INCORRECT = (
@@ -354,7 +389,8 @@ INCORRECT = (
     rf"|(?:\b(?:is|ca))?{NEGATION}(?: be)?(?: the)? (?:{CORRECT}|answer\b))"
 )
 
-_FIELD = re.compile(  # of a JSON object or a Python dict
+# Matches the field "answer" of a JSON object or a Python dict.
+_FIELD = re.compile(
     r"""["'](?:(?:final|correct)[_ ]?)?answer["']\s{0,9}:\s{0,9}"""
     r"""(?:"((?:[^"\\\n]|\\.){1,500})"|'([^'\n]{1,500})'|(\[[^\[\]{}]{1,500}\]|[-\w.+/]+))""",
     re.IGNORECASE,
@@ -365,17 +401,22 @@ _STATED = re.compile(
     r"|\b(?:correct|right|best) (?:option|choice) is:?|####|答案(?:是|为|為)?[\s*]{0,3}[:：]?",
     re.IGNORECASE,
 )
-_TWO_NUMBERS = rf"[ *]{{0,9}}\d{{1,9}} ?{LETTER}{{2}}[^\d\n.,。，]{{0,60}}\d"  # 3天后还剩42个
-# In other languages a statement counts if a value follows, or words without any later number.
-# Anything else may be a heading above the work, or a sentence that ends with the result.
+# Matches a sentence with two numbers, whose first is not the answer: 3天后还剩42个.
+_TWO_NUMBERS = rf"[ *]{{0,9}}\d{{1,9}} ?{LETTER}{{2}}[^\d\n.,。，]{{0,60}}\d"
+# Matches "the answer is" in other languages. It counts only if a value follows, or words without
+# any later number. Anything else may be a heading above the calculation, or a sentence that ends
+# with the result.
 _STATED_ABROAD = re.compile(
     rf"{ANSWER}[\s*_]{{0,9}}(?:{IS}[ *]{{0,3}}[:：]?|[:：—](?!{_TWO_NUMBERS}))[*_]{{0,3}}"
     r"(?=[ *]{0,9}(?:[$\\(]|-?\d)(?![^\n=]{0,80}[-+*×·/x] ?\d[^\n=]{0,40}=)|\D{1,200}\Z"
     rf"|[ *]{{0,9}}{BOUND} ?\d)"
     r"|(?:故|应|所以|[,，] ?)选(?= ?\$?(?:\\mathrm\{)?[A-J](?![A-Za-z]))|[【\[]答案[】\]][:：]?"
 )
-_SECOND_GUESS = re.compile(r"\bor +(?:the )?(?:final )?$", re.IGNORECASE)  # before a statement
-_DISOWNED = re.compile(  # before a statement: "wrong answer: 5", "I doubt if the answer is 5"
+# Matches an "or" before "the answer is", which makes that answer a second guess.
+_SECOND_GUESS = re.compile(r"\bor +(?:the )?(?:final )?$", re.IGNORECASE)
+# Matches words that disown the answer that follows: "wrong answer: 5", "I doubt if the answer is
+# 5".
+_DISOWNED = re.compile(
     rf"(?:\b(?:wrong|incorrect)|(?:\bif|{NEGATION} (?:think|believe)) the) \Z", re.IGNORECASE
 )
 _FILLER = re.compile(
@@ -392,49 +433,63 @@ _CLAUSE = re.compile(
 _PAIRS = (("{", "}"), (r"\begin", r"\end"), (r"\[", r"\]"), (r"\(", r"\)"))
 _WORDS_AND_FORMULAS = re.compile(
     r"\$\$.+?\$\$|(?<!\\)\$(?:[^$\n\\]|\\.)+\$|\\\(.+?\\\)|\\\[.+?\\\]"
-    r"|\\?[({\[][-\d./ ]{1,30}(?:,[-\d./ ]{1,30}){1,20}\\?[)}\]][.,]?"  # {3, 7} and [0, 1)
-    r"|(?<=[^\W\d] )-?[\d./]{1,30}(?:, -?[\d./]{1,30}){1,20}(?=,? (?:and|or) -?\d|\s*\Z)"  # a list
+    # A set or an interval, such as {3, 7} and [0, 1).
+    r"|\\?[({\[][-\d./ ]{1,30}(?:,[-\d./ ]{1,30}){1,20}\\?[)}\]][.,]?"
+    # A list of numbers.
+    r"|(?<=[^\W\d] )-?[\d./]{1,30}(?:, -?[\d./]{1,30}){1,20}(?=,? (?:and|or) -?\d|\s*\Z)"
     r"|[^\s$]+|\$",
     re.DOTALL,
 )
-PROSE = re.compile(  # a word that is neither a function nor a product of variables
+# Matches an ordinary word, as opposed to the name of a function or a product of variables.
+PROSE = re.compile(
     r"(?<![\\A-Za-z{])(?:(?!(?:sin|cos|tan|cot|sec|csc|log|exp|and|sqrt|mod)\b)[A-Za-z]{3,}"
     rf"|(?:so|it|is|we|to|of|in|at|by|as|an|on|if|he|be)\b)|(?-i:[{FOREIGN}])",
     re.IGNORECASE,
 )
-_MATH = re.compile(  # each character matches in one way only, or a failure takes exponential time
+# Matches a token that consists of mathematics. Each character can match in only one way, because
+# otherwise a failed match would take exponential time.
+_MATH = re.compile(
     r"(?:[^A-Za-z\\]|\\(?:[A-Za-z]+|.)|\bsqrt\b|(?<![A-Za-z\\])[A-Za-z]{1,2}(?![A-Za-z]))+"
 )
 _HAS_NUMBER = re.compile(r"\d|^\$.|^\\[(\[]|[√π¼-¾⅐-⅞]")
 _PERCENT = re.compile(r"per ?cent|pct|%", re.IGNORECASE)
-# The number that ends `3*4=12 12-5=7 7`; three digits may belong to the number before: 10 000.
+# Matches a bare result after an equation, such as the last 7 in `3*4=12 12-5=7 7`. Three digits do
+# not count, because they may belong to the number before them: 10 000.
 _AFTER_EQUATION = re.compile(r"=[^=]*\d\s+(-?(?!\d{3}\b)\d+(?:\.\d+)?)$")
-_COUNT = (  # a number and what it counts: `10 rabbits`, `3 red apples`
+# Matches a number and the thing that it counts: `10 rabbits`, `3 red apples`.
+_COUNT = (
     r"(?<![\d.,/-])-?\d[\d,./]*"
     r"(?: (?!(?:in|is|are|was|were|of|at|on|for|to|by|from|than|with|when|if|or|and|but|so|per|each"
     r"|left|total|altogether|together|remaining|overall|equals|makes|gives)\b)[A-Za-z][A-Za-z'-]*){1,2}"
 )
 _COUNTS = re.compile(rf"{_COUNT}(?:, {_COUNT}){{0,9}},? and {_COUNT}")
-_GROUPED = re.compile(r"(?<![\d.,])[1-9]\d{0,2}(?:[ \xa0\u202f]\d{3}){1,6}(?!\d)")  # 2 500 000
-_SAME_UNIT = re.compile(  # `3 apples or 7 apples`, unlike `2 hours or 120 minutes`
+# Matches a number whose digits are grouped by spaces: 2 500 000.
+_GROUPED = re.compile(r"(?<![\d.,])[1-9]\d{0,2}(?:[ \xa0\u202f]\d{3}){1,6}(?!\d)")
+# Matches the first unit in `3 apples or 7 apples`, where both are the same. It does not match `2
+# hours or 120 minutes`.
+_SAME_UNIT = re.compile(
     rf"(?<=\d) ({LETTER}{{4}}|{LETTER}{{1,3}}(?!{LETTER})){LETTER}{{0,20}}"
     r" ?,? +(?=or +\S{1,20} \1)"
 )
 _OPERATORS = frozenset("+-*/^=<>×÷·−±≈≤≥")
-_REWRITES = (  # of numbers in a sentence
+# These rules rewrite numbers that a sentence expresses with words.
+_REWRITES = (
     (re.compile(r"(?<=\d) and (?:a|one)[ -]half\b"), " 1/2"),
-    (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),  # a list has no unit
+    # "3 and 1/2 cups" is a mixed number. The unit shows that it is not a list.
+    (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),
     (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
     (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
     (re.compile(r"\bnegative (?=\d)"), "-"),
 )
 _OPERATOR_COMMANDS = (r"\times", r"\cdot", r"\div", r"\pm", r"\over")
 _FRACTION = r"(?:\d{1,9} ?[/⁄] ?\d|\\[dt]?frac|[¼-¾⅐-⅞])"
-_SPACE_IN_VALUE = re.compile(  # `3 1/2`, `2 \sqrt{3}`, `3 x 10^5`, `2 : 3`
+# Matches a space inside a single value: `3 1/2`, `2 \sqrt{3}`, `3 x 10^5`, `2 : 3`.
+_SPACE_IN_VALUE = re.compile(
     r"(?<=[\d})π])[^\S\n]{1,3}"
     rf"(?:(?:\$|\\\()?(?:{_FRACTION}|\\?(?:sqrt|pi\b)|[√π])|[x:] \d)|(?<=[\d}})] [x:]) \d"
 )
-# The words before a number that make it a part of another value, or deny it
+# Matches the words before a number that negate it, or make it part of another value, such as "3 out
+# of".
 _BINDS_NUMBER = re.compile(
     r"(?:(?<!\S)(?:[\d./]+ (?:plus|minus|times|over|out of|(?:divided|multiplied) by)"
     r"|(?<!from )\d+ to|(?:square|cube) root of)"
@@ -444,14 +499,15 @@ _CALLED_INCORRECT = re.compile(rf"(?: [a-z]+)? (?:is |(?=isn)){INCORRECT}(?:[.,]
 
 
 class Statement(NamedTuple):
-    """An answer without a box."""
+    """An answer that a response states without a box."""
 
-    phrase: str  # as stated: "January 5", "x^2+1"
-    expression: str | None  # the number or formula in it, if it has other words
+    phrase: str  # the answer as stated, such as "January 5" or "x^2+1"
+    # The number or formula in the phrase, if the phrase also has other words.
+    expression: str | None
 
 
 def stated_answer(section: str) -> Statement | None:
-    """The last answer in a text without a box; None if there is none."""
+    """Returns the last answer in a text without a box, or None if there is none."""
     if statement := explicit_statement(section):
         return statement
     end = _without_currency(section.strip()[-MAX_CHARS:])
@@ -466,8 +522,11 @@ def stated_answer(section: str) -> Statement | None:
 
 
 def explicit_statement(text: str) -> Statement | None:
-    """The text after the last "the answer is", "answer:" or `####`, or the field `answer` of an
-    object. The other fields of that object state nothing."""
+    """Returns the answer after the last "the answer is", "answer:" or `####`, or None.
+
+    The field `answer` of a JSON object counts too. Such phrases in the object's other fields are
+    ignored.
+    """
     markers = sorted([*_STATED.finditer(text), *_STATED_ABROAD.finditer(text)], key=re.Match.end)
     markers = [x for x in markers if not _DISOWNED.search(text, max(0, x.start() - 40), x.start())]
     fields = [*_FIELD.finditer(text)]
@@ -483,13 +542,16 @@ def explicit_statement(text: str) -> Statement | None:
 
 
 def _field_value(field: re.Match[str]) -> str:
-    """The value without quotes and escapes. A parser of JSON would fail on most of LaTeX."""
+    """Returns a JSON field's value without quotes and escapes.
+
+    A JSON parser is not used, because it would fail on most LaTeX.
+    """
     value = re.sub(r"[\"']", "", field[3]) if field[3] else field[1] or field[2]
     return re.sub(r'\\([\\"/])', r"\1", value)
 
 
 def _read_statement(text: str) -> Statement | None:
-    """The answer with which a text begins."""
+    """Reads the answer at the beginning of a text, up to the end of its clause."""
     rest = _without_currency(text[:MAX_CHARS].lstrip())
     phrase = _cut(_cut(rest, _SENTENCE_END), _CLAUSE)
     if filler := _FILLER.match(phrase):
@@ -500,7 +562,7 @@ def _read_statement(text: str) -> Statement | None:
 
 
 def _cut(text: str, boundary: re.Pattern[str]) -> str:
-    """The text up to the first boundary outside of formulas and braces."""
+    """Returns the text up to the first match of `boundary` outside of formulas and braces."""
     for match in boundary.finditer(text):
         before = text[: match.start()]
         if before.strip() and _is_balanced(before):
@@ -515,7 +577,7 @@ def _is_balanced(text: str) -> bool:
 
 
 def _without_currency(text: str) -> str:
-    """The text without dollar signs before amounts, which begin no formula: `$18 every day`."""
+    """Removes dollar signs that mean money and do not open a formula, as in `$18 every day`."""
 
     def replace(sign: re.Match[str]) -> str:
         return "$" if sign[2] == "$" and not PROSE.search(sign[1]) else ""
@@ -524,8 +586,11 @@ def _without_currency(text: str) -> str:
 
 
 def _find_expression(text: str, last: bool) -> str | None:
-    """The first or last number or formula among words, with everything that operators join to it;
-    several numbers if the text lists them, as in `9 chickens and 10 rabbits`."""
+    """Returns the first or last number or formula in a sentence, or None.
+
+    It includes everything that operators join to it. It has several numbers if the text lists them,
+    as in `9 chickens and 10 rabbits`.
+    """
     text = _SAME_UNIT.sub(" ", unwrap_text(text))
     text = _GROUPED.sub(lambda grouped: "".join(grouped[0].split()), text)
     if counts := _find_counts(text, last):
@@ -552,7 +617,10 @@ def _find_expression(text: str, last: bool) -> str | None:
 
 
 def _binding_words(before: str, after: str) -> str:
-    """The words without which the number between two texts would be a fragment: "3 out of "."""
+    """Returns the words that change the meaning of a number, such as "3 out of " or "not ".
+
+    `before` and `after` are the texts on both sides of the number.
+    """
     if _CALLED_INCORRECT.match(after):
         return "not "
     words = _BINDS_NUMBER.search(before[-60:])
@@ -575,7 +643,7 @@ def _is_math(token: str) -> bool:
 
 
 def _are_joined(tokens: list[re.Match[str]], i: int) -> bool:
-    """Whether tokens i - 1 and i belong to one expression: `x = 5`, `3 1/2`, `3 and 7`."""
+    """Returns whether tokens i - 1 and i are in one expression: `x = 5`, `3 1/2`, `3 and 7`."""
     before = tokens[i - 1][0]
     after = tokens[i][0]
     if after in ("and", "or") or before in ("and", "or"):

@@ -1,7 +1,7 @@
-"""Grades a response by the text of its answer and of the reference answer (docs/rewards.md).
+"""Grades a response by comparing its answer with the reference answer as text (docs/rewards.md).
 
-Only if the text does not decide are the answers compared as expressions, by `verdicts.py` in a
-worker process. This module imports neither math-verify nor torch, so that `rlzoo grade` is fast.
+If the text does not decide, `verdicts.py` compares the answers as expressions in a worker process.
+This module imports neither math-verify nor torch, so that `rlzoo grade` is fast.
 
 The tolerance of a row (`data.tolerance_column`) applies to integers, decimals and fractions, also
 after `x =`, but not to expressions. `5 m` has a unit, but `5m` is a product, except in a response
@@ -53,37 +53,51 @@ from rlzoo.rewards.math.symbols import without_symbol_digits
 if TYPE_CHECKING:
     from rlzoo.rewards.math.verifier import VerifierPool
 
-CompareExpressions = Callable[[str, str], Verdict]  # a reference answer, and an answer
+# A function that compares a reference answer and an answer as mathematical expressions.
+CompareExpressions = Callable[[str, str], Verdict]
 Result = Literal["correct", "wrong", "unverifiable"]
 
-MAX_CHARS = 20_000  # of texts that are compared in this process
-TOLERANCE = 0.01  # relative; math-verify rounds to six places, so 1e-7 would equal 2e-7
-MAX_WORDS = 6  # of a reference answer that a response may repeat word for word
+# Longer texts are graded in a worker process with limits, not in this process.
+MAX_CHARS = 20_000
+# Numbers that differ by more than this relative amount are unequal. math-verify alone rounds to six
+# places, so 1e-7 would equal 2e-7.
+TOLERANCE = 0.01
+# A reference answer with more words than this is prose, and is unusable for grading.
+MAX_WORDS = 6
 EMPTY = "is empty"
 NO_ANSWER = "stands for no answer"
-_PLACEHOLDERS = frozenset(  # that data sets have instead of an answer
+# Data sets use these placeholders when a question has no final answer.
+_PLACEHOLDERS = frozenset(
     "proof|proved|prove|notfound|not found|no answer|answer not found|n/a|na|null|nan|see solution"
     "|unknown|not available|not applicable|tbd|-|?".split("|")
 )
 _WORD = re.compile(r"(?<![\\A-Za-z])[A-Za-z]{2,}(?![A-Za-z({])")
 _COMMANDS = re.compile(r"\\[A-Za-z]+(?:\{(?:matrix|[a-z]*matrix|array|cases)\})?")
-TEXT_ANSWER = re.compile(  # words; `p - q` and `ab` are expressions
+# Matches an answer that consists of words. `p - q` and `ab` are expressions, and do not match.
+TEXT_ANSWER = re.compile(
     r"(?=.*[A-Za-z]{3})[A-Za-z][A-Za-z' -]{3,}|[A-Z]{3}|[A-Z][a-z]{2,} [A-Za-z0-9' -]+"
 )
 _FOREIGN_TEXT = re.compile(rf"(?=.*[{FOREIGN}])[A-Za-z{FOREIGN}' -]+")
-_SENTENCE = re.compile(  # "The largest number is 6", "He needs 6 tiles", "6 is the minimum"
+# Matches a sentence that states a value: "The largest number is 6", "He needs 6 tiles", "6 is the
+# minimum".
+_SENTENCE = re.compile(
     rf"(?P<words>(?:[A-Za-z{FOREIGN}' -]|_\{{\w+\}}|_\d|\([a-z]\)){{0,80}}?"
     rf"(?:{IS}|:|\b(?:ha[sd]|have|needs?|takes?|costs?|gets?"
     r"|exists?|(?i:total|maximum|minimum)(?: value)?(?: of)?)\b)(?: exactly| equal to)?)"
     r"\s*(?P<value>[-\d\\(\[].*)|(?P<first>[-\d./]+) (?P<rest>is the [a-z ]+)"
 )
-_COUNTED = re.compile(r"(\d+) [a-z]{4,}(?: [A-Za-z]+)*")  # 4 possible values of P
-_CONDITION = re.compile(  # words with which a sentence says more than its number
+# Matches a number followed by what it counts, such as "4 possible values of P".
+_COUNTED = re.compile(r"(\d+) [a-z]{4,}(?: [A-Za-z]+)*")
+# A sentence with one of these words says more than its number, so it cannot be reduced to that
+# number.
+_CONDITION = re.compile(
     r"\b(?:no|not|never|if|when|unless|except|or|and|all|any|every|than|least|most|from|up|between"
     r"|multiples?|divisible|powers?|roots?|times|twice|half|mod|odd|even|close|next)\b|[不非没]",
     re.IGNORECASE,
 )
-_NAMED_VALUE = re.compile(  # "The least odd n > 1 is 31": such words only name the value
+# Matches a sentence such as "The least odd n > 1 is 31", in which words of `_CONDITION` only
+# describe the value.
+_NAMED_VALUE = re.compile(
     r"(?!.*\b(?:no|not|never|if|when|unless|except|at)\b)"
     r"(?:(?:[A-Za-z]+,? )?(?:[Tt]he|[Ll]east) (?:(?! is | are ).){1,80} (?:is|equals) ?"
     r"(?P<value>[-\d\\(\[].*)|(?P<first>[-\d./]+) is the (?:least|most|next) [a-z ]+)"
@@ -111,22 +125,25 @@ _SCALE = re.compile(
 _DOZENS = re.compile(
     r"^(\d{1,9})[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{\s*)?dozens?\b[^{}\d]*\}?[\s.]*$"
 )
-# Spaces without a meaning: not those between words or between numbers
+# Matches spaces that carry no meaning. Spaces between two words or two numbers are kept.
 _SPACE = re.compile(r"(?<![A-Za-z0-9]) | (?![A-Za-z0-9])|(?<=[0-9]) (?=[A-Za-z])")
 _LETTER = re.compile(r"\(?[A-J]\)?")
-_LABEL = re.compile(  # A:B is a ratio
+# Matches an option's label before its value, such as "(B) ". "A:B" is a ratio, and does not match.
+_LABEL = re.compile(
     r"(?:\\(?:text\w*|mbox|mathrm)\s*\{\s*)?\(?([A-J])(?:[).][.:]?|:(?! ?[A-Z]\b))\s*\}?\s*(?=\S)"
 )
-_DECIMAL_COMMA = re.compile(  # 1,22 and 1.234,5, but not 1,234
+# Matches a number with a decimal comma, such as 1,22 and 1.234,5, but not 1,234.
+_DECIMAL_COMMA = re.compile(
     r"(?!-?[1-9]\d{0,2}(?:,\d{3})+(?:\\%)?\Z)-?(?:\d+|[1-9]\d{0,2}(?:[. ]\d{3})+),\d+(?:\\%)?"
 )
 _THOUSANDS = re.compile(r"-?[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?")
-_INDIAN_GROUPS = re.compile(r"-?[1-9]\d?(?:,\d\d)+,\d{3}(?:\.\d+)?")  # 1,00,000
+# Matches the Indian grouping of digits, as in 1,00,000.
+_INDIAN_GROUPS = re.compile(r"-?[1-9]\d?(?:,\d\d)+,\d{3}(?:\.\d+)?")
 _GROUP = re.compile(r"[({\[][^(){}\[\]]*[)}\]]")
 
 
 class Grade(NamedTuple):
-    """The result for a response, and the answers that were compared."""
+    """The result of grading a response, with the two answers that were compared."""
 
     result: Result
     reference: str  # the answer read from the reference answer
@@ -134,7 +151,7 @@ class Grade(NamedTuple):
 
 
 class NeedsExpressions(Exception):
-    """The text of two answers does not decide whether they are equal."""
+    """Raised if two answers must be compared as expressions, because their text does not decide."""
 
 
 def grade(reference: str, response: str, question: str = "") -> Grade:
@@ -142,9 +159,9 @@ def grade(reference: str, response: str, question: str = "") -> Grade:
 
     Args:
         reference: the reference answer, with or without a box.
-        response: the full response, thoughts included.
-        question: an answer that is copied from it is wrong. If it lists options, the letter and
-            the value of an option are one answer.
+        response: the full response, including its thinking.
+        question: the text of the question. An answer that is copied from it is wrong. If it lists
+            options, the letter and the value of an option count as the same answer.
     """
 
     def give_up(wanted: str, answer: str) -> Verdict:
@@ -166,8 +183,8 @@ def grade(reference: str, response: str, question: str = "") -> Grade:
 
 @cache
 def _pool() -> "VerifierPool":
-    """The process that compares expressions; it ends with this one."""
-    # Takes a second, and most answers need none
+    """Returns the worker pool that compares expressions. It ends with this process."""
+    # Imported lazily: the import takes a second, and most answers do not need it.
     from rlzoo.rewards.math.verifier import VerifierPool
 
     return VerifierPool(num_workers=1)
@@ -176,15 +193,16 @@ def _pool() -> "VerifierPool":
 def correctness(
     reference: str, response: str, compare: CompareExpressions, question: str = ""
 ) -> Verdict:
-    """Whether the final answer of a response equals the reference answer.
+    """Returns the verdict on whether a response's final answer equals the reference answer.
 
     Args:
-        compare: called if the text of both answers does not decide.
-        question: only its options are read.
+        compare: compares the two answers as expressions, if their text does not decide.
+        question: the text of the question, of which only the multiple-choice options are read.
 
     Returns:
-        UNVERIFIABLE if nothing can be compared with the reference answer, and the response does not
-        repeat it word for word; or if it gives the number of a sentence that is not understood.
+        The verdict. It is UNVERIFIABLE if nothing can be compared with the reference answer, and
+        the response does not repeat it word for word. It is also UNVERIFIABLE if the reference
+        answer is a sentence that is not understood, and the response gives that sentence's number.
     """
     wanted = read_reference_answer(reference)
     options = _single_choice_options(question, wanted)
@@ -204,8 +222,11 @@ def correctness(
 
 
 def copies_question(question: str, reference: str, response: str) -> bool:
-    """Whether a response gives an expression of the question in place of its value, or only
-    repeats its options."""
+    """Returns whether a response only copies from the question.
+
+    It does if it gives an expression of the question in place of its value, or only repeats the
+    question's options.
+    """
     if not question:
         return False
     wanted = read_reference_answer(reference)
@@ -222,14 +243,14 @@ def copies_question(question: str, reference: str, response: str) -> bool:
 def _grade_answer(
     wanted: str, answer: str, options: Options, compare: CompareExpressions
 ) -> Verdict:
-    """The verdict on one reading of the answer of a response."""
+    """Returns the verdict on one possible reading of a response's answer."""
     answer = with_units(answer)
     verdict = _grade_choice(wanted, answer, options, compare) if options else None
     return _grade_value(wanted, answer, compare) if verdict is None else verdict
 
 
 def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """The verdict on an answer without regard to options; both as `with_units` spells them."""
+    """Compares two answers as values, ignoring options. Both are normalized by `with_units`."""
     for pair in _with_scales(*_without_sentence(wanted, answer)):
         verdict = _compare_answers(*pair, compare)
         if verdict is Verdict.RIGHT:
@@ -240,20 +261,26 @@ def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdi
 def _repeats_answer(
     wanted: str, response: str, options: Options, compare: CompareExpressions
 ) -> bool:
-    """Whether joined boxes are all correct, and so no guesses: "0.5 or 1/2"."""
+    """Returns whether several joined boxes are all correct, as in "0.5 or 1/2".
+
+    Such boxes restate one answer, and are not guesses.
+    """
     boxes = joined_boxes(final_section(response))
     return len(boxes) > 1 and all(
         _grade_answer(wanted, box, options, compare) is Verdict.RIGHT for box in boxes
     )
 
 
-# Reading the answers
+# Extracting the answers
 
 
-@lru_cache(maxsize=4096)  # the responses of a group share their reference answer
+# Cached, because the responses of a group share their reference answer.
+@lru_cache(maxsize=4096)
 def read_reference_answer(reference: str) -> str:
-    """The answer in a reference answer, as `with_units` spells it: its last box, the text after
-    "the answer is" or `####`, or all of it."""
+    """Extracts the final answer from a reference text, and normalizes it with `with_units`.
+
+    That is its last box, the text after "the answer is" or `####`, or else the whole text.
+    """
     section = final_section(reference)
     if boxes := final_answers(section):
         return with_units(boxes[-1])
@@ -264,8 +291,9 @@ def read_reference_answer(reference: str) -> str:
 
 @lru_cache(maxsize=4096)
 def unusable_reference(reference: str) -> str | None:
-    """Why no response can be graded by a reference answer, as the end of a sentence that begins
-    with the answer; None if one can.
+    """Returns why a reference answer cannot be used for grading, or None if it can.
+
+    The reason, such as "is empty", completes a sentence that begins with the answer.
 
     This reads the text only. `MathReward.check_prompts` also parses expressions.
     """
@@ -282,11 +310,12 @@ def unusable_reference(reference: str) -> str | None:
 
 
 def read_answers(wanted: str, response: str, question: str = "") -> tuple[str, ...]:
-    """The possible readings of the final answer of a response; () if it has none.
+    """Returns the possible readings of a response's final answer, or () if it has none.
 
     Args:
-        wanted: from `read_reference_answer`. If it is an option, options are read.
-        question: if it lists options, both letters and values are read.
+        wanted: the result of `read_reference_answer`. If it is an option's letter, the response is
+            searched for letters.
+        question: the text of the question. If it lists options, both letters and values are read.
     """
     section = final_section(response)
     if boxes := final_answers(section):
@@ -303,8 +332,10 @@ def read_answers(wanted: str, response: str, question: str = "") -> tuple[str, .
 
 
 def _read_letter_or_value(wanted: str, section: str, question: Question) -> str | None:
-    """The answer of a text without a box to a question with options. There is only one reading,
-    or a letter and a value would be two guesses."""
+    """Extracts the answer to a multiple-choice question from a text without a box.
+
+    It returns only one reading, because a letter and a value would give the response two guesses.
+    """
     options = question.options
     unlisted = without_listed_options(section)
     if statement := explicit_statement(unlisted):
@@ -312,7 +343,8 @@ def _read_letter_or_value(wanted: str, section: str, question: Question) -> str 
         if named_letters(phrase) or _named_option(phrase, options):
             return phrase
     lines = unlisted.strip().split("\n")
-    if not _named_option(wanted, options):  # the letters may number the parts of a task
+    # The reference answer is none of the options, so the letters may number the parts of the task.
+    if not _named_option(wanted, options):
         return stated_choice(lines[-1], question) or _read_value(wanted, section)
     is_remark = split_question(lines[-1]).options or discusses_options(lines[-1], options)
     if statement and not re.match(NEGATION, statement.phrase):
@@ -336,7 +368,10 @@ def _read_letters(section: str, question: Question) -> str | None:
 
 
 def _unlabelled_option(line: str, options: Options) -> str | None:
-    """A line that only names options, and not by a label: `whale`, `b`, `ABD`; else None."""
+    """Returns the answer in a line that names options without a label: `whale`, `b`, `ABD`.
+
+    The result is None for any other line.
+    """
     phrase = without_copula(with_units(line))
     if letters := choice_set(phrase):
         return None if re.search(r"\b[A-J]\b", phrase) else ", ".join(sorted(letters))
@@ -345,8 +380,11 @@ def _unlabelled_option(line: str, options: Options) -> str | None:
 
 
 def _read_value(wanted: str, section: str, options: Options | None = None) -> str | None:
-    """Reads the value that a text without a box states. If a number is expected, the digits of
-    symbols such as `cm^2` do not count; any other reference answer may itself be such a symbol."""
+    """Extracts the value that a text without a box states.
+
+    If a number is expected, the digits in symbols such as `cm^2` are ignored. Otherwise they are
+    kept, because the reference answer may itself be such a symbol.
+    """
     value = _stated_value(wanted, section)
     expected = options.values() if options else [wanted]
     if value is None or any(_has_letters(_bare_value(answer)) for answer in expected):
@@ -373,7 +411,7 @@ def _stated_value(wanted: str, section: str) -> str | None:
 
 
 def _bare_value(answer: str, attached_units: bool = False) -> str:
-    """Removes the name, the scale and the unit of an answer."""
+    """Removes an answer's name ("x ="), scale word ("million") and unit."""
     return finish(_SCALE.sub("", answer).rpartition("=")[2].strip(), attached_units)
 
 
@@ -381,11 +419,11 @@ def _has_letters(value: str) -> bool:
     return bool(re.search("[A-Za-z]", _COMMANDS.sub("", value)))
 
 
-# Comparing them by the options of the question
+# Comparing answers to multiple-choice questions
 
 
 def _single_choice_options(question: str, wanted: str) -> Options:
-    """The options of a question; none if the reference answer has several of them."""
+    """Returns a question's options, or {} if the reference answer names several of them."""
     options = split_question(question).options
     if not options or _named_option(wanted, options):
         return options
@@ -395,8 +433,10 @@ def _single_choice_options(question: str, wanted: str) -> Options:
 def _grade_choice(
     wanted: str, answer: str, options: Options, compare: CompareExpressions
 ) -> Verdict | None:
-    """The verdict on an answer, which chooses at most one option; None if the options do not
-    decide."""
+    """Grades an answer by the option that it chooses; None if the options do not decide.
+
+    An answer may choose at most one option.
+    """
     if tight(wanted) == tight(answer):
         return Verdict.RIGHT
     is_verbatim = bool(_options_with_text(answer, options))
@@ -412,7 +452,9 @@ def _grade_choice(
         letters = _options_with_value(value, options, compare)
         if letters and chosen not in letters:
             return Verdict.WRONG
-        if not letters and not PROSE.search(finish(value)):  # words only explain the letter
+        # Words after the letter only explain it. But a value that matches no option must be
+        # compared as a value.
+        if not letters and not PROSE.search(finish(value)):
             return None
     if correct:
         return Verdict(chosen == correct)
@@ -420,8 +462,10 @@ def _grade_choice(
 
 
 def _named_option(answer: str, options: Options) -> str | None:
-    """The option whose letter or text an answer has. A capital letter is a label, even if it is
-    also the value of another option."""
+    """Returns the letter of the option that an answer names by its letter or text, or None.
+
+    A capital letter is read as a label, even if it is also the value of another option.
+    """
     if not options:
         return None
     letter, value = split_label(answer)
@@ -433,7 +477,7 @@ def _named_option(answer: str, options: Options) -> str | None:
 
 
 def _options_with_text(value: str, options: Options) -> list[str]:
-    """The options that a value repeats, with or without their label."""
+    """Returns the letters of the options whose text `value` repeats, with or without a label."""
     texts = {letter: tight(_as_plain_text(option)) for letter, option in options.items()}
     value = _as_plain_text(value)
     label = _LABEL.match(value)
@@ -444,7 +488,11 @@ def _options_with_text(value: str, options: Options) -> list[str]:
 
 
 def _options_with_value(value: str, options: Options, compare: CompareExpressions) -> list[str]:
-    """The options with the text of a value, which tells `5 m` from `5 km`; else the equal ones."""
+    """Returns the letters of the options that match a value.
+
+    Options with the same text come first, which tells `5 m` from `5 km`. If there are none, the
+    options with an equal value are returned.
+    """
     return _options_with_text(value, options) or [
         letter
         for letter, option in options.items()
@@ -453,20 +501,21 @@ def _options_with_value(value: str, options: Options, compare: CompareExpression
 
 
 def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpressions) -> bool:
-    """Whether a value equals this option, and none with another text."""
+    """Returns whether a value equals the option `letter`, and no option with another text."""
     if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
-        return False  # which spares most comparisons
+        return False  # Returning early avoids most of the comparisons below.
     return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}
 
 
-# Comparing their text
+# Comparing answers as text
 
 
 def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """The verdict on an answer; both as `with_units` spells them."""
+    """Compares two answers that `with_units` has normalized, and returns the verdict."""
     if tight(wanted) == tight(answer):
         return Verdict.RIGHT
-    halves = _NOON.search(wanted), _NOON.search(answer)  # of the day
+    # Look for "a.m." or "p.m." in both answers.
+    halves = _NOON.search(wanted), _NOON.search(answer)
     if all(halves):
         return Verdict(_clock(wanted) == _clock(answer))
     wanted_letters = choice_set(wanted)
@@ -485,7 +534,7 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
 
 
 def _compare_values(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """The verdict on an answer; both without names and units."""
+    """Compares two answers whose names and units have been removed, and returns the verdict."""
     if wanted == answer or _are_same_bound(wanted, answer):
         return Verdict.RIGHT
     wanted = _as_number(wanted, answer)
@@ -501,7 +550,10 @@ def _compare_values(wanted: str, answer: str, compare: CompareExpressions) -> Ve
 
 
 def _are_same_bound(wanted: str, answer: str) -> bool:
-    """Whether both are "5 or more", with or without `\\text`, which math-verify may not parse."""
+    """Returns whether both answers are the same bound, such as "5 or more".
+
+    They may differ in the use of `\\text`, which math-verify may fail to parse.
+    """
     if not any(bound.search(wanted) for bound in _OPEN_ENDED):
         return False
     return _as_plain_text(wanted) == _as_plain_text(answer)
@@ -512,8 +564,10 @@ def _as_plain_text(answer: str) -> str:
 
 
 def _as_number(text: str, other: str) -> str:
-    """A number in the spelling of English, if the other answer shows that it is one number. `3,5`
-    is a list otherwise."""
+    """Rewrites a number in English notation, if the other answer is a single number.
+
+    Then `3,5` becomes `3.5`. Otherwise it is a list, and stays unchanged.
+    """
     if "," not in text and text.isascii():
         return text
     value = number(other.rstrip("\\%"))
@@ -528,7 +582,10 @@ def _as_number(text: str, other: str) -> str:
 
 
 def as_numbers(wanted: str, answer: str) -> tuple[Fraction | None, Fraction | None]:
-    """The values of two answers, for a tolerance; None for one that is no single number."""
+    """Returns the numeric values of two answers, so that a tolerance can be applied.
+
+    The value is None for an answer that is not a single number.
+    """
     wanted, answer = _without_name(wanted, answer)
     name, _, wanted_value = wanted.partition("=")
     if wanted_value and tight(answer).startswith(tight(f"{name}=")):
@@ -540,7 +597,7 @@ def as_numbers(wanted: str, answer: str) -> tuple[Fraction | None, Fraction | No
 
 
 def _plain_number(text: str) -> str:
-    """A number without percent sign and thousands separators, and with its sign in front."""
+    """Removes a number's percent sign and thousands separators, and moves its minus in front."""
     text = normalise(text.strip()).rstrip("\\%")
     if _THOUSANDS.fullmatch(text):
         return text.replace(",", "")
@@ -548,13 +605,17 @@ def _plain_number(text: str) -> str:
 
 
 def _compare_numbers(wanted: str, answer: str) -> Verdict | None:
-    """The verdict on two plain numbers; None for other answers, and for numbers so close that one
-    may be the other one rounded."""
+    """Compares two plain numbers, and returns the verdict.
+
+    It returns None for other answers, and for numbers so close that one may be the other one
+    rounded.
+    """
     wanted_value = number(wanted.rstrip("\\%"))
     value = number(answer.rstrip("\\%"))
     if wanted_value is None or value is None:
         return None
-    if wanted.endswith("%") != answer.endswith("%"):  # 28% equals 28 and 0.28
+    # If only one answer has a percent sign, 28% equals both 28 and 0.28.
+    if wanted.endswith("%") != answer.endswith("%"):
         values = wanted_value, value
         percent, plain = values if wanted.endswith("%") else reversed(values)
         return Verdict(plain in (percent, percent / 100))
@@ -568,14 +629,17 @@ def _compare_numbers(wanted: str, answer: str) -> Verdict | None:
 
 
 def tight(text: str) -> str:
-    """The text with one spelling of spaces, fractions and short indices."""
+    """Normalizes the spaces, fraction commands and one-character indices of a text."""
     text = re.sub(r"\\[dtc]frac(?![a-z])", r"\\frac", _SPACE.sub("", text))
     return re.sub(r"([_^])\{(\w)\}", r"\1\2", text)
 
 
 def _with_scales(wanted: str, answer: str) -> list[tuple[str, str]]:
-    """The answers with "million" as a factor; if only one has the word, without it too: a reference
-    answer of 5 may count millions."""
+    """Returns the pairs to compare, with scale words such as "million" turned into factors.
+
+    If only one answer has such a word, a pair without it is included, because a reference answer of
+    5 may count millions.
+    """
 
     def multiply(text: str) -> str:
         scale = _SCALE.search(text)
@@ -594,8 +658,11 @@ def _with_scales(wanted: str, answer: str) -> list[tuple[str, str]]:
 
 
 def _without_sentence(wanted: str, answer: str) -> tuple[str, str]:
-    """The reference answer without the words of a short sentence around its value, unless the
-    answer is such a sentence too: "The minimum is 6" differs from "The maximum is 6"."""
+    """Reduces a reference answer that is a short sentence to the value that it states.
+
+    The words are kept if the answer is such a sentence too, because "The minimum is 6" differs from
+    "The maximum is 6".
+    """
     value = _value_of_sentence(wanted)
     if value is None:
         return wanted, answer
@@ -606,7 +673,7 @@ def _without_sentence(wanted: str, answer: str) -> tuple[str, str]:
 
 @lru_cache(maxsize=4096)
 def _value_of_sentence(text: str) -> str | None:
-    """The value that a short sentence states; None for any other text."""
+    """Returns the value that a short sentence states, or None for any other text."""
     plain = _as_plain_text(text)
     sentence = _unconditional_sentence(plain) or _NAMED_VALUE.fullmatch(plain)
     if sentence is None or unusable_reference(text):
@@ -627,13 +694,13 @@ def _unconditional_sentence(text: str) -> re.Match[str] | None:
 
 
 def _may_state(wanted: str, answer: str) -> bool:
-    """Whether an answer is the only number of a sentence whose meaning is unknown."""
+    """Returns whether the reference is an unparsed sentence whose only number is `answer`."""
     sentence = _NUMBER_IN_WORDS.fullmatch(_as_plain_text(wanted))
     return sentence is not None and sentence[1] == answer and not _CONDITION.search(wanted)
 
 
 def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
-    """Both without a modulus, if they have the same or only the answer has one."""
+    """Removes a final "mod n" if both answers have the same one, or only `answer` has one."""
     moduli = _MODULUS.search(wanted), _MODULUS.search(answer)
     if moduli[1] is None or (moduli[0] and moduli[0][1] != moduli[1][1]):
         return wanted, answer
@@ -641,7 +708,7 @@ def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
 
 
 def _without_label(wanted: str, answer: str) -> tuple[str, str]:
-    """Both without the letter of an option, if only one of them has it before its value."""
+    """Removes an option's label, as in "(B) 12", if only one of the two answers has one."""
     labels = _LABEL.match(wanted), _LABEL.match(answer)
     if labels[0] and not labels[1]:
         return labels[0][1] if _LETTER.fullmatch(answer) else wanted[labels[0].end() :], answer
@@ -651,19 +718,21 @@ def _without_label(wanted: str, answer: str) -> tuple[str, str]:
 
 
 def _without_name(wanted: str, answer: str) -> tuple[str, str]:
-    """Both without the name of a value, if only one of them has it."""
+    """Removes a name such as "x =", if only one of the two answers has one."""
     if ("=" in wanted) == ("=" in answer):
         return wanted, answer
     name, _, value = wanted.rpartition("=")
     if value and _is_name(name) and not re.search(r"^\s*[-\d]|[-+*/^]", _outside_groups(name)):
-        return value.strip(), answer  # but 2x + z = 1 is not 1
+        # The test above keeps equations whole: the reference answer 2x + z = 1 does not equal 1.
+        return value.strip(), answer
     name, _, value = answer.rpartition("=")
     return (wanted, value.strip()) if value and _is_name(name) else (wanted, answer)
 
 
 def _is_name(text: str) -> bool:
-    r"""Whether the text before "=" names one value: x, P(A \cap B), \angle ABC."""
-    if re.search(r"\b(?:and|or)\b", text):  # x = 1 or x = 2
+    r"""Returns whether the text before "=" names one value: x, P(A \cap B), \angle ABC."""
+    # Several values, as in "x = 1 or x = 2", have no single name.
+    if re.search(r"\b(?:and|or)\b", text):
         return False
     text = _THOUSANDS.sub("0", text)
     return not re.search(r"^\s*$|[(){}\[\],;]|[<>!\\]\s*$", _outside_groups(text))
@@ -676,13 +745,14 @@ def _outside_groups(text: str) -> str:
 
 
 def _differ_in_text(wanted: str, answer: str) -> bool:
-    """Whether answers differ in a way that math-verify ignores."""
+    """Returns whether two answers differ in a way that math-verify would ignore."""
     bases = _BASE.fullmatch(wanted), _BASE.fullmatch(answer)
-    if bases[0] and bases[1]:  # 101_2 and 101_3
+    # Numbers in different bases are unequal, such as 101_2 and 101_3.
+    if bases[0] and bases[1]:
         return bases[0][1].lstrip("0") != bases[1][1].lstrip("0") or bases[0][2] != bases[1][2]
     if (_RELATION.match(wanted) is None) != (_RELATION.match(answer) is None):
-        return True  # 5 and "> 5"
-    return any(  # 5 and "5 or more"
+        return True  # 5 differs from "> 5".
+    return any(  # 5 differs from "5 or more".
         (bound.search(wanted) is None) != (bound.search(answer) is None) for bound in _OPEN_ENDED
     )
 

@@ -1,27 +1,30 @@
 """Translates the words that change an answer into English: "or", "or more", "million" and others.
 
-The rest of the verifier knows these words in English only, and takes any other word after a number
-for a unit. Each list has words separated by `|`; a final `*` stands for any ending.
+The rest of the verifier knows these words only in English, and treats any other word after a number
+as a unit. Each list has words separated by `|`; a final `*` stands for any ending.
 
-Greek words and some short words are taken for variables, so `5 pommes` equals 5, and `5 ans` does
+Greek words and some short words are treated as variables. So `5 pommes` equals 5, but `5 ans` does
 not.
 """
 
 import re
 
-# Ranges for character classes
+# Unicode ranges, for use in the character classes of regular expressions.
 _HAN_AND_KANA = "\u3041-\u30fa\u30fc-\u30ff\u3400-\u9fff"
 _SOUTHEAST_ASIAN = "\u0e01-\u0eff\u1000-\u109f\u1780-\u17ff"  # Thai, Lao, Burmese, Khmer
-UNSPACED = f"{_HAN_AND_KANA}{_SOUTHEAST_ASIAN}\uac00-\ud7af"  # no space parts a word from a number
-# Letters and vowel signs besides A to Z. Greek letters are missing, because they are symbols.
+# In these scripts, no space separates a word from a number.
+UNSPACED = f"{_HAN_AND_KANA}{_SOUTHEAST_ASIAN}\uac00-\ud7af"
+# Letters and vowel signs other than A to Z. Greek letters are left out, because they are
+# mathematical symbols.
 FOREIGN = f"À-ÖØ-öø-ɏ\u0400-\u06d3\u06d5-\u06ff\u0900-\u0963\u0970-\u0dff\u1e00-\u1eff{UNSPACED}"
 LETTER = f"[A-Za-z{FOREIGN}]"
 
 
 def any_of(words: str) -> str:
-    """A regular expression without groups for the words of a list, the longest first.
+    """Returns a regular expression that matches any of the `|`-separated words, longest first.
 
-    Case does not matter, except in words of two Latin letters: OU may be a segment.
+    The expression has no groups. It ignores case, except in words of two Latin letters: "OU" may
+    name a line segment.
     """
     spaced = []
     unspaced = []
@@ -46,7 +49,7 @@ _PERHAPS = any_of(
     "maybe|perhaps|possibly|else|also|vielleicht|auch|peut-être|quizá*|tal vez|talvez|forse"
     "|возможно|может быть|可能|也许|是|为|아마"
 )
-# Words that also have other meanings, and so count only between two values
+# These words for "or" also have other meanings, so they count only between two values.
 _SHORT_OR = any_of("ó|hay|au|tai|vai|ili|ya|か|이나|나")
 AND = any_of(
     "und|sowie|et|oraz|och|og|ve|és|și|dan|và|και|и|і|та|و|और|तथा|এবং|ও|మరియు|மற்றும்|和|与|與"
@@ -103,7 +106,8 @@ _PERCENT = any_of(
     "|بالمائة|प्रतिशत|শতাংশ|パーセント|퍼센트|เปอร์เซ็นต์"
 )
 _DOZEN = any_of("dutzend|douzaine*|docena*|dúzia*|dozzin*|дюжин*|दर्जन|ダース")
-IS = any_of(  # before the value in a sentence
+# Words for "is", which come before the value in a sentence.
+IS = any_of(
     "is|are|was|were|be|equals|ist|sind|lautet|beträgt|est|sont|vaut|es|son|é|são|è|sono|adalah|là"
     "|ni|to|равно|равен|равна|будет|составляет|это|هو|هي|है|হল|হলো|是|为|為|等于|は|은|는|คือ"
 )
@@ -117,7 +121,7 @@ ANSWER = any_of(
 _YES = re.compile(any_of("yes|ja|oui|sí|sì|sim|evet|да|نعم|हाँ|हां|是|是的|はい|예|네|ใช่"))
 _NO = re.compile(any_of("no|nein|non|não|hayır|нет|لا|नहीं|否|不是|いいえ|아니요|아니오|ไม่ใช่"))
 
-# Words that multiply the number before them, by their power of ten
+# Words that multiply the number before them, keyed by their power of ten.
 _SCALES = {
     2: "hundred|hundert|сотен|сотни|सौ|百|백|ร้อย",
     3: "thousand|tausend|tsd|mille|mil|mila|duizend|tysi*|tys|bin|ribu|nghìn|ngàn|elfu|тысяч*|тыс"
@@ -135,14 +139,16 @@ _SCALES = {
 }
 ENGLISH_SCALES = {"trillion": 12, "billion": 9, "million": 6, "thousand": 3, "hundred": 2, "ten": 1}
 _SCALE_WORDS = {power: re.compile(any_of(words)) for power, words in _SCALES.items()}
-# 千米 is a kilometre, 兆瓦 a megawatt and 百分点 a percentage point.
+# Matches a scale word, except as the prefix of a Chinese unit: 千米 is a kilometre, 兆瓦 a
+# megawatt and 百分点 a percentage point.
 _SCALE = rf"(?![百千兆][米克瓦卡焦帕伏赫字分升牛欧]){any_of('|'.join(_SCALES.values()))}"
 _NUMBER = r"\d{1,15}(?:[.,]\d{1,15}){0,5}"
 _TEXT = r"\\(?:text[a-z]{0,6}|mbox|mathrm)\s?\{"
 _GAP = rf"(?:[\s~$]|\\[,;: )]|{_TEXT}){{0,6}}"
 _WRAPPED_SCALE = re.compile(rf"{_TEXT}\s?((?:{_SCALE}\s?){{1,3}})\}}")
 _SCALED = re.compile(rf"(?<![\d.,])({_NUMBER})({_GAP})((?:{_SCALE}\s?){{1,3}})")
-_COMPOUND = re.compile(  # 1亿2000万, 2 lakh 50 thousand, 3万500
+# Matches a number that mixes digits and several scale words: 1亿2000万, 2 lakh 50 thousand, 3万500.
+_COMPOUND = re.compile(
     rf"(?<![\d.,])(?:\d{{1,4}} ?(?:{_SCALE} ?){{1,3}}零?){{1,6}}"
     rf"\d{{1,4}}(?![.,]?\d)(?: ?{_SCALE}){{0,3}}"
 )
@@ -153,18 +159,19 @@ _HAN_NUMERAL = re.compile(
     "零?[一二三四五六七八九]?"
 )
 
-# The end of a value with its unit, and the beginning of the next one
+# These two patterns match the end of a value with its unit, and the beginning of the next value.
 _AFTER_VALUE = (
     rf"((?:[\d)}}\]$]|(?<![A-Za-z])[A-J])(?:[{UNSPACED}]{{1,3}}?|(?<=\d) {LETTER}{{3,20}})??,?)"
 )
 _BEFORE_VALUE = r"(?=[-−]?\d|\$|\\[(\[]|\\boxed|\\d?frac|[a-z](?:_\{?\d\}?)?\s?=|[A-J](?![A-Za-z]))"
-# "It cannot be less than 5" ends the proof that 5 is the answer.
+# A negated comparison is not rewritten, because "It cannot be less than 5" may end a proof that 5
+# is the answer.
 _NOT_NEGATED = "(?<!not be )(?<!not )(?<!no )(?<!nicht )(?<!pas )(?<!не )"
 _BEFORE_NUMBER = r"(?=[\s}]{0,3}(?:\$|\\\()?[-−]?\d)"
 
 
 def _between_values(words: str, english: str) -> list[tuple[str, str]]:
-    """Rules for a word between two values, and for one that is alone in `\\text{...}`."""
+    """Returns rules that translate a word between two values, or alone in `\\text{...}`."""
     spaced = rf"(?:\s{{1,3}}{words}\s{{1,3}}|\s?(?=[{UNSPACED}]){words}\s?)"
     return [
         (rf"{_AFTER_VALUE}{spaced}{_BEFORE_VALUE}", rf"\1 {english} "),
@@ -176,7 +183,10 @@ def _between_values(words: str, english: str) -> list[tuple[str, str]]:
 
 
 def _between_numbers(letters: str, english: str) -> list[tuple[str, str]]:
-    """Rules for words of one letter, such as "y" of Spanish, where they cannot be variables."""
+    """Returns rules that translate one-letter words, such as Spanish "y".
+
+    The rules apply only in positions where the letter cannot be a variable.
+    """
     return [
         (
             rf"((?:\d(?: {LETTER}{{3,20}})?|\$|\\\)),?) [{letters}] (?=\d|\$|\\\()",
@@ -197,7 +207,7 @@ _RULES = [
         (r"(?<=\d)\s?(?:的平方|の[二2]乗|의 제곱)(?![根米])", "^2"),
         (r"(?<=\d)\s?(?:的倍数|の倍数|의 배수)", r"\\cdot n"),
         (rf"(?<=\d)({_GAP})[多余](?=[个人元]?\s?(?:[}}。]|$))", r"\1 or more "),
-        (r"(?<=\d)['’][dt][iıuü]r\b", ""),  # "is" in Turkish
+        (r"(?<=\d)['’][dt][iıuü]r\b", ""),  # Removes the Turkish suffix for "is".
         (rf"(?<=\d)({_GAP}){_PERCENT}", r"\1 percent "),
         (rf"(?<=\d)({_GAP}){_DOZEN}", r"\1 dozen "),
         (rf"(?<=\d)({_GAP}){_IF}", r"\1 if "),
@@ -234,7 +244,7 @@ _WORDS = re.compile(
 
 
 def in_english(text: str) -> str:
-    """The text with English words for those that change an answer; all other words stay."""
+    """Translates the words that change an answer into English, and keeps all other words."""
     if not _HAS_WORD.search(text):
         return text
     text = _WRAPPED_SCALE.sub(r" \1", text)
@@ -246,7 +256,7 @@ def in_english(text: str) -> str:
 
 
 def with_spaces(text: str) -> str:
-    """The text with the punctuation of English, and with spaces between words and numbers."""
+    """Converts punctuation to English, and adds spaces between words and numbers."""
     if text.isascii():
         return text
     text = re.sub(r"(?<=\d)，(?=\d{3}(?!\d))", ",", text)
@@ -255,18 +265,21 @@ def with_spaces(text: str) -> str:
 
 
 def split_words(text: str) -> list[str]:
-    """The words of a text. In scripts without spaces, two characters count as a word, or four
-    letters of Thai and its neighbors."""
+    """Splits a text into words.
+
+    In Chinese and Japanese, two characters count as a word. In Thai and its neighbors, four letters
+    do.
+    """
     return _WORDS.findall(text)
 
 
 def without_copula(text: str) -> str:
-    """The text without the "is" that ends a sentence in Korean, Japanese and Hindi."""
+    """Removes the "is" that ends a sentence in Korean, Japanese and Hindi."""
     return re.sub(r"\s?(?:입니다|이다|です|である|है)$", "", text)
 
 
 def comparable_word(text: str) -> str:
-    """An answer in words in lower case, with "yes" and "no" in English."""
+    """Lower-cases an answer in words, and translates "yes" and "no" into English."""
     text = without_copula(text).casefold()
     if _YES.fullmatch(text):
         return "yes"
@@ -274,7 +287,7 @@ def comparable_word(text: str) -> str:
 
 
 def in_digits(text: str) -> str:
-    """三十五 as 35; any text that is not a Chinese numeral unchanged."""
+    """Converts a Chinese numeral to digits, such as 三十五 to 35. Other text is unchanged."""
     if not _HAN_NUMERAL.fullmatch(text):
         return text
     return str(_numeral_value(text.translate(_HAN_DIGITS)))
@@ -287,7 +300,10 @@ def _power_of(word: str) -> int:
 
 
 def _numeral_value(numeral: str) -> int:
-    """The value of digits and scale words. A word multiplies all smaller terms before it."""
+    """Returns the value of a numeral that consists of digits and scale words.
+
+    A scale word multiplies all smaller terms before it.
+    """
     terms: list[int] = []
     for part in _NUMERAL_PARTS.findall(numeral):
         if part.isdigit():
@@ -302,7 +318,7 @@ def _numeral_value(numeral: str) -> int:
 
 
 def _with_english_scale(match: re.Match[str]) -> str:
-    """`2,5 Millionen` as `2.5 million`, and `3万` as `3 ten thousand`."""
+    """Rewrites `2,5 Millionen` as `2.5 million`, and `3万` as `3 ten thousand`."""
     digits, gap, scales = match.groups()
     power = sum(map(_power_of, _NUMERAL_PARTS.findall(scales)))
     words: list[str] = []

@@ -1,4 +1,4 @@
-"""A reward without reference answers: the most frequent answer of a group takes their place."""
+"""A reward that uses the most frequent answer of a group in place of a reference answer."""
 
 import logging
 from collections import Counter
@@ -18,7 +18,9 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.warn_once import WarnOnce
 
-MAX_CANDIDATES = 8  # spellings of a group that may win; each is compared with all others
+# Only this many of a group's most frequent spellings may win the vote, because each is compared
+# with all other answers.
+MAX_CANDIDATES = 8
 
 log = logging.getLogger(__name__)
 
@@ -26,22 +28,25 @@ log = logging.getLogger(__name__)
 class Pair(NamedTuple):
     candidate: str
     answer: str
-    question: str  # empty unless it lists options, so that other groups share their comparisons
+    # Empty unless the question lists options, so that different groups can share the result of a
+    # comparison.
+    question: str
 
 
 @checked
 class MajorityVote(MathReward):
-    """1 for the answer that most responses of a group give, else `wrong` (TTRL, arXiv:2504.16084).
+    """Gives 1 to the majority answer of a group, else `wrong` (TTRL, arXiv:2504.16084).
 
-    Answers that the verifier calls equal vote together. Of tied answers the most frequent spelling
-    wins, then the first. A response does not vote without an answer that `may_win`. Unlike in the
-    paper, all responses that vote also train, unless a sampler leaves some out.
+    Answers that the verifier calls equal vote together. In a tie, the most frequent spelling wins,
+    then the first. A response votes only if its answer passes `may_win`. Unlike in the paper, all
+    responses that vote also train, unless a sampler leaves some out.
 
-    In training, a response counts as correct if it agrees with the majority, and reference answers
-    only give the column `reference`. A validation grades by them, as `MathReward` does.
+    In training, a response counts as correct if it agrees with the majority. Reference answers are
+    used only for the logged column `reference`. A validation grades by reference answers, as
+    `MathReward` does.
 
     Args:
-        verifier: see `MathReward`.
+        verifier: the arguments of `MathReward`.
     """
 
     def __init__(self, **verifier: Any) -> None:
@@ -56,11 +61,12 @@ class MajorityVote(MathReward):
         on_progress: Callable[[int], None] | None = None,
         is_training: bool = True,
     ) -> Scores:
-        """See `rlzoo.rewards.base.Reward`."""
+        """Scores each response by its group's vote; see `rlzoo.rewards.base.Reward`."""
         answered = [i for i, prompt in enumerate(prompts) if prompt.answer.strip()]
         if not is_training and len(answered) == len(prompts):
             return super().__call__(prompts, texts, truncated, on_progress)
-        self.verify(["0"] * len(texts), texts, on_progress)  # the workers read the answers
+        # Grade against a dummy reference answer, only so that the workers extract the answers.
+        self.verify(["0"] * len(texts), texts, on_progress)
         pairs = zip(self.answers_read, prompts, strict=True)
         answers = [answer if may_win(answer, p.full_question) else None for answer, p in pairs]
         agrees = torch.tensor(self.vote(prompts, answers))
@@ -72,14 +78,15 @@ class MajorityVote(MathReward):
             scores.rewards[answered] = graded.rewards
             scores.verdicts[answered] = graded.verdicts
             return scores
-        self.unparsed_references = []  # they exclude no response
+        # In training, a reference answer that cannot be parsed does not exclude a response.
+        self.unparsed_references = []
         reference = torch.full((len(texts),), torch.nan, dtype=torch.float32)
         correct = (graded.verdicts == Verdict.RIGHT).float()
         reference[answered] = correct.where(graded.verdicts != Verdict.UNVERIFIABLE, torch.nan)
         return scores._replace(parts={"reference": reference} if answered else {})
 
     def vote(self, prompts: Sequence[Prompt], answers: Sequence[str | None]) -> list[bool]:
-        """[N] whether each answer is that of the majority of its group."""
+        """Returns whether each answer agrees with the majority of its group, [N]."""
         groups = group_indices(prompts, range(len(prompts)))
         counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
         questions = [prompts[rows[0]].full_question for rows in groups]
@@ -101,7 +108,7 @@ class MajorityVote(MathReward):
         return agrees
 
     def equal_pairs(self, pairs: Sequence[Pair]) -> set[Pair]:
-        """Those whose two answers are equal."""
+        """Returns the pairs whose two answers the verifier calls equal."""
         unequal_texts = [pair for pair in dict.fromkeys(pairs) if pair.candidate != pair.answer]
         verdicts = self.verify(
             [rf"\boxed{{{pair.candidate}}}" for pair in unequal_texts],
@@ -123,9 +130,13 @@ class MajorityVote(MathReward):
 
 
 def may_win(answer: str | None, question: str = "") -> bool:
-    """Whether an answer could be a reference answer. An empty box cannot, and neither can
-    "unknown" or a copy of the question: a policy would learn to agree on it."""
-    if not answer or "\\boxed" in answer:  # the verifier has read nothing from the box
+    """Returns whether an answer may win the vote: it must be usable as a reference answer.
+
+    An empty box, "unknown" and a copy of the question are not, because the policy would learn to
+    agree on them.
+    """
+    # A remaining \boxed means that the verifier found no content in the box.
+    if not answer or "\\boxed" in answer:
         return False
     return unusable_reference(rf"\boxed{{{answer}}}") is None and not is_copied(
         question, "", with_units(answer)
@@ -133,7 +144,7 @@ def may_win(answer: str | None, question: str = "") -> bool:
 
 
 def candidates(votes: Counter[str]) -> list[str]:
-    """The spellings that may win, the most frequent first."""
+    """Returns the spellings of answers that may win the vote, the most frequent first."""
     frequent = votes.most_common(MAX_CANDIDATES)
     is_decided = frequent and 2 * frequent[0][1] > votes.total()
     return [answer for answer, _ in frequent[: 1 if is_decided else None]]

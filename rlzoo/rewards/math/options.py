@@ -1,5 +1,7 @@
-"""Reads the options of multiple choice, A to J: those that a question lists, and those that an
-answer names. `grading.py` compares them."""
+"""Parses the multiple-choice options, A to J, that a question lists or an answer names.
+
+`grading.py` compares them.
+"""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,32 +13,36 @@ from rlzoo.rewards.math.extraction import Statement, explicit_statement, final_a
 from rlzoo.rewards.math.languages import without_copula
 from rlzoo.rewards.math.spelling import unwrap_text, with_units
 
-Options = Mapping[str, str]  # the value of each letter, as `with_units` spells it
+# Maps each option's letter to its value, normalized by `with_units`.
+Options = Mapping[str, str]
 
 # The options that an answer names
 
 _OPTION = r"[(\[]?(?<![A-Za-z])([A-J])(?![A-Za-z'])[)\].]{0,2}"
 _SEPARATOR = r"(?:\s*(?:[,;/&+]|\band\b|\bor\b))+\s*|\s+"
 _SEPARATE = re.compile(rf"(?:{_OPTION}(?:{_SEPARATOR}|$))+")
-_TOGETHER = re.compile(r"(?=[A-J]{2,}$)A?B?C?D?E?F?G?H?I?J?")  # ABD, in alphabetical order
+# Matches several letters without separators, in alphabetical order, such as ABD.
+_TOGETHER = re.compile(r"(?=[A-J]{2,}$)A?B?C?D?E?F?G?H?I?J?")
 _OPTION_PREFIX = re.compile(
     r"(?:the )?(?:(?:correct )?(?:options?|choices?|answers?)\b(?: is| are)?:? ?)", re.I
 )
 _LABELLED_OPTION = re.compile(r"\(([A-J])\)[:.]?\s*\S|([A-J])[).:]+\s*\S")
 _LABEL_AT_END = re.compile(r"(-?\d[^()]*) \((?:[Oo]ption )?([A-J])\)")
 _SECOND_LABEL = re.compile(r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\b(?:and|or) [B-J]\b")
-_LISTED_OPTION = re.compile(  # a line: "B. dog", "- **(B)** dog", or the letter alone
-    r"[-*•\s]{0,9}[(\[]?([A-J])(?:\*{0,2}[).:\]].*|[*\s]*)"
-)
-CHECKED = re.compile(  # an option in a list
+# Matches a line in a list of options: "B. dog", "- **(B)** dog", or the letter alone.
+_LISTED_OPTION = re.compile(r"[-*•\s]{0,9}[(\[]?([A-J])(?:\*{0,2}[).:\]].*|[*\s]*)")
+# Matches a remark or a check mark that marks a listed option as correct.
+CHECKED = re.compile(
     r"\b(?:this|that|which) is (?:the )?(?:correct|right)\b|[(:–—-] ?correct\b|[✓✔✅]", re.I
 )
 _OPTION_LABEL = re.compile(r"(?<!\w)([A-J])\*{0,2}[).:](?!\w)")
 
 
 def choice_set(text: str) -> frozenset[str] | None:
-    """The letters of an answer that consists of options: `B`, `(B)`, `A, C and D`, `ABD`; None for
-    any other answer, which may be a word or a product."""
+    """Returns the letters of an answer that only names options: `B`, `(B)`, `A, C and D`, `ABD`.
+
+    The result is None for any other answer, which may be a word or a product.
+    """
     text = _OPTION_PREFIX.sub("", text.strip(), count=1).strip("[]{}\\ .")
     if len(text) == 1 and text in "abcdefghij" or re.fullmatch(r"\([a-j]\)", text):
         text = text.upper()
@@ -47,7 +53,7 @@ def choice_set(text: str) -> frozenset[str] | None:
 
 
 def labelled_choice(text: str) -> str | None:
-    """The letter of an answer that gives one option with its text: `(B) 12`, `B. a square`."""
+    """Returns the letter of one option that is given with its text: `(B) 12`, `B. a square`."""
     text = _OPTION_PREFIX.sub("", text.strip(), count=1)
     label = _LABELLED_OPTION.match(text)
     if label is None or _SECOND_LABEL.search(text, label.end() - 1):
@@ -56,7 +62,7 @@ def labelled_choice(text: str) -> str | None:
 
 
 def split_label(answer: str) -> tuple[str | None, str]:
-    """The letter and the value of `(B) 12`, `12 (B)` or `B`; None and the answer for any other."""
+    """Splits `(B) 12`, `12 (B)` or `B` into letter and value; else returns (None, answer)."""
     text = " ".join(unwrap_text(answer).split())
     if letter := labelled_choice(text):
         after_letter = _OPTION_PREFIX.sub("", text, count=1).partition(letter)[2]
@@ -68,19 +74,19 @@ def split_label(answer: str) -> tuple[str | None, str]:
 
 
 def named_letters(answer: str) -> frozenset[str] | None:
-    """The options that an answer names."""
+    """Returns the letters of the options that an answer names, or None."""
     answer = unwrap_text(answer)
     label = labelled_choice(answer)
     return frozenset(label) if label else choice_set(answer)
 
 
 def stated_letters(statement: Statement | None) -> frozenset[str] | None:
-    """The options that a stated answer names."""
+    """Returns the letters of the options that a `Statement` names, or None."""
     return named_letters(without_copula(with_units(statement.phrase))) if statement else None
 
 
 def without_listed_options(text: str) -> str:
-    """A text in which lists of options name none, except in a line that says it is the choice.
+    """Blanks out the lines that only list options, except those that state a choice.
 
     A list is two or more lines that begin with letters in alphabetical order.
     """
@@ -94,17 +100,17 @@ def without_listed_options(text: str) -> str:
 
 
 def _is_chosen(line: str) -> bool:
-    """Whether a line in a list of options states a choice."""
+    """Returns whether a line in a list of options states a choice."""
     return bool(CHECKED.search(line) or stated_letters(explicit_statement(line)))
 
 
 def has_options(text: str) -> bool:
-    """Whether a text has the labels of the first two options, one after the other."""
+    """Returns whether a text has the labels of options A and B, one after the other."""
     return "AB" in "".join(_OPTION_LABEL.findall(text))
 
 
 def repeats_options(question: str, section: str) -> bool:
-    """Whether a response without a box is a part of the question, word for word, with options."""
+    """Returns whether a response without a box only quotes the question, including options."""
     if not has_options(section) or choice_set(section) or final_answers(section):
         return False
     return " ".join(section.split()) in " ".join(question.split())
@@ -112,33 +118,43 @@ def repeats_options(question: str, section: str) -> bool:
 
 # The options that a question lists
 
-MAX_LISTS = 6  # that are tried; all lists of a hostile answer would take quadratic time
+# Only this many candidate lists of options are tried. Trying all would take quadratic time on a
+# hostile answer.
+MAX_LISTS = 6
 _FONT = r"\\(?:text\w{0,6}|math(?:rm|bf)|mbox) ?"
 _GAP = r"(?:[ ~]|\\[ ,;:]){0,4}"
-_STYLED_LABEL = re.compile(  # \textbf{(A) }, (\mathrm{A}), **A.**, $A$:
+# Matches a label with formatting: \textbf{(A) }, (\mathrm{A}), **A.**, $A$:
+_STYLED_LABEL = re.compile(
     rf"{_FONT}\{{{_GAP}(\([A-J]\)|[A-J][).:]){_GAP}\}}|{_FONT}\{{ ?([A-J])\}}(?=[).:])"
     r"|\*\*(\(?[A-J][).:]?)\*\*|\$([A-J])\$(?=[).:])"
 )
-_LABEL_IN_TEXT = re.compile(rf"({_FONT}\{{) ?(\([A-J]\))")  # \text{(A) none}
+# Matches a label inside a text command, as in \text{(A) none}.
+_LABEL_IN_TEXT = re.compile(rf"({_FONT}\{{) ?(\([A-J]\))")
 _PUNCTUATION = str.maketrans("（）．：", "().:")
-_LABEL_STYLES = (  # each with the fewest labels that make a list
+# The ways to write labels, each with the minimum number of labels that counts as a list.
+_LABEL_STYLES = (
     (re.compile(r"^[-*•$ \t]{0,9}[(\[]?([A-J])(?:\)[.:](?!\d)|[).:\]、])", re.M), 2),
     (re.compile(r"(?<![A-Za-z])\(([A-J])\)(?:[.:](?!\d))?"), 2),
     (re.compile(r"(?:Option |(?<![A-Za-z(\\]))([A-J])[).:、]"), 3),
     (re.compile(r"(?<!\S)\(?([a-j]) ?\)"), 3),
 )
-_AFTER_OPTIONS = re.compile(r"\n|(?<=[\d.$]) +(?=[A-Z][a-z']+ [a-z])")  # a line or a sentence
+# The last option ends at a line break or at the start of a new sentence.
+_AFTER_OPTIONS = re.compile(r"\n|(?<=[\d.$]) +(?=[A-Z][a-z']+ [a-z])")
 _AFTER_VALUE = re.compile(r"(?:\b(?:or|and)|\n ?[-*•])\s*$")
 
 
 class Question(NamedTuple):
     stem: str  # the text before the options
-    options: Options  # empty if it lists none
+    options: Options  # empty if the question lists no options
 
 
-@lru_cache(maxsize=1024)  # the responses of a group share their question
+# Cached, because the responses of a group share their question.
+@lru_cache(maxsize=1024)
 def split_question(question: str) -> Question:
-    """A question and its options. Of several lists the last counts: examples may precede it."""
+    """Splits a question into its text and its options.
+
+    If there are several lists of options, the last counts, because examples may precede it.
+    """
     text = re.sub(r"\\q?quad", " ", question.translate(_PUNCTUATION))
     text = _STYLED_LABEL.sub(lambda label: "".join(label.groups("")), text)
     text = _LABEL_IN_TEXT.sub(r"\2\1", text)
@@ -151,13 +167,17 @@ def split_question(question: str) -> Question:
     lists.sort(key=lambda labels: (labels[-1].start(1), len(labels)), reverse=True)
     for labels in lists[:MAX_LISTS]:
         options = _read_options(text, labels)
-        if all(options.values()):  # "Answer (A) or (B)" lists nothing
+        # Every option needs a value: "Answer (A) or (B)" is not a list of options.
+        if all(options.values()):
             return Question(text[: labels[0].start()], options)
     return Question(question, {})
 
 
 def _alphabetical_runs(labels: Iterator[re.Match[str]]) -> list[list[re.Match[str]]]:
-    """The sequences of labels A, B, C and so on. A label continues the latest that needs it."""
+    """Groups labels into sequences A, B, C and so on.
+
+    Each label extends the latest sequence that ends with the letter before it.
+    """
     runs: list[list[re.Match[str]]] = []
     by_length: dict[int, list[re.Match[str]]] = {}
     for label in labels:
@@ -172,7 +192,7 @@ def _alphabetical_runs(labels: Iterator[re.Match[str]]) -> list[list[re.Match[st
 
 
 def _are_names(labels: Sequence[re.Match[str]]) -> bool:
-    """Whether the same word precedes all letters, as in "Team A: 12, team B: 7"."""
+    """Returns whether the same word precedes all letters, as in "Team A: 12, team B: 7"."""
     texts = [label.string[max(0, label.start() - 20) : label.start()] for label in labels]
     words = [re.findall(r"[a-z]+ \Z", text.lower()) for text in texts]
     return all(word and word == words[0] for word in words)

@@ -1,4 +1,4 @@
-"""Rewrites answers into one spelling, before they are compared as text and parsed.
+"""Normalizes the notation of answers, before they are compared as text and parsed.
 
 Every rule keeps the meaning: `\\tfrac12`, full-width digits, `28 percent` and `1.5e-5` become what
 math-verify reads as `\\frac12`, digits, `28\\%` and `1.5 \\cdot 10^{-5}`.
@@ -46,7 +46,8 @@ _PERCENT = re.compile(
 _NUMBER = r"(?:\d+(?:\.\d+)?|\.\d+)"
 _FRACTION = re.compile(r"([-+]?)(\d*)\\[dtc]?frac(?:\{(\d+)\}|(\d))(?:\{(\d+)\}|(\d))")
 _POWER_OF_TEN = re.compile(rf"([-+]?{_NUMBER})\\(?:cdot|times)10\^(?:\{{(-?\d{{1,3}})\}}|(\d))")
-_ARBITRARY = re.compile(  # "for any constant c" after a formula does not change its value
+# Matches a suffix such as "for any constant c", which does not change the value of a formula.
+_ARBITRARY = re.compile(
     rf"[\s,~]{{0,9}}(?:{TEXT}\{{\s{{0,9}})?,?\s?"
     r"(?:(?:for|with) (?:any|all|some|every|an?|arbitrary)"
     r"|where [$ ]?\\?\w{1,9}[$ ]{0,2} is (?:an?|any|some))"
@@ -55,7 +56,9 @@ _ARBITRARY = re.compile(  # "for any constant c" after a formula does not change
     r"(?:\\in\s?(?:\\mathbb\s?\{?R\}?|ℝ))?[\s.]{0,9}(?:\\[)\]])?$"
 )
 _VARIABLE = r"[a-z](?:\s?,\s?[a-z]){0,3}"
-_FOR_ALL = re.compile(  # nor does "for all x", with or without the usual domains
+# Matches a suffix such as "for all x" or "for all real x", which does not change the value of a
+# formula.
+_FOR_ALL = re.compile(
     rf"(?<=\S)[\s,;]{{0,9}}\(?(?:{TEXT}\{{[\s,]{{0,9}})?\(?"
     r"(?:\bfor (?:all|any|every|each)|\\forall)"
     r"(?: (?:real|rational|positive|non-?negative|natural|numbers?|integers?|reals)){0,3}"
@@ -67,7 +70,10 @@ _FOR_ALL = re.compile(  # nor does "for all x", with or without the usual domain
 
 
 def _flat_unit(match: re.Match[str]) -> str:
-    """A unit with its exponents outside of its font command, whose end their braces would hide."""
+    """Moves a unit's exponents out of its font command.
+
+    Otherwise their braces would hide the end of the command from the other patterns.
+    """
     words = re.findall(r"[A-Za-z]+", match[1].replace(r"\cdot", " "))
     if not words or not UNITS.issuperset(words):
         return match[0]
@@ -82,19 +88,22 @@ def _without_separators(match: re.Match[str]) -> str:
 _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
-        # Layout
+        # Remove layout commands.
         (r"\\left(?![a-z])|\\right(?![a-z])|\\[bB]igg?[lrm]?(?![a-zA-Z])", ""),
         (r"\\(?:display|text)style(?![a-z])|\\(?:large|Large|LARGE|huge|bf|rm|it)(?![a-zA-Z])", ""),
         (r"\\color\{\w*\}|\\mathdollar(?![a-z])|\\pounds(?![a-z])|\\?\$", ""),
-        # **5** is bold, and x**2 a power
+        # **5** is Markdown's bold, while x**2 is a power.
         (r"(?<![\w)}\]])\*\*(?=\S)([^*]+)(?<=\S)\*\*", r"\1"),
         (r"(?<=[\w)}\]])\s*\*\*\s*(?=[-\w({\\])", "^"),
         (r"\*\*|\\?\"|(?<!\\)\\[()\[\]]", ""),
         (r"^\s*(?:\\approx|\\sim)(?![a-z])", ""),
-        # Numbers. math-verify adds what a space separates: 1\,234 would be 235.
-        (r"(?<=[0-9])\.(?![0-9.]|\\overline|\\bar|\\dot)", ""),  # "7." and "1./3" do not parse
+        # Normalize numbers. math-verify adds up numbers that a space separates, so 1\,234 would be
+        # 235.
+        # Remove a trailing decimal point, because "7." and "1./3" do not parse.
+        (r"(?<=[0-9])\.(?![0-9.]|\\overline|\\bar|\\dot)", ""),
         (r"(?<=[0-9])\{\.\}(?=[0-9])", "."),
-        (r"(?<![\d.,}])[1-9]\d?(?:\{,\}\d\d)+\{,\}\d{3}(?!\d)", _without_separators),  # in India
+        # Remove the separators of the Indian grouping of digits.
+        (r"(?<![\d.,}])[1-9]\d?(?:\{,\}\d\d)+\{,\}\d{3}(?!\d)", _without_separators),
         (r"(?<![\d.,])[1-9]\d{0,2}(?:\.\d{3}){2,}(?![.\d])", _without_separators),
         (r"(?<![\d.,])[1-9]\d{0,2}\.\d{3}(?=\{,\}\d)", _without_separators),
         (r"(?<![\d.,}])(0|\d{4,20})\{,\}(?=\d)", r"\1."),
@@ -102,10 +111,12 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"(?<=[0-9])(?:\\[,;:! ]|,\\!\s?|\{,\}\s?|\\text\{,\}|~)(?=[0-9]{3}(?![0-9]))", ""),
         (r"\\hspace\s*\{[^{}]*\}|(?<!\\)\\[,;: ]|(?<!\\)~(?!=)|\\q?quad(?![a-z])", " "),
         (r"(?<!\\)\\!", ""),
-        (r"\s\s+", " "),  # or the rules below would take quadratic time
+        # Collapse white space, or the rules below would take quadratic time.
+        (r"\s\s+", " "),
         (rf"{TEXT}\{{\s*(-?[0-9][0-9.,/]*)\s*\}}", r"\1"),
         (rf"{TEXT}\{{\s*(-?[0-9][0-9.,/]*)\s+([A-Za-z%(][^{{}}]*)\}}", r"\1\\text{ \2}"),
-        # \text{3, 5}, 12\text{ to 15} and 12\text{ feet 3} are not 3 or 12 with a unit.
+        # Move numbers out of \text, so that \text{3, 5}, 12\text{ to 15} and 12\text{ feet 3} are
+        # not read as 3 or 12 with a unit.
         (rf"{TEXT}\{{\s*([,;]?)\s*(-?[0-9][^{{}}]*)\}}", r"\1 \2"),
         (rf"(?<=[0-9])(\s*{TEXT}\{{[,;\s]*[A-Za-z ]+\s)(-?[0-9][^{{}}]*)\}}", r"\1}\2"),
         (r"\\mathrm\s*\{([eid])\}", r"\1"),
@@ -120,17 +131,17 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"(?<![A-Za-z\\])pi(?![A-Za-z])", r"\\pi "),
         (r"^([-+]?)infinity$", r"\1\\infty"),
         (r"\^\s*(-\s*[0-9]+)", r"^{\1}"),
-        # Degrees, except in the argument of a function, where they mean pi/180
+        # Remove degree signs, except in the argument of a function, where they mean pi/180.
         (
             r"\s*(?:\^\s*\{?\s*(?:\\circ|\\degree|o)(?![a-z])\s*\}?|\\degree(?![a-z]))\s*"
             rf"(?:(?:{TEXT}\{{\s*)?[CF]\}}?)?\s*(?=$|[,;)\]}}])",
             "",
         ),
         (rf"(?<=[0-9])\^\s*\{{?\s*(?:{TEXT}\{{)?\s*(?:st|nd|rd|th)\s*\}}?\s*\}}?$", ""),
-        # Words and signs around a number
+        # Normalize the words and signs around a number.
         (r"\\equiv(?![a-z])", "="),
         (r"(?<=[\d)}\]])(?:and|or)(?=[-A-Z(\\\d])", ", "),
-        # A constant function does not depend on the name of its argument.
+        # Rename the argument of a constant function to x, because its name does not matter.
         (r"(?<![A-Za-z])([A-Za-z])\([a-z]\)(?=\s*=\s*-?[\d./]+(?![\w(^*/+-]))", r"\1(x)"),
         (r"^\s*=\s*", ""),
         (r"^(-?[0-9./]+)\s*=\s*([A-Za-z])$", r"\2=\1"),
@@ -146,19 +157,20 @@ _LINES = re.compile(
 _BREAK = re.compile(
     rf"\\\\(?:\[[^\]]{{0,9}}\])?|\\newline(?![a-z])|\\q?quad(?![a-z])|\n|{TEXT}\{{\s?(?:and|or)\s?\}}"
 )
-# Before a line that belongs to the same value
+# Matches a line break before "=" or "+", where the next line continues the same value.
 _CONTINUED = re.compile(r"(?:\\\\|\n)[\s&]{0,3}(?:\\q?quad)?\s?(?=[=+])")
 _EQUATION = re.compile(rf"(?!{TEXT}|\()[^=]*=")
 
 
 def _join_lines(answer: str) -> str:
-    r"""Values on several lines as a list: `x=3 \\ y=4` as `x=3, y=4`."""
+    r"""Joins values on several lines into a list: `x=3 \\ y=4` becomes `x=3, y=4`."""
     environment = _LINES.fullmatch(answer)
     if environment is None and not _BREAK.search(answer):
         return answer
     body = re.sub(r"&\s?=|=\s?&", "=", environment[2] if environment else answer)
     body = _CONTINUED.sub(" ", body)
-    if "&" in body or r"\begin" in body:  # a matrix, or cases with conditions
+    # Leave a matrix, or cases with conditions, unchanged.
+    if "&" in body or r"\begin" in body:
         return answer
     lines = [line.lstrip(" ,;").rstrip(" ,;.") for line in _BREAK.split(body)]
     if all(_EQUATION.match(line) for line in lines if line):
@@ -169,7 +181,7 @@ def _join_lines(answer: str) -> str:
 
 
 def normalise(answer: str, attached_units: bool = False) -> str:
-    """An answer in the spelling that is compared and parsed.
+    """Returns an answer in the normalized notation in which it is compared and parsed.
 
     Args:
         attached_units: see `without_units`.
@@ -178,14 +190,14 @@ def normalise(answer: str, attached_units: bool = False) -> str:
 
 
 def finish(answer: str, attached_units: bool = False) -> str:
-    """The second half of `normalise`, which removes units from the result of `with_units`."""
+    """Removes units from the result of `with_units`; the second half of `normalise`."""
     if answer.isascii() and answer.removeprefix("-").isdigit():
         return answer
     return _number_spelling(without_units(answer, attached_units))
 
 
 def with_units(answer: str) -> str:
-    """The first half of `normalise`, which keeps units."""
+    """Normalizes an answer's notation but keeps its units; the first half of `normalise`."""
     if answer.isascii() and answer.removeprefix("-").isdigit():
         return answer
     answer = in_english(answer)
@@ -201,7 +213,8 @@ def with_units(answer: str) -> str:
         answer = _FOR_ALL.sub("", re.sub(r"\s\s+", " ", answer))
     if "%" in answer or "p" in answer or "P" in answer:
         answer = _PERCENT.sub(r"\\%", answer)
-        answer = re.sub(rf"(?<=%)\s*{TEXT}\{{[^{{}}]*\}}$", "", answer)  # 5% increase
+        # Drop words after a percentage, as in "5% increase".
+        answer = re.sub(rf"(?<=%)\s*{TEXT}\{{[^{{}}]*\}}$", "", answer)
     answer = re.sub(r"\s+", " ", answer).strip(" `'\"")
     answer = answer.rstrip(".,;: 。।").rstrip("\\ ").rstrip()
     if text := re.fullmatch(rf"{TEXT}\{{([^{{}}]*)\}}", answer):
@@ -214,7 +227,10 @@ def with_units(answer: str) -> str:
 
 
 def number(text: str) -> Fraction | None:
-    r"""The value of 12, -0.5, 1/2, \frac{1}{2}, 1\frac{1}{2}, 1.5 \cdot 10^{-5}; otherwise None."""
+    r"""Parses a number such as 12, -0.5, 1/2, \frac{1}{2}, 1\frac{1}{2}, 1.5 \cdot 10^{-5}.
+
+    The result is None for any other text.
+    """
     if len(text) > 120 or re.search(r"\d\s+\d", text):
         return None
     text = text.replace(" ", "")
@@ -233,7 +249,7 @@ def number(text: str) -> Fraction | None:
 
 
 def _number_spelling(answer: str) -> str:
-    """An answer that is a number in a spelling that math-verify reads."""
+    """Rewrites numbers such as `1 234`, `3 1/2` and `1e-5` so that math-verify reads them."""
     if not re.match(r"[-+]?[\d.(]", answer) or len(answer) > 120:
         return answer
     if re.fullmatch(r"[-+]?[1-9]\d{0,2}(?:[ '_]\d{3})+(?:\.\d+)?", answer):
@@ -250,7 +266,7 @@ def _scientific(match: re.Match[str]) -> str:
 
 
 def _repeating(match: re.Match[str]) -> str:
-    r"""0.1\overline{6} as \frac{15}{90}."""
+    r"""Converts a repeating decimal to a fraction: 0.1\overline{6} becomes \frac{15}{90}."""
     integer = match[1] or "0"
     fixed = match[2]
     period = match[3] or match[4]
@@ -259,7 +275,7 @@ def _repeating(match: re.Match[str]) -> str:
 
 
 def _unwrapped(answer: str) -> str:
-    r"""Without commands that only change how text looks: \mathbf{x}, \textcolor{red}{5}, {(1)}."""
+    r"""Removes commands that only change the look: \mathbf{x}, \textcolor{red}{5}, {(1)}."""
     start = 0
     while wrapper := _WRAPPERS.search(answer, start):
         depth = 1
@@ -273,14 +289,15 @@ def _unwrapped(answer: str) -> str:
         if depth:
             return answer
         if wrapper[0].lstrip().startswith("{") and answer[end + 1 :].strip():
-            start = begin  # braces around the first part only, as in {3 \over 4}{5}
+            # Keep braces that enclose only the first part of the answer, as in {3 \over 4}{5}.
+            start = begin
             continue
         answer = answer[: wrapper.start()] + answer[begin:end] + answer[end + 1 :]
     return answer
 
 
 def _ascii(answer: str) -> str:
-    """With LaTeX commands for symbols, and ASCII for other forms of digits and letters."""
+    """Converts Unicode symbols to LaTeX commands, and variant digits and letters to ASCII."""
     for sign, names in (("^", _SUPERSCRIPTS), ("_", _SUBSCRIPTS)):
         for run in set(re.findall(f"[{''.join(names)}]+", answer)):
             answer = answer.replace(run, f"{sign}{{{''.join(map(names.__getitem__, run))}}}")
@@ -296,7 +313,7 @@ def _vulgar(match: re.Match[str]) -> str:
     return rf"\frac{{{numerator}}}{{{denominator}}}" if denominator else match[0]
 
 
-# Units after a number: `5 km/h`, `15 apples`
+# Removing units after a number, as in `5 km/h` and `15 apples`.
 # Only words can be units. In algebra every letter is a symbol: `\pi r^2 h`, `3+4t`.
 
 _PREFIXES = ("", *"Y Z E P T G M k h da d c m n p f u μ".split())
@@ -308,8 +325,9 @@ _EVERYDAY = (
 # "pm" is excluded: "3 pm" is a time of day.
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
 _LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
-_METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # m^2, m/s^2
-# Units that need no space before them; 2nm and 3mg may be products.
+_METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # matches units such as m^2 and m/s^2
+# These units are recognized even without a space before them. Others, as in 2nm and 3mg, may be
+# products of variables.
 _ATTACHED = frozenset(
     "km cm mm kg mL ml ft lb lbs hr hrs min sec mph Hz kHz MHz GHz kJ kW MW kN eV kV MB GB".split()
 )
@@ -321,7 +339,8 @@ _QUALIFIERS = frozenset(
     " trillion half halves thirds fourths fifths with otherwise else while but over am pm".split()
 )
 _IN_SENTENCES = _QUALIFIERS - frozenset("for and is are not with while but where over".split())
-_COMPARISONS = frozenset("more less fewer extra additional".split())  # 3 and 3 more
+# These words change the meaning of a list of numbers, as in "3 and 3 more".
+_COMPARISONS = frozenset("more less fewer extra additional".split())
 _FUNCTIONS = frozenset(
     "sin cos tan cot sec csc log exp sqrt max min mod det infinity frac theta alpha beta".split()
 )
@@ -332,7 +351,8 @@ _WORDS = frozenset(
     " dub wad wavy wax way yaw".split()
 )
 
-# A number in any spelling; letters that are no command end it. "x = " may precede it.
+# Matches a number in any notation, optionally after "x = ". It ends at the first letter that is not
+# part of a LaTeX command.
 _VALUE = re.compile(
     r"(?:[^=<>\d]{1,60}=\s*)?"
     r"(?:[-+\d.,/*^(){}\[\] ]|\\(?:[dtc]?frac|sqrt|pi|cdot|times|pm|approx)(?![a-zA-Z])|\\%)+"
@@ -350,7 +370,7 @@ _SEPARATORS = re.compile(rf"\s*(?:,(?!\d{{3}})|;|{TEXT}\{{\s*(?:and|or)\s*\}}|\b
 
 
 def without_units(answer: str, attached: bool = False) -> str:
-    """A number, or several, without the units after them; any other answer unchanged.
+    """Removes the units after one or several numbers. Any other answer is returned unchanged.
 
     Args:
         attached: whether a single letter directly after the number is a unit too. 5m is five metres
@@ -370,15 +390,15 @@ def without_units(answer: str, attached: bool = False) -> str:
 
 
 def changes_number(words: Sequence[str], several: bool = False) -> bool:
-    """Whether the words after a number change its value: `5 or more`, `12 feet 3`, `7 dozen`.
+    """Returns whether the words after a number change it: `5 or more`, `12 feet 3`, `7 dozen`.
 
     Args:
-        several: whether they follow several numbers: `3 and 3 more`.
+        several: whether the words follow several numbers, as in `3 and 3 more`.
     """
     words = [word.strip(".,;:!?*").lower() for word in words]
     qualifiers = _IN_SENTENCES | _COMPARISONS if several else _IN_SENTENCES
     if words and len(words[0]) > 2 and _may_be_product(words[0]) and not _has_only_units(words[0]):
-        return True  # 3 abc
+        return True  # The word is a product of variables, as in "3 abc".
     return any(word in qualifiers or (i and word.isdigit()) for i, word in enumerate(words))
 
 
@@ -388,7 +408,7 @@ def _has_only_units(word: str) -> bool:
 
 
 def _number_before_unit(answer: str, attached: bool, several: bool = False) -> str | None:
-    """The number of an answer that is only a number, with or without a unit."""
+    """Returns the number if an answer is only a number with an optional unit, or else None."""
     value = _VALUE.match(answer)
     if value is None or not re.search(r"\d|\\pi", value[0]):
         return None
@@ -400,15 +420,19 @@ def _number_before_unit(answer: str, attached: bool, several: bool = False) -> s
     if not rest.strip():
         return number.rstrip()
     if _UNFINISHED.search(number):
-        return None  # 6 \cdot m is a product
+        return None  # After an operator, as in 6 \cdot m, the letter is a factor.
     attached = attached and (number[-1].isdigit() or not rest[0].isalpha())
     return number.rstrip() if _is_unit(rest, attached, several) else None
 
 
 def _is_unit(text: str, attached: bool, several: bool) -> bool:
-    r"""Whether the text after a number is a unit: `km/h`, `\text{ m}^2`, ` (cm)`, ` years old`."""
+    r"""Returns whether the text after a number is a unit.
+
+    Examples are `km/h`, `\text{ m}^2`, ` (cm)` and ` years old`.
+    """
     unwrapped = re.sub(r"\\mu\s*", "μ", unwrap_text(text))
-    unwrapped = re.sub(r"(?<=[a-z]{2}) an? (?=[a-z]{2})", "/", unwrapped)  # 5 dollars an hour
+    # Read "5 dollars an hour" as dollars/hour.
+    unwrapped = re.sub(r"(?<=[a-z]{2}) an? (?=[a-z]{2})", "/", unwrapped)
     if _COMMAND.search(unwrapped):
         return False
     tokens = [word or sign for word, sign in _TOKENS.findall(unwrapped)]
@@ -420,14 +444,14 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
         return False
     outside = re.sub(r"\\(?:cdot|times|Omega|mu)(?![a-z])", "", _WRAPPED.sub("", text))
     if not re.search(r"[A-Za-z]", outside):
-        return True  # another script, or all letters in \text{...}
+        return True  # All letters are in another script, or inside \text{...}.
     if text[0].isalpha() and words[0] not in _ATTACHED:
         return attached and ((len(text) == 1 and text in UNITS) or bool(_METRES.fullmatch(text)))
     if len(words[0]) >= 3 and not any(_may_be_product(word) for word in words):
-        return not lower & _FUNCTIONS  # apples, years old
+        return not lower & _FUNCTIONS  # ordinary words, such as "apples" or "years old"
     if not all(word in UNITS or (len(word) > 3 and not _is_product(word)) for word in words):
         return False
-    # The letters of `m g` may be variables, those of `N \cdot m`, m/s and m s^{-2} not.
+    # The letters in `m g` may be variables. Those in `N \cdot m`, m/s and m s^{-2} are units.
     has_negative_power = re.search(r"\^\s?\{?\s?-", text)
     return bool(attached or has_negative_power) or not any(
         a in words and _may_be_product(a) and b in words for a, b in pairwise(tokens)
@@ -435,7 +459,7 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
 
 
 def _may_be_product(word: str) -> bool:
-    """Whether a word may be a product of variables: m, mg, xyz, bac."""
+    """Returns whether a word may be a product of variables, such as m, mg, xyz or bac."""
     if word in UNITS and word not in ("mg", "ms"):
         return len(word) == 1
     return word.isascii() and (
@@ -444,7 +468,7 @@ def _may_be_product(word: str) -> bool:
 
 
 def _is_product(word: str) -> bool:
-    """Whether letters are a product of variables and no word: abc, bac, uvx, amn."""
+    """Returns whether letters are a product of variables and not a word: abc, bac, uvx, amn."""
     if word in _WORDS or len({*word}) < len(word):
         return False
     is_ascending = re.fullmatch(r"[au][^aeiou]+", word) is not None and list(word) == sorted(word)
@@ -452,5 +476,5 @@ def _is_product(word: str) -> bool:
 
 
 def unwrap_text(answer: str) -> str:
-    r"""The answer with the content of `\text{...}` in its place."""
+    r"""Replaces each `\text{...}` in an answer by its content."""
     return _WRAPPED.sub(r" \1 ", answer)

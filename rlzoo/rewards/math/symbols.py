@@ -1,7 +1,8 @@
-"""Removes the digits that are no numbers: the power of a unit, and the index of a name.
+"""Removes digits that must not be read as numbers: exponents of units and indices of names.
 
-In a sentence, the last number of `24 cm^2`, `24 g of CO_2` and `24 for x_1` is 24. A symbol that
-the sentence states stays, as in "the gas is CO_2", and so does the power of a variable or a number.
+In a sentence, the last number of `24 cm^2`, `24 g of CO_2` and `24 for x_1` is 24. A symbol is kept
+if it is the answer that the sentence states, as in "the gas is CO_2". The exponent of a variable or
+a number is kept too.
 """
 
 import re
@@ -9,8 +10,10 @@ import re
 from rlzoo.rewards.math.languages import ENGLISH_SCALES, IS
 from rlzoo.rewards.math.spelling import UNITS, unwrap_text
 
-CONTEXT = 60  # characters before a symbol that decide what it is
-NEUTRAL = "units"  # This word takes the place of a name, and changes no number before it.
+# This many characters before a symbol are read to classify it.
+CONTEXT = 60
+# This word replaces a name such as CO_2, because it does not change the number before it.
+NEUTRAL = "units"
 
 _UNIT_WORDS = (
     "(?:kilo|centi|milli)?met(?:er|re)s?|inch(?:es)?|feet|foot|yards?|miles?|seconds?|units?"
@@ -23,9 +26,11 @@ _POWER = (
 _INDEX = r"(?:\d{1,2}| ?_(?:\d{1,2}|\{\d{1,2}\})(?: (?=[A-Z][a-z]?[ _]))?)"
 _GAP = r"(?:[\s$~(){}]|\\[,;: ()]|\\[dt]?frac)"
 
-_LAYOUT = (  # These rules give each power and index one spelling.
-    (re.compile(r"([_^])\{([-−]?\d)\}(?!\d)"), r"\1\2"),  # m^{2}
-    (re.compile(r"(?<=[A-Za-z]) ?(?:\$|\\\()(?:\{\})?([_^]-?\d)(?:\$|\\\))"), r"\1"),  # m$^2$
+# These rules normalize the notation of exponents and indices.
+_LAYOUT = (
+    (re.compile(r"([_^])\{([-−]?\d)\}(?!\d)"), r"\1\2"),  # m^{2} becomes m^2
+    # m$^2$ becomes m^2.
+    (re.compile(r"(?<=[A-Za-z]) ?(?:\$|\\\()(?:\{\})?([_^]-?\d)(?:\$|\\\))"), r"\1"),
     (re.compile(r"\\ce\{([^{}]{1,40})\}"), r"\1"),
 )
 _UNIT_WITH_POWER = re.compile(rf"({_UNIT}){_POWER}")
@@ -47,7 +52,7 @@ _AFTER_COPULA = re.compile(rf"(?:{IS}|[:=])(?:{_GAP}|\*)*\Z")
 
 
 def without_symbol_digits(text: str) -> str:
-    """Returns the text with `cm` for `cm^2` and a plain word for `CO_2`; unchanged without such."""
+    """Replaces `cm^2` by `cm`, and `CO_2` by a plain word. Other texts stay unchanged."""
     spelled = text
     for pattern, replacement in _LAYOUT:
         spelled = pattern.sub(replacement, spelled)
@@ -70,7 +75,7 @@ def _without_power(symbol: re.Match[str]) -> str:
 
 
 def _without_index(symbol: re.Match[str]) -> str:
-    """Replaces a chemical formula, or an indexed name that says what a number is for."""
+    """Replaces a chemical formula, or an indexed name after a preposition, by a plain word."""
     name = symbol[0]
     if not re.search(r"\d", name) or _follows(_AFTER_COPULA, symbol):
         return name

@@ -1,4 +1,4 @@
-r"""The verdict on a response: text first (`grading.py`), then expressions by math-verify.
+r"""Grades a response: first as text (`grading.py`), then as an expression with math-verify.
 
 These functions have no limit of time or memory. math-verify's own time-outs are off, because they
 need the main thread and whole seconds. Responses of a model go through
@@ -10,8 +10,8 @@ Unlike math-verify alone, rlzoo calls these pairs different:
 - `5` and `1 +* 5`, which does not parse, so that math-verify reads its last number;
 - `5` and `> 5`, `5` and `5 \text{ or more}`, `101_2` and `101_3`, `3:30 PM` and `3:30 AM`.
 
-It calls these equal: `6-5i` and `6-5 i`, `\frac1{1+i}` and `\frac{1-i}2`, `[0, 1)` and
-`0 \le x < 1`. As in math-verify, `f(x)=1` equals 1, and `x` equals `X`.
+rlzoo calls these pairs equal: `6-5i` and `6-5 i`, `\frac1{1+i}` and `\frac{1-i}2`, `[0, 1)` and `0
+\le x < 1`. As in math-verify, `f(x)=1` equals 1, and `x` equals `X`.
 """
 
 import logging
@@ -46,18 +46,22 @@ from rlzoo.rewards.math.grading import (
 )
 from rlzoo.rewards.math.spelling import finish, normalise
 
-Parsed = list[Basic | MatrixBase | str]  # from math-verify: the expression, then its text
+# The result of math-verify's `parse`: the sympy expression, followed by its text.
+Parsed = list[Basic | MatrixBase | str]
 
-# Units are removed before (`spelling.py`); math-verify would remove variables as well.
+# math-verify's removal of units is off, because it would remove variables too. `spelling.py` has
+# already removed the units.
 _LATEX = LatexExtractionConfig(
     boxed_match_priority=0,
     normalization_config=NormalizationConfig(
         basic_latex=True, units=False, malformed_operators=True, nits=True, boxed="all"
     ),
 )
-_DIGITS = 40  # precision at which numbers are compared
+# Numbers are evaluated to this many digits when they are compared.
+_DIGITS = 40
 EXACT = Fraction(0)
-# Parsed before the first fork, so that workers inherit the tables that the grammar builds on use.
+# These are parsed before the first fork, so that workers inherit the tables that the parser builds
+# on first use.
 _WARM_UP = (
     r"\boxed{3x^2 - x(x+1)}",
     r"\boxed{2\sqrt{3} + \pi}",
@@ -70,7 +74,8 @@ _WARM_UP = (
 
 def start() -> None:
     """Prepares a process for `grade`; see `rlzoo.rewards.pool.WorkerPool`."""
-    logging.disable(logging.CRITICAL)  # math-verify warns that its time-outs are off
+    # Otherwise math-verify would warn that its time-outs are off.
+    logging.disable(logging.CRITICAL)
     parse_in_two_stages()
     for response in _WARM_UP:
         verdict(r"\frac{1}{2}", response)
@@ -78,7 +83,7 @@ def start() -> None:
 
 
 def grade(reference_answer: str, response: str, tolerance: Fraction, question: str = "") -> bytes:
-    """A byte with the verdict, then the answer that was read."""
+    """Grades a response, and returns one byte for the verdict, then the extracted answer."""
     result = verdict(reference_answer, response, tolerance, question)
     return bytes([result]) + encode_answer(answer_read(reference_answer, response, question))
 
@@ -86,12 +91,12 @@ def grade(reference_answer: str, response: str, tolerance: Fraction, question: s
 def verdict(
     reference_answer: str, text: str, tolerance: Fraction = EXACT, question: str = ""
 ) -> Verdict:
-    """Whether the final answer of `text` equals the reference answer.
+    """Returns the verdict on whether the final answer of `text` equals the reference answer.
 
-    Some answers take all time or memory: call it in a process that can be ended.
+    Some answers take unlimited time or memory, so call this in a process that can be killed.
 
     Args:
-        tolerance: distance from the reference answer up to which a number is correct.
+        tolerance: a number is correct if it is at most this far from the reference answer.
         question: see `rlzoo.rewards.math.grade`.
 
     Returns:
@@ -115,13 +120,13 @@ def _equality(reference_answer: str, text: str, tolerance: Fraction, question: s
 
 
 def answer_read(reference_answer: str, text: str, question: str = "") -> str:
-    """The answer of `text` that `verdict` compares first; empty if there is none."""
+    """Returns the first reading of the answer in `text`, or "" if it has no answer."""
     answers = read_answers(read_reference_answer(reference_answer), text, question)
     return next(iter(answers), "").strip()
 
 
 def symbolic_verdict(reference_answer: str, text: str) -> Verdict:
-    """`verdict` by math-verify alone, without the comparison of texts and numbers."""
+    """Grades with math-verify alone, skipping `verdict`'s comparison of texts and numbers."""
     answer = normalise(answer_read("", text))
     return _compare_expressions(finish(read_reference_answer(reference_answer)), answer)
 
@@ -129,8 +134,9 @@ def symbolic_verdict(reference_answer: str, text: str) -> Verdict:
 def parse_in_two_stages() -> None:
     """Makes latex2sympy parse with SLL prediction first, and with LL only if that fails.
 
-    ANTLR recommends this (PredictionMode): SLL gives the parse tree of LL or a syntax error. LL
-    alone does not cache its full-context look-ahead and takes three times as long on expressions.
+    ANTLR recommends this (PredictionMode): SLL gives either the same parse tree as LL or a syntax
+    error. LL alone does not cache its full-context look-ahead and takes three times as long on
+    expressions.
     """
     create_parser = _Latex2Sympy.create_parser
 
@@ -154,7 +160,7 @@ def parse_in_two_stages() -> None:
 
 
 def _compare_expressions(wanted: str, answer: str) -> Verdict:
-    """Whether two answers are equal as expressions, both as `normalise` spells them."""
+    """Compares two answers as sympy expressions. `normalise` must have been applied to both."""
     return _compare(_parse_reference(wanted), parse_answer(answer))
 
 
@@ -170,8 +176,11 @@ def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
 
 
 def _solution_set(parsed: Parsed) -> Parsed:
-    """`x < 2` as an interval, and `x < 2, x > 3` as the union of two. Inequalities that are not
-    solved stay: they may repeat the question."""
+    """Converts `x < 2` to an interval, and `x < 2, x > 3` to a union of two intervals.
+
+    Inequalities that are not solved for the variable are kept, because they may repeat the
+    question.
+    """
     parts: Any = parsed[0].args if parsed and isinstance(parsed[0], FiniteSet) else parsed[:1]
     if not parts or not all(isinstance(part, Boolean) for part in parts):
         return parsed
@@ -183,28 +192,34 @@ def _solution_set(parsed: Parsed) -> Parsed:
 
 
 def _differ_at_a_point(wanted: Basic | str, answer: Basic | str) -> bool:
-    """Whether two formulas have different values for one choice of their variables. This takes a
-    fraction of the time that math-verify needs to simplify their difference."""
+    """Returns whether two formulas have different values at one test point.
+
+    This takes a fraction of the time that math-verify needs to simplify their difference.
+    """
     if isinstance(wanted, str) or isinstance(answer, str):
         return False
     pair = (wanted, answer)
     if not all(isinstance(x, Expr) and not x.is_Atom for x in pair):
         return False
     if any(x.has(ExprWithLimits, UnevaluatedExpr, AppliedUndef) for x in pair):
-        return False  # sums may be long, 5% equals 5 too, and f(x) has no value
+        # These cannot be tested at a point: a sum may be very long, 5% also equals 5, and f(x) has
+        # no value.
+        return False
     names = sorted(symbol.name for symbol in pair[0].free_symbols)
     if names != sorted(symbol.name for symbol in pair[1].free_symbols):
-        return False  # math-verify treats x and X as equal
+        # Leave different variable names to math-verify, which treats x and X as equal.
+        return False
     values = {name: Float(0.7 + 0.37 * i) for i, name in enumerate(names)}
     try:
         a, b = (x.subs({s: values[s.name] for s in x.free_symbols}).evalf() for x in pair)
         return bool(abs(a - b) > TOLERANCE * max(abs(a), abs(b)))
-    except Exception:  # sympy raises many types
+    except Exception:
+        # sympy raises many different types of exception.
         return False
 
 
 def _are_far(wanted: Parsed, answer: Parsed) -> bool:
-    """Whether two numbers differ that math-verify calls equal because both are nearly 0."""
+    """Returns whether two numbers differ, though math-verify rounds both to nearly 0."""
     pair = [x for parsed in (wanted, answer) for x in parsed[:1] if isinstance(x, Expr)]
     if len(pair) < 2 or pair[0] == pair[1] or not all(x.is_number for x in pair):
         return False
@@ -212,10 +227,11 @@ def _are_far(wanted: Parsed, answer: Parsed) -> bool:
         a, b = (x.evalf(_DIGITS) for x in pair)
         size = max(abs(a), abs(b))
         if size < 10**-_DIGITS and any(x.is_zero is None for x in pair):
-            return False  # rounding errors of a difference that is 0
+            return False  # These are only rounding errors in an expression that equals 0.
         limit = TOLERANCE if any(x.has(Float) for x in pair) else 10 ** (10 - _DIGITS)
         return bool(abs(a - b) > limit * size)
-    except Exception:  # sympy raises many types
+    except Exception:
+        # sympy raises many different types of exception.
         return False
 
 
@@ -224,23 +240,27 @@ def _is_parsed(parsed: Parsed) -> bool:
 
 
 def parse_answer(answer: str) -> Parsed:
-    """An answer that `normalise` has spelled, as math-verify parses it.
+    """Parses an answer with math-verify, after `normalise` has been applied to it.
 
     Returns:
-        [] if it is empty; a single string if it is not mathematics and is compared as text.
+        The parse result. It is [] for an empty answer, and a single string for an answer that is
+        not mathematics and is compared as text.
     """
     if not answer:
         return []
     if re.fullmatch(r"[0-9.]+(?: [0-9.]+)+", answer):
-        return [answer]  # math-verify adds the numbers up: "12 34" would be 46
+        # Compare as text, because math-verify would add the numbers up: "12 34" would be 46.
+        return [answer]
     if TEXT_ANSWER.fullmatch(answer):
-        answer = rf"\text{{{answer}}}"  # as a product, its letters could change places
+        # Otherwise a word would be parsed as a product of variables, and equal its anagrams.
+        answer = rf"\text{{{answer}}}"
     parts = answer.split(",")
     are_percentages = all(part.rstrip().endswith("%") and part.count("%") == 1 for part in parts)
     if are_percentages:
         answer = re.sub(r"\\?%", "", answer)
-    answer = re.sub(r"\\?%", r"\\cdot\\frac{1}{100}", answer)  # antlr 4.9.3 cannot read the sign
-    # The grammar reads \gamma as the gamma function or Euler's constant.
+    # Rewrite the percent sign as a factor, because antlr 4.9.3 cannot read it.
+    answer = re.sub(r"\\?%", r"\\cdot\\frac{1}{100}", answer)
+    # Rename \gamma, which the grammar would read as the gamma function or Euler's constant.
     symbols = re.sub(r"\\gamma(?![A-Za-z])", r"\\varsigma", answer)
     # "first_match" takes the full box or nothing, never a number somewhere in it.
     parsed: Parsed = parse(
@@ -249,38 +269,45 @@ def parse_answer(answer: str) -> Parsed:
     text = str(parsed[-1]) if parsed else ""
     parsed = [_normalise_symbols(part, text) for part in parsed]
     if not _is_parsed(parsed) and (short := tight(answer)) != answer:
-        return parse_answer(short)  # math-verify parses a-b-c but not "a - b - c"
+        # Retry without spaces, because math-verify parses a-b-c but not "a - b - c".
+        return parse_answer(short)
     if not are_percentages:
         return parsed
     try:
         return [_percentage(part) for part in parsed]
-    except Exception:  # sympy raises many types
+    except Exception:
+        # sympy raises many different types of exception.
         return [part for part in parsed if isinstance(part, str)]
 
 
-_parse_reference = lru_cache(maxsize=4096)(parse_answer)  # a group shares its reference answer
+# Cached, because the responses of a group share their reference answer.
+_parse_reference = lru_cache(maxsize=4096)(parse_answer)
 
 
 def _normalise_symbols(part: Basic | MatrixBase | str, text: str = "") -> Basic | MatrixBase | str:
-    """An expression with one symbol for i, the imaginary unit. math-verify has two, depending on
-    the spaces around it. 1/0 (such as 12:00) becomes a symbol named `text`, because in sympy it
-    equals 2/0."""
+    """Makes an expression use a single symbol for i, the imaginary unit.
+
+    math-verify has two, depending on the spaces around the letter. An expression that divides by
+    zero, such as the time 12:00, becomes a symbol named `text`, because in sympy 1/0 equals 2/0.
+    """
     if isinstance(part, str):
         return part
     if text and part.has(zoo, nan):
         return Symbol(text)
     symbols = part.free_symbols
     if all(s.is_real and s.name != "i" for s in symbols) or part.has(ExprWithLimits):
-        return part  # in a sum, i is an index
+        return part  # In a sum, i is an index and not the imaginary unit.
     try:
-        if isinstance(part, Eq):  # with a real x, x = 1 + i would be evaluated to false
+        # Keep the equation unevaluated: with a real x, sympy would evaluate x = 1 + i to false.
+        if isinstance(part, Eq):
             return Eq(*map(_normalise_symbols, part.args), evaluate=False)
         if part.has(Eq):
             return part.func(*map(_normalise_symbols, part.args))
         return part.xreplace(
             {s: I if s.name == "i" else Symbol(s.name, real=True) for s in symbols}
         )
-    except Exception:  # sympy raises many types, such as for x < i
+    except Exception:
+        # sympy raises many different types of exception, for example for x < i.
         return part
 
 
