@@ -410,7 +410,7 @@ class WeightedReward:
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
         is_by_agent = bool((table.deciders == BY_AGENT).all())
-        # A single column is not reported separately, because it makes up the whole reward.
+        # No columns are reported if the whole reward comes from a single part, or from the agent.
         if len(table.values) == 1 or is_by_agent:
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
@@ -468,7 +468,7 @@ class WeightedReward:
         for name in sorted(self.compared):
             part = self.parts[name]
             rewards = table.column(name)
-            levels = rewards[rewards.isfinite()].unique().tolist()  # in ascending order
+            levels = rewards[rewards.isfinite()].unique().tolist()  # `unique` sorts the scores.
             guess = part.declaration.guess
             is_accuracy = part.declaration.gives_verdicts or (guess.columns and not guess.is_loose)
             if is_accuracy and len(levels) > 1 and levels[-1] > 0:
