@@ -1,10 +1,12 @@
-"""Expandable segments in PyTorch's CUDA allocator.
+"""Turns expandable segments on and off in PyTorch's CUDA allocator.
 
-Without them, `empty_cache` only releases a segment that no tensor is in. Adam's states are
-allocated in the segments of the first update, and keep gigabytes from the engine that wakes next.
+Without expandable segments, `empty_cache` only releases a segment that holds no tensor. Adam's
+states are allocated inside the segments of the first update, so gigabytes would stay reserved when
+the inference engine wakes up and needs them.
 
-The setting is changed in the allocator, since its variables are read once, and other processes
-would inherit them. Each change names all options, since PyTorch resets those that it leaves out.
+The option is changed in the running allocator, because PyTorch reads its environment variables only
+once, and child processes would inherit them. Each change repeats all other options, because PyTorch
+resets those that are left out.
 """
 
 import logging
@@ -22,7 +24,7 @@ USE_EXPANDABLE = f"PYTORCH_CUDA_ALLOC_CONF={EXPANDABLE}:True against fragmentati
 
 
 def allocator_options() -> list[str]:
-    """The options in effect, such as "max_split_size_mb:512"."""
+    """Returns the allocator's current options, such as "max_split_size_mb:512"."""
     text = torch._C._accelerator_getAllocatorSettings().replace(" ", "")
     return [option for option in text.split(",") if option]
 
@@ -37,7 +39,10 @@ def set_expandable_segments(enabled: bool) -> None:
 
 
 def use_expandable_segments(device: torch.device) -> None:
-    """Turns them on for a GPU, unless the user has decided on them or chosen another allocator."""
+    """Turns on expandable segments for a GPU.
+
+    Does nothing if the user has set this option or has chosen another allocator backend.
+    """
     choices = (EXPANDABLE, "backend:cudaMallocAsync")
     if device.type != "cuda" or any(option.startswith(choices) for option in allocator_options()):
         return
@@ -45,15 +50,20 @@ def use_expandable_segments(device: torch.device) -> None:
     set_expandable_segments(True)
     try:
         torch.empty(1, device=device)
-    except RuntimeError as error:  # of a driver without virtual memory management
+    except RuntimeError as error:
+        # The allocation fails on a driver without virtual memory management.
         set_expandable_segments(False)
         log.warning(f"Expandable segments stay off, since they fail here: {first_line(error)}")
 
 
 @contextmanager
 def without_expandable_segments() -> Iterator[None]:
-    """For the start of vLLM, which only suspends them for weights and cache. Its all-reduce shares
-    the buffers of CUDA graphs between GPUs, which fails in such segments (vLLM issue 42609)."""
+    """Turns off expandable segments inside the context, which is needed while vLLM starts.
+
+    vLLM itself suspends them only while it allocates its weights and KV cache. But its all-reduce
+    shares the buffers of CUDA graphs between GPUs, which fails in expandable segments (vLLM issue
+    42609).
+    """
     if not has_expandable_segments():
         yield
         return

@@ -1,5 +1,7 @@
-"""Makes sure that all ranks resume the same checkpoint. Otherwise they would wait for each other
-in different collectives, or train different weights."""
+"""Checks that all ranks resume from the same checkpoint.
+
+Otherwise they would wait for each other in different collectives, or train different weights.
+"""
 
 import os
 import time
@@ -12,15 +14,21 @@ import xxhash
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import JOIN_SHARDS
 
-VISIBILITY_SECONDS = 30  # how late a network file system may show a new file
-TAIL_BYTES = 65_536  # a file of torch ends with the checksums of its tensors
+# A network file system may take this long to show a new file to all ranks.
+VISIBILITY_SECONDS = 30
+# Only this many bytes at the end of a file are hashed: `torch.save` puts the checksums of all
+# tensors there.
+TAIL_BYTES = 65_536
 NO_CHECKPOINT = "no checkpoint"
 
 Gather = Callable[[str], list[str]]
 
 
 def gather_until_equal(look: Callable[[], str], gather: Gather) -> list[str]:
-    """What each rank sees in the file system. They look again for a while if they differ."""
+    """Returns the result of `look()` on each rank, retrying for a while if they differ.
+
+    `look` describes what a rank sees in the file system.
+    """
     views = gather(look())
     for _ in range(VISIBILITY_SECONDS):
         if len(set(views)) == 1:
@@ -31,7 +39,10 @@ def gather_until_equal(look: Callable[[], str], gather: Gather) -> list[str]:
 
 
 def describe_checkpoint(location: str | os.PathLike[str] | None) -> str:
-    """A text that is the same for copies of a checkpoint. It reads only the ends of the files."""
+    """Returns a description with a checksum, which is equal for copies of a checkpoint.
+
+    Only the end of each file is read.
+    """
     if not location:
         return NO_CHECKPOINT
     if "://" in str(location):
@@ -40,7 +51,8 @@ def describe_checkpoint(location: str | os.PathLike[str] | None) -> str:
     files = [path]
     if path.is_dir():
         files = sorted([*path.rglob("*.pt"), *path.glob("*.distcp"), *path.glob(".metadata")])
-    with suppress(OSError):  # the reader names the cause if no rank can open it
+    # If no rank can open the checkpoint, the code that loads it later reports the cause.
+    with suppress(OSError):
         checksum = xxhash.xxh32(b"".join(map(read_tail, files))).hexdigest()
         return f"a checkpoint of {len(files)} file(s) with the checksum {checksum}"
     return NO_CHECKPOINT
@@ -55,11 +67,13 @@ def read_tail(file: Path) -> bytes:
 def require_same_checkpoint(
     locate: Callable[[], str | os.PathLike[str] | None], gather: Gather, member: str = "rank"
 ) -> None:
-    """Raises a UserError on all ranks unless all find the same checkpoint, or none; collective.
+    """Raises a UserError unless all ranks find the same checkpoint, or all find none.
+
+    All ranks must call it, and all raise the error.
 
     Args:
-        locate: returns where this rank expects the checkpoint.
-        member: what takes part in `gather`, for the message.
+        locate: returns the path at which this rank expects the checkpoint.
+        member: the error message's word for a participant of `gather`.
     """
     views = gather_until_equal(lambda: describe_checkpoint(locate()), gather)
     for index, view in enumerate(views):

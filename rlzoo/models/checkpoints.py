@@ -26,21 +26,30 @@ from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
 from rlzoo.models.serialization.stand_ins import PATH_MODULES, enum_member
 
-FORMAT = 2  # of a checkpoint with all weights
-ADAPTER_FORMAT = 3  # of one without the frozen weights; see `rlzoo.models.lora.frozen_weights`
-SAVED = re.compile(r"step_\d{6,}\.ckpt")  # names of checkpoints
-BEST = re.compile(r"weights_\d{6,}\.ckpt")  # names of checkpoints with weights only
+# The format version of a checkpoint that contains all weights.
+FORMAT = 2
+# The format version of a checkpoint that leaves out the frozen weights; see
+# `rlzoo.models.lora.frozen_weights`.
+ADAPTER_FORMAT = 3
+# Matches the file names of the checkpoints from which a run can resume.
+SAVED = re.compile(r"step_\d{6,}\.ckpt")
+# Matches the file names of the checkpoints that contain only weights.
+BEST = re.compile(r"weights_\d{6,}\.ckpt")
 UNFINISHED = re.compile(r"((step|weights)_\d{6,}|last|best)\.ckpt\.partial")
-WEIGHTS_ALONE = "weights_alone"  # key of a checkpoint without optimizer state
-QUANTIZATION = "quantization"  # key of a checkpoint in 4 bits: its `type` and `was_conv1d`
+# This key marks a checkpoint that has no optimizer state.
+WEIGHTS_ALONE = "weights_alone"
+# Under this key, a checkpoint with 4-bit weights stores their `type` and `was_conv1d`.
+QUANTIZATION = "quantization"
 DEEPSPEED_TAG = "checkpoint"  # Lightning's name for the folder of DeepSpeed's shards
-FSDP_META = "meta.pt"  # Lightning's name for the state that FSDP does not shard
+# Lightning's name for the file with the state that FSDP does not shard.
+FSDP_META = "meta.pt"
 JOIN_SHARDS = (
     "If the machines have separate disks, put the shards together before a resume: copy the"
     " checkpoints/ of every machine into that of all others, for example with rsync -a."
 )
 _DCP = "torch.distributed.checkpoint"
-FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none of it runs code
+# The classes that unpickling FSDP's `.metadata` file needs, by module. None of them runs code.
+FSDP_CLASSES = {
     **dict.fromkeys(PATH_MODULES, ("PosixPath",)),
     "collections": ("OrderedDict",),
     "torch": ("Size",),
@@ -58,14 +67,15 @@ FSDP_CLASSES = {  # by module: what the `.metadata` of FSDP's shards needs; none
     ),
 }
 
-# torch reads `.metadata` with plain pickle, which imports the module that Python 3.13 has named
-# for the checkpoint's path. Python 3.14 has such an alias itself.
+# torch reads `.metadata` with plain pickle, and that file contains the checkpoint's path. Python
+# 3.13 pickles a path as a class of `pathlib._local`, so older versions need an alias to read it.
+# Python 3.14 has such an alias itself.
 if sys.version_info < (3, 13):
     sys.modules.setdefault("pathlib._local", pathlib)
 
 
 def is_sharded(strategy: object) -> bool:
-    """Whether a strategy of Lightning gives each rank a shard, and so saves a folder."""
+    """Returns whether a Lightning strategy saves a folder with one shard for each rank."""
     return isinstance(strategy, DeepSpeedStrategy | ModelParallelStrategy)
 
 
@@ -88,12 +98,14 @@ def is_checkpoint(path: Path) -> bool:
 
 
 def read_state(path: Path) -> dict[str, Any]:
-    """The state that is not sharded: counters and the callbacks' states; weights too in a file.
+    """Reads the unsharded part of a checkpoint: the counters and the callbacks' states.
 
-    It has today's keys, whichever version wrote it.
+    For a single-file checkpoint, the result also contains the weights.
+
+    The state of an older rlzoo version is upgraded to the current keys.
 
     Raises:
-        UserError: it cannot be read; the message has the cause.
+        UserError: the checkpoint cannot be read; the message gives the cause.
     """
     state = read_stored_state(path)
     upgrade_checkpoint(state)
@@ -108,7 +120,8 @@ def read_stored_state(path: Path) -> dict[str, Any]:
         return read(path)
     except UserError:
         raise
-    except Exception as error:  # torch raises many kinds for a damaged file
+    except Exception as error:
+        # torch raises many kinds of exceptions for a damaged file.
         cause = first_line(error).partition(". ")[0].rstrip(".")
         raise UnreadableCheckpoint(
             f"The checkpoint {path} cannot be read ({type(error).__name__}: {cause})."
@@ -136,9 +149,12 @@ def read_deepspeed(path: Path) -> dict[str, Any]:
         raise missing_shards(path, "the state of rank 0")
     num_ranks = states[0]["dp_world_size"]
     num_missing = num_ranks - sum(shard.name.endswith("optim_states.pt") for shard in shards)
-    if states[0]["optimizer"] is None and num_missing > 0:  # without ZeRO, it is not sharded
+    # Without ZeRO the optimizer state is not sharded but part of `states[0]`, so no shards are
+    # expected.
+    if states[0]["optimizer"] is None and num_missing > 0:
         raise missing_shards(path, f"the shards of {num_missing} of its {num_ranks} ranks")
-    return states[0]  # only rank 0 has the loggers' state
+    # Only rank 0 has the loggers' state.
+    return states[0]
 
 
 def read_fsdp(path: Path) -> dict[str, Any]:
@@ -153,7 +169,7 @@ def missing_shards(path: Path, missing: str) -> UserError:
 
 
 class MetadataUnpickler(pickle.Unpickler):
-    """Reads FSDP's `.metadata`, which torch reads without `weights_only`."""
+    """Unpickles FSDP's `.metadata` safely; torch reads that file without `weights_only`."""
 
     def find_class(self, module: str, name: str) -> Any:
         if module == "torch" and isinstance(getattr(torch, name, None), torch.dtype):
@@ -166,10 +182,10 @@ class MetadataUnpickler(pickle.Unpickler):
 
 
 def check_shards(path: Path) -> None:
-    """Reads everything in an FSDP folder that torch would read without `weights_only`.
+    """Safely reads all parts of an FSDP folder that torch would load without `weights_only`.
 
     Raises:
-        UserError: it contains code, or a shard is missing.
+        UserError: the checkpoint contains code, or a shard is missing.
     """
     for file in path.glob("*.metadata"):
         with file.open("rb") as stream:
@@ -185,8 +201,11 @@ def check_shards(path: Path) -> None:
 
 
 def check_deepspeed_tag(path: Path) -> None:
-    """Raises a UserError if a folder sends DeepSpeed to shards outside of it, which would be read
-    as a program's own files."""
+    """Raises a UserError if the file `latest` points DeepSpeed to another folder of shards.
+
+    Shards outside of the checkpoint would count as the user's own files, and so would not be read
+    with the safe loader.
+    """
     latest = path / "latest"
     if latest.is_file() and (tag := latest.read_text().strip()) != DEEPSPEED_TAG:
         raise UnreadableCheckpoint(
@@ -196,10 +215,10 @@ def check_deepspeed_tag(path: Path) -> None:
 
 
 def data_state(state: dict[str, Any]) -> dict[str, Any]:
-    """The state of the run's DataModule, whatever its class.
+    """Returns the DataModule's state from a checkpoint's state, whatever the DataModule's class.
 
     Raises:
-        UserError: there is none.
+        UserError: the checkpoint has no such state.
     """
     data = find_data_state(state)
     if data is None:
@@ -211,23 +230,25 @@ def data_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def run_state(state: dict[str, Any]) -> dict[str, Any]:
-    """The state of `rlzoo.callbacks.state.Run`.
+    """Returns the saved state of `rlzoo.callbacks.state.Run` from a checkpoint's state.
 
     Raises:
         UserError: see `data_state`.
     """
-    upgrade_checkpoint(state)  # a Trainer reads its checkpoint without `read_state`
+    # A Trainer loads its checkpoint without `read_state`, so the keys may not be upgraded yet.
+    upgrade_checkpoint(state)
     if "Loop" not in state.get("callbacks", {}):
-        data_state(state)  # raises if the checkpoint is not of rlzoo
+        # Raises a UserError if rlzoo did not write the checkpoint.
+        data_state(state)
     run: dict[str, Any] = state["callbacks"]["Loop"]
     return run
 
 
 def full_weights(path: Path, model: str | None = None) -> dict[str, Tensor]:
-    """All full parameters of the trained module on the CPU, by name.
+    """Returns all of a checkpoint's parameters by name, unsharded and on the CPU.
 
     Args:
-        model: where to look first for frozen weights that the checkpoint leaves out.
+        model: the model to search first for the frozen weights that the checkpoint leaves out.
 
     Raises:
         UserError: see `saved_weights` and `with_frozen_weights`.
@@ -236,7 +257,7 @@ def full_weights(path: Path, model: str | None = None) -> dict[str, Tensor]:
 
 
 def saved_weights(path: Path) -> dict[str, Tensor]:
-    """The state_dict in a checkpoint, with its shards joined.
+    """Returns the state_dict in a checkpoint, with its shards joined.
 
     Raises:
         UserError: DeepSpeed wrote the checkpoint and is not installed.
@@ -244,8 +265,8 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
     kind = checkpoint_format(path)
     if kind == "deepspeed":
         zero = import_optional("deepspeed.utils.zero_to_fp32", "deepspeed", str(path))
-        read_state(path)  # raises if the shards are incomplete
-        # DeepSpeed prints its progress.
+        read_state(path)  # Raises if shards are missing.
+        # Redirects stdout, because DeepSpeed prints its progress.
         with libraries_load_safely(path, is_strict=True), redirect_stdout(io.StringIO()):
             full = zero.get_fp32_state_dict_from_zero_checkpoint(str(path), tag=DEEPSPEED_TAG)
         return {name: tensor.clone() for name, tensor in full.items()}
@@ -260,7 +281,7 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
 
 
 def weight_names(path: Path) -> list[str]:
-    """The keys of a checkpoint's state_dict; no tensor is read."""
+    """Returns the keys of a checkpoint's state_dict without reading any tensor."""
     kind = checkpoint_format(path)
     if kind != "fsdp":
         return [*read_stored_state(path)["module" if kind == "deepspeed" else "state_dict"]]
@@ -270,7 +291,7 @@ def weight_names(path: Path) -> list[str]:
 
 
 def policy_weights(path: Path, model: str | None = None, prefix: str = "policy.") -> PolicyWeights:
-    """The weights of a checkpoint's policy, or of the network with another prefix.
+    """Returns the weights of a checkpoint's policy, or of the network that `prefix` names.
 
     Raises:
         UserError: see `full_weights`.
@@ -283,7 +304,7 @@ def policy_weights(path: Path, model: str | None = None, prefix: str = "policy."
 
 
 def training_setup(state: dict[str, Any]) -> dict[str, Any]:
-    """The `strategy`, `ranks` and `model` of the run that wrote the checkpoint.
+    """Returns the `strategy`, `ranks` and `model` of the run that wrote the checkpoint.
 
     Raises:
         UserError: the checkpoint has another format, or is not from rlzoo.

@@ -1,9 +1,10 @@
-"""Checks of a loaded model: are its log-probs those of its own `forward`, and can rows be packed?
+"""Checks that rlzoo computes a model's log-probs correctly, and whether its rows can be packed.
 
-A family is packed if transformers supports flash attention for it, which takes the same arguments
-as `packed_attention`, and if packed and padded rows have equal log-probs. Packed rows share equal
-prompts if that changes no log-prob either. Others are padded. These are properties of a
-family; `rlzoo.models.fast_paths` checks what depends on the device.
+Packing concatenates the rows of a batch into one sequence without padding. A model family is packed
+if transformers supports flash attention for it, which takes the same arguments as
+`packed_attention`, and if packed and padded rows have equal log-probs. Packed rows also share a
+common prompt if that leaves the log-probs unchanged. Other families are padded. These checks cover
+properties of the family; `rlzoo.models.fast_paths` checks what depends on the device.
 """
 
 import logging
@@ -33,15 +34,20 @@ from rlzoo.models.vocabulary import Head, backbone_of, transform_of, vocabulary_
 
 log = logging.getLogger(__name__)
 
-AUTO = "auto"  # model.attention: packed if the family supports it, else transformers' default
-LOGIT_WORDS = ("logit", "lm_head", "scal", "multipl", "softcap")  # in keys of config.json
+# With this value of `model.attention`, rows are packed if the model family supports it. Otherwise
+# transformers' default attention is used.
+AUTO = "auto"
+# Keys of config.json that contain one of these words may transform the logits. The error of
+# `check_policy` lists them.
+LOGIT_WORDS = ("logit", "lm_head", "scal", "multipl", "softcap")
 PROBE_TOKENS = 16
-PROBE_WINDOW = 4  # tokens of a sliding window in the check of packing
+# The check of packing shrinks a model's sliding window to this many tokens.
+PROBE_WINDOW = 4
 OTHER_LOGPROBS = "log-probs differ from those of padded rows, in positions or a sliding window"
 
 
 class ExpectedLogprobs:
-    """The [M, V] log-probs of a trusted pass, which `compute` makes, to compare others with."""
+    """Holds the [M, V] log-probs of a trusted forward pass, `compute`, for comparisons."""
 
     def __init__(self, policy: PreTrainedModel, compute: Callable[[], Tensor]) -> None:
         self.policy = policy
@@ -50,8 +56,11 @@ class ExpectedLogprobs:
         self.tolerance = Tolerance(policy)
 
     def difference(self, actual: Tensor) -> float:
-        """Largest difference over the vocabulary, nats: in float32 that of the worst token, else
-        that of a typical one. NaN stays NaN."""
+        """Returns how far `actual` is from the expected log-probs, in nats.
+
+        The error at a position is the largest difference over the vocabulary. In float32 the result
+        is the error of the worst position, otherwise that of a typical one. NaN stays NaN.
+        """
         if actual.shape != self.logprobs.shape:
             return math.inf
         errors = (actual - self.logprobs).abs().amax(-1)
@@ -60,7 +69,7 @@ class ExpectedLogprobs:
         return float(typical_error(self.policy, errors))
 
     def mismatch(self, actual: Tensor) -> str | None:
-        """Difference and limit, for a message; None if the log-probs are equal up to rounding."""
+        """Describes how `actual` differs, or returns None if rounding explains the difference."""
         difference = self.difference(actual)
         limit = self.tolerance.limit(difference, lambda: self.difference(self.compute()))
         if difference <= limit:
@@ -72,8 +81,9 @@ class ExpectedLogprobs:
 def check_policy(policy: PreTrainedModel, source: str) -> None:
     """Raises a UserError if rlzoo computes other log-probs than the model's own `forward`.
 
-    The two passes have one shape, so that a GPU takes the same kernels, and differ in the tokens
-    after the compared ones. Collective if ZeRO-3 shards the model.
+    Both forward passes have the same shape, so that a GPU uses the same kernels. Their inputs
+    differ after the compared tokens, which reveals attention to later tokens. All ranks must call
+    this function if ZeRO-3 shards the model.
 
     Args:
         source: the setting that the model comes from, such as "model.path=...".
@@ -111,14 +121,14 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
 
 
 def probe_ids(policy: PreTrainedModel) -> Tensor:
-    """[1, S] random token ids, at most half as many as the model takes."""
+    """Returns [1, S] random token ids, with S at most half of the model's context length."""
     longest = longest_sequence(policy.config) or 2 * PROBE_TOKENS
     ids = random_tokens(policy, max(1, min(PROBE_TOKENS, longest // 2)))
     return ids[None].to(next(policy.parameters()).device)
 
 
 def random_tokens(policy: PreTrainedModel, count: int) -> Tensor:
-    """[count] token ids without the special tokens of the configuration, always the same."""
+    """Returns [count] random token ids from a fixed seed, without the config's special tokens."""
     head = vocabulary_size(policy.get_output_embeddings())
     size = min(head, getattr(policy.config.get_text_config(), "vocab_size", None) or head)
     special = {v for k, v in policy.config.to_dict().items() if "token" in k and isinstance(v, int)}
@@ -128,25 +138,31 @@ def random_tokens(policy: PreTrainedModel, count: int) -> Tensor:
 
 
 def rlzoo_logprobs(policy: PreTrainedModel, ids: Tensor) -> Tensor:
-    """[S, V] log-probs from backbone, head and transform, as in `rlzoo.models.logprobs`."""
+    """Returns [S, V] log-probs from separate calls of the backbone and the head.
+
+    This is how `rlzoo.models.logprobs` computes them, including the transform of the logits.
+    """
     outputs = backbone_of(policy)(input_ids=ids, use_cache=False)
     return head_logprobs(policy, outputs.last_hidden_state[0])
 
 
 def head_logprobs(policy: PreTrainedModel, hidden: Tensor) -> Tensor:
-    """[S, V] log-probs from [S, D] hidden states, rounded as in the model's own `forward`."""
+    """Returns [S, V] log-probs for [S, D] hidden states, rounded as in the model's `forward`."""
     return head_logits(policy, hidden, is_rounded=True).log_softmax(-1)
 
 
 def head_logits(policy: PreTrainedModel, hidden: Tensor, is_rounded: bool = False) -> Tensor:
-    """[S, V] float32 logits. Some families have hidden states and head in two dtypes.
+    """Returns [S, V] float32 logits for [S, D] hidden states.
+
+    The hidden states are cast first, since in some families their dtype differs from the head's.
 
     Args:
-        is_rounded: rounds them to the dtype of the products, whatever `head_dtype` is.
+        is_rounded: rounds the logits to the dtype of the matrix products, whatever `head_dtype` is.
     """
     head = policy.get_output_embeddings()
 
-    def logits(hidden: Tensor) -> Tensor:  # reads the weights, which FSDP gathers in a forward pass
+    # Runs as the head's forward pass, because FSDP gathers the weights only during one.
+    def logits(hidden: Tensor) -> Tensor:
         weights = Head.of(head, 1.0, transform_of(policy))
         if is_rounded:
             weights = weights._replace(float32_output=False)
@@ -157,7 +173,7 @@ def head_logits(policy: PreTrainedModel, hidden: Tensor, is_rounded: bool = Fals
 
 @contextmanager
 def training_mode(policy: PreTrainedModel, training: bool) -> Iterator[None]:
-    """Context with all modules in training or evaluation mode; restores each module's mode."""
+    """Puts all modules in training or evaluation mode, and restores each one's mode on exit."""
     previous = {module: module.training for module in policy.modules()}
     policy.train(training)
     try:
@@ -169,7 +185,7 @@ def training_mode(policy: PreTrainedModel, training: bool) -> Iterator[None]:
 
 @contextmanager
 def replaced_attribute(owner: object, name: str, value: Any) -> Iterator[None]:
-    """Context in which an attribute of an instance has another value."""
+    """Sets an instance attribute inside the context, and restores its value on exit."""
     previous = vars(owner)[name]
     vars(owner)[name] = value
     try:
@@ -180,9 +196,10 @@ def replaced_attribute(owner: object, name: str, value: Any) -> Iterator[None]:
 
 @contextmanager
 def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
-    """Context in which a model's sliding window has at most so many tokens.
+    """Shrinks a model's sliding window to at most `tokens` tokens inside the context.
 
-    Short rows then show whether attention keeps to it. A window that no sequence can exceed stays.
+    Short rows are then enough to test whether attention respects the window. A window that no
+    sequence can exceed is left unchanged.
     """
     config = policy.config.get_text_config()
     window = getattr(config, "sliding_window", None) or 0
@@ -190,7 +207,8 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
     is_reached = longest is None or window < longest
     with ExitStack() as stack:
         if tokens < window and is_reached:
-            for owner in (config, *policy.modules()):  # layers copy it from the configuration
+            # The layers have their own copies of the config's window size.
+            for owner in (config, *policy.modules()):
                 for name, value in list(vars(owner).items()):
                     if name.endswith(("window", "window_size")) and value == window:
                         stack.enter_context(replaced_attribute(owner, name, tokens))
@@ -201,9 +219,9 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:
-    """Checks a model of `load_frozen` and packs its rows if possible, unless that was done.
+    """Checks a model from `load_frozen` and packs its rows if possible, unless already done.
 
-    Collective if ZeRO-3 shards the model.
+    All ranks must call it if ZeRO-3 shards the model.
     """
     source, attention = vars(policy).pop("unchecked", (None, ""))
     if source is not None:
@@ -214,7 +232,7 @@ def check_after_placement(policy: PreTrainedModel) -> None:
 def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> None:
     """Switches a model to packed rows if `attention` (`model.attention`) and the family allow it.
 
-    Collective if ZeRO-3 shards the model.
+    All ranks must call it if ZeRO-3 shards the model.
 
     Raises:
         UserError: `model.attention=packed`, but the family does not support it.
@@ -238,7 +256,9 @@ def packing_obstacle(policy: PreTrainedModel) -> str | None:
     if reads_images(policy) and has_image_blocks(policy.config):
         return "the tokens of an image attend to each other, which needs a mask"
     previous = policy.config._attn_implementation
-    use_flash_attention(policy, False)  # a fault of the kernel is no property of the family
+    # Flash attention is off during the check, so that a faulty kernel is not blamed on the model
+    # family.
+    use_flash_attention(policy, False)
     with short_window(policy, PROBE_WINDOW):
         reason = switch_to_packing(policy)
     use_flash_attention(policy, True)
@@ -248,10 +268,11 @@ def packing_obstacle(policy: PreTrainedModel) -> str | None:
 
 
 def switch_to_packing(policy: PreTrainedModel) -> str | None:
-    """Tries packed rows with and without shared prompts; returns the reason if both are wrong.
+    """Tries packed rows with and without shared prompts; returns the reason if both fail.
 
-    A row of NaN comes first. If anything passes from one row to the next, as in a convolution or a
-    recurrent state, NaN does too. This shows in any precision, however small the effect is.
+    The first row of the test batch is NaN. If any information leaks from one row to the next, as in
+    a convolution or a recurrent state, NaN leaks too. That is visible in any precision, however
+    small the effect is.
     """
     ids = probe_ids(policy)
     size = ids.shape[1]
@@ -278,7 +299,8 @@ def switch_to_packing(policy: PreTrainedModel) -> str | None:
             with changed_output(policy.get_input_embeddings(), with_nan_first):
                 hidden = packed_hidden(policy, rows, lengths, (row, position), prompts)
             packed = head_logprobs(policy, hidden)
-        except Exception as error:  # a family's code may raise anything
+        except Exception as error:
+            # A model family's code may raise any exception.
             reason = f"{type(error).__name__}: {one_line(error)[:200]}"
             continue
         if packed.isnan().any():
@@ -292,7 +314,7 @@ def switch_to_packing(policy: PreTrainedModel) -> str | None:
 
 @contextmanager
 def replaced_attention(policy: PreTrainedModel, attention: str) -> Iterator[None]:
-    """Context in which a model has another attn_implementation."""
+    """Switches a model to another attn_implementation inside the context."""
     previous = policy.config._attn_implementation
     policy.set_attn_implementation(attention)
     try:
@@ -302,7 +324,7 @@ def replaced_attention(policy: PreTrainedModel, attention: str) -> Iterator[None
 
 
 def with_nan_first(embeddings: Tensor) -> Tensor:
-    """[B, S, D] embeddings whose first token is NaN."""
+    """Returns a copy of [B, S, D] embeddings in which the first token is NaN."""
     embeddings = embeddings.clone()
     embeddings[:, 0] = torch.nan
     return embeddings

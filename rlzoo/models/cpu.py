@@ -1,4 +1,4 @@
-"""What is fast on a CPU: which models its own kernels pay for, bfloat16 and oneDNN."""
+"""Speeds up training on a CPU with bfloat16 and oneDNN, for models wide enough to gain from it."""
 
 import os
 from functools import cache, partial
@@ -11,15 +11,17 @@ from transformers.pytorch_utils import Conv1D
 
 from rlzoo.models.malloc import keep_freed_memory as keep_freed_memory
 
-# Hidden size from which on matrix products take most of a pass. Narrower models spend their time on
-# calling kernels, and gain nothing from bfloat16 or from the kernels for CPUs.
+# From this hidden size on, matrix products take most of the time of a pass. Narrower models are
+# limited by the overhead of kernel calls, and gain nothing from bfloat16 or rlzoo's CPU kernels.
 MIN_WIDTH = 384
-LARGE_LAYER = 2**16  # weights from which on oneDNN makes up for its slower call
-MAX_CACHED_KERNELS = 64  # of oneDNN, one for each shape of a product
+# In a layer with at least this many weights, oneDNN's speed outweighs its higher call overhead.
+LARGE_LAYER = 2**16
+# The size of oneDNN's kernel cache, which has an entry for each shape of a matrix product.
+MAX_CACHED_KERNELS = 64
 
 
 def is_wide(model: nn.Module | PretrainedConfig) -> bool:
-    """Whether matrix products take most of a model's time on a CPU."""
+    """Returns whether matrix products take most of a model's time on a CPU."""
     config = getattr(model, "config", model)
     if not isinstance(config, PretrainedConfig):
         return False
@@ -28,7 +30,7 @@ def is_wide(model: nn.Module | PretrainedConfig) -> bool:
 
 
 def has_bfloat16_products() -> bool:
-    """Whether the processor multiplies bfloat16 itself; others convert it to float32 first."""
+    """Returns whether the CPU multiplies bfloat16 natively, without converting it to float32."""
     has_instructions = torch.cpu.get_capabilities().get("avx512_bf16", False)
     return bool(has_instructions) and onednn_supports(torch.bfloat16)
 
@@ -39,7 +41,7 @@ def has_avx2() -> bool:
 
 @cache
 def has_slow_mkl() -> bool:
-    """Whether PyTorch's float32 products use MKL on a processor that it is not tuned for."""
+    """Returns whether PyTorch multiplies float32 with MKL on a CPU that MKL is not tuned for."""
     is_amd = "AMD" in torch.cpu.get_capabilities().get("cpu_name", "")
     return is_amd and torch.backends.mkl.is_available() and onednn_supports(torch.float32)
 
@@ -53,19 +55,19 @@ def onednn_supports(dtype: torch.dtype) -> bool:
 
 
 def onednn_product(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """x @ weight.T + bias without a gradient. The weight may be packed."""
+    """Computes x @ weight.T + bias without a gradient. The weight may be packed for oneDNN."""
     output: Tensor = torch.ops.mkldnn._linear_pointwise(x, weight, bias, "none", [], "")
     return output
 
 
 def prefers_onednn(x: Tensor, weight: Tensor) -> bool:
-    """Whether PyTorch would multiply these with MKL, and oneDNN is faster."""
+    """Returns whether oneDNN multiplies these tensors faster than PyTorch's default, MKL."""
     is_float32 = x.dtype == weight.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
     return x.is_cpu and is_float32 and x.numel() > 0 and has_slow_mkl()
 
 
 class OneDnnLinear(torch.autograd.Function):
-    """A linear layer of [M, K] inputs and an [N, K] weight, with all products by oneDNN."""
+    """A linear layer whose forward and backward passes use oneDNN: [M, K] input, [N, K] weight."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -85,14 +87,17 @@ class OneDnnLinear(torch.autograd.Function):
 
 
 def onednn_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-    """`torch.nn.functional.linear` with oneDNN."""
+    """Computes `torch.nn.functional.linear` with oneDNN."""
     rows = x.reshape(-1, x.shape[-1])
     output: Tensor = OneDnnLinear.apply(rows, weight, bias)  # type: ignore[no-untyped-call]
     return output.view(*x.shape[:-1], -1)
 
 
 def onednn_forward(layer: nn.Linear | Conv1D, x: Tensor) -> Tensor:
-    """`forward` of a linear layer, or of GPT-2's, whose weight is transposed."""
+    """Computes a linear layer's `forward`, with oneDNN where that is faster.
+
+    It also supports GPT-2's Conv1D, whose weight is transposed.
+    """
     if layer.weight.numel() < LARGE_LAYER or not prefers_onednn(x, layer.weight):
         output: Tensor = type(layer).forward(layer, x)  # type: ignore[arg-type]
         return output
@@ -101,24 +106,30 @@ def onednn_forward(layer: nn.Linear | Conv1D, x: Tensor) -> Tensor:
 
 
 def use_onednn(model: nn.Module, enabled: bool) -> None:
-    """Sets whether a model's linear layers call `onednn_forward`. A `forward` that something else
-    has replaced stays."""
+    """Sets whether a model's linear layers call `onednn_forward`.
+
+    A layer whose `forward` other code has replaced is left alone.
+    """
     for layer in model.modules():
         forward = vars(layer).get("forward")
         if enabled and forward is None and type(layer) in (nn.Linear, Conv1D):
             layer.forward = partial(onednn_forward, layer)  # type: ignore[arg-type]
         elif not enabled and getattr(forward, "func", None) is onednn_forward:
-            del layer.forward  # uncovers the method of the class
+            # Deleting the instance attribute restores the class's method.
+            del layer.forward
 
 
 def limit_kernel_caches() -> None:
-    """Bounds the kernels that PyTorch and oneDNN keep, each with its scratch memory. Every
-    microbatch has new shapes, so with their default of 1,024 a run grows by gigabytes. Both read
-    the limit at their first product, and a limit that the user has set stays.
+    """Limits how many kernels PyTorch and oneDNN cache, since each holds scratch memory.
 
-    `rlzoo run` and `rlzoo.train` call this first. In a program's Trainer it is called when fitting
-    starts, for a wide model. That is too late if the process has already multiplied in bfloat16,
-    as for a model with such weights; the user then has to export the two variables.
+    Every microbatch has new shapes, so with the default of 1,024 kernels a run grows by gigabytes.
+    Both libraries read the limit at their first matrix product. A limit that the user has set is
+    kept.
+
+    `rlzoo run` and `rlzoo.train` call this function first. With a user's own Trainer it is called
+    when fitting starts, if `is_wide` holds for the model. That is too late if the process has
+    already multiplied in bfloat16, as it has for a model with bfloat16 weights. The user must then
+    export the two variables.
     """
     for name in ("LRU_CACHE_CAPACITY", "ONEDNN_PRIMITIVE_CACHE_CAPACITY"):
         os.environ.setdefault(name, str(MAX_CACHED_KERNELS))

@@ -1,9 +1,9 @@
-"""Causal attention in bfloat16 on a CPU, from batched matrix products.
+"""Causal attention in bfloat16 on a CPU, built from batched matrix products.
 
-PyTorch's kernel takes longer in bfloat16 than in float32 for rows of a few hundred tokens, most of
-all in its backward pass. Here scores and softmax are float32, as in that kernel, and the other
-products are bfloat16. The backward pass computes the softmax again, so that memory stays linear in
-the length.
+For rows of a few hundred tokens, PyTorch's kernel is slower in bfloat16 than in float32, especially
+in its backward pass. Here scores and softmax are float32, as in that kernel, and the other products
+are bfloat16. The backward pass recomputes the softmax, so that memory stays linear in the sequence
+length.
 """
 
 from collections.abc import Iterator
@@ -15,25 +15,29 @@ from torch.autograd.function import once_differentiable
 
 from rlzoo.models.vocabulary import full_precision, slices
 
-QUERY_BLOCK = 128  # queries whose scores exist at once
+# Attention scores are computed for this many queries at a time.
+QUERY_BLOCK = 128
 
 
 class Block(NamedTuple):
-    """Some queries of a row, and the keys that any of them attends to."""
+    """A block of a row's queries, with the range of keys that they attend to."""
 
     queries: slice
     keys: slice
-    states: Tensor  # [groups, heads of a group * queries, head size] of the queries
-    probs: Tensor  # [groups, heads of a group * queries, keys] float32
+    states: Tensor  # [groups, heads per group * queries, head size] query vectors
+    probs: Tensor  # [groups, heads per group * queries, keys] float32
 
 
 def by_group(x: Tensor, groups: int) -> Tensor:
-    """[groups, heads of a group * tokens, size] from [heads, tokens, size]."""
+    """Reshapes [heads, tokens, size] to [groups, heads per group * tokens, size]."""
     return x.reshape(groups, -1, x.shape[-1])
 
 
 def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> Iterator[Block]:
-    """The softmax of a row, block by block. Arguments: see `BlockAttention`."""
+    """Yields the attention probabilities of one row, a block of queries at a time.
+
+    See `BlockAttention` for the arguments.
+    """
     groups, num_keys, _ = key.shape
     offset = num_keys - query.shape[1]  # position of the first query
     key = key.float()
@@ -52,13 +56,15 @@ def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> I
 
 
 class BlockAttention(torch.autograd.Function):
-    """[Q, heads, value size] causal attention of one row, whose queries are its last Q tokens.
+    """Causal attention within one row, whose last Q tokens are the queries.
+
+    The output is [Q, heads, value size].
 
     Args:
         query: [heads, Q, head size].
         key, value: [groups, S, size], in the dtype of the query.
-        scale: of the scores.
-        window: keys that a query attends to; 0 is all.
+        scale: the factor that multiplies the attention scores.
+        window: the number of most recent keys that a query attends to; 0 means all.
     """
 
     @staticmethod
@@ -104,10 +110,10 @@ def block_attention(
     window: int,
     lengths: tuple[list[int], list[int]],
 ) -> tuple[Tensor, None]:
-    """`packed_attention` of all rows.
+    """Computes `packed_attention` for all rows with `BlockAttention`.
 
     Args:
-        lengths: the queries and the keys of each row.
+        lengths: the number of queries in each row, and the number of keys in each row.
     """
     scale = query.shape[-1] ** -0.5 if scaling is None else scaling
     queries = query.squeeze(0).to(value.dtype).split(lengths[0], dim=1)

@@ -12,10 +12,10 @@ from rlzoo.types import RolloutBatch
 
 
 class Critic(nn.Module):
-    """The value function of PPO: a scalar head on hidden states. Its first values are 0.
+    """The value function of PPO: a scalar head on hidden states, which initially predicts 0.
 
     Args:
-        hidden_size: D, of the hidden states.
+        hidden_size: D, the size of the hidden states.
         backbone: a causal language model, whose output head is not used; None uses the hidden
             states of the policy.
     """
@@ -30,7 +30,7 @@ class Critic(nn.Module):
         nn.init.zeros_(self.head.bias)
 
     def forward(self, batch: RolloutBatch, policy_hidden: Tensor) -> Tensor:
-        """[M] float32 values of a microbatch's response tokens, row by row.
+        """Returns the [M] float32 values of a microbatch's response tokens, row by row.
 
         Args:
             policy_hidden: [M, D] result of `response_hidden` for the policy.

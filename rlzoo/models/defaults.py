@@ -1,7 +1,7 @@
-"""Learning rates and sizes that depend on the model; without imports that take seconds.
+"""Default learning rates and sizes that depend on the model. This module avoids slow imports.
 
-A model may declare its own under the key `rlzoo_defaults` of its config.json, which every way of
-saving it hands on.
+A model may declare its own defaults under the key `rlzoo_defaults` of its config.json. Every way of
+saving the model preserves that key.
 """
 
 import json
@@ -13,17 +13,25 @@ from rlzoo.errors import UserError
 from rlzoo.models.paths import local_folder, training_settings
 from rlzoo.utils.values import LearningRate
 
-DECLARED = "rlzoo_defaults"  # key of config.json
-FULL_LR = 1e-6  # the papers' rate for 1.5B to 7B
-LORA_LR = 1e-5  # adapters need about ten times as much
-AUTO_LR_BELOW = 1_000_000_000  # parameters
+# The key of config.json under which a model declares its defaults.
+DECLARED = "rlzoo_defaults"
+# The learning rate that the papers use for models with 1.5B to 7B parameters.
+FULL_LR = 1e-6
+# LoRA adapters need about ten times the learning rate of full training.
+LORA_LR = 1e-5
+# Models with fewer parameters than this can get `lr=auto` by default; see `default_lr`.
+AUTO_LR_BELOW = 1_000_000_000
 
 
 class ModelDefaults(NamedTuple):
-    """What a training uses where nobody sets a value. These are the values of the papers for 1.5B
-    to 7B; conf/model/hf.yaml explains them and names their sources."""
+    """Default values of the settings that depend on the model.
 
-    lr: float = FULL_LR  # see `default_lr`
+    They are the papers' values for models with 1.5B to 7B parameters. conf/model/hf.yaml explains
+    them and names their sources.
+    """
+
+    # `default_lr` decides which learning rate a run really gets.
+    lr: float = FULL_LR
     critic_lr: float = 1e-5
     prompts_per_epoch: int = 1024
     responses_per_step: int = 1024
@@ -39,11 +47,12 @@ class ModelDefaults(NamedTuple):
 def default_lr(
     num_parameters: int | None, has_lora: bool, declared: LearningRate | None
 ) -> LearningRate:
-    """The learning rate of a training for which nobody sets one.
+    """Returns the learning rate for a run in which the user has not set one.
 
     Args:
-        num_parameters: of the model without adapters; None if the training needs a number.
-        declared: the model's own rate, if it has one.
+        num_parameters: the size of the model without adapters. With None, the result is always a
+            number, never "auto".
+        declared: the learning rate that the model's config.json declares, if any.
     """
     published = LORA_LR if has_lora else FULL_LR
     if num_parameters is None:
@@ -54,15 +63,17 @@ def default_lr(
 
 
 def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:
-    """The defaults for the model at a path; None stands for an unknown model."""
+    """Returns the defaults for the model at `path`; None stands for an unknown model."""
     return ModelDefaults(**declared_defaults(path))
 
 
 def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
-    """The defaults that a model directory declares, or else the model that it was trained from.
+    """Returns the defaults that a model directory declares, or else those of its base model.
+
+    The base model is the one that it was trained from.
 
     Raises:
-        UserError: config.json declares something else than fields of `ModelDefaults`.
+        UserError: config.json declares a key that is not a field of `ModelDefaults`.
     """
     folder = local_folder(path) if path else None
     visited = set()
@@ -75,14 +86,15 @@ def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
 
 
 def defaults_of_config(config: Any) -> dict[str, Any]:
-    """`declared_defaults` for the config of a loaded model."""
+    """Returns the declared defaults of a loaded model, from its config or from its directory."""
     return getattr(config, DECLARED, None) or declared_defaults(config.name_or_path)
 
 
 def read_declared(file: Path) -> dict[str, Any]:
     try:
         declared = json.loads(file.read_bytes()).get(DECLARED) or {}
-    except (OSError, ValueError, AttributeError):  # loading the model reports it
+    except (OSError, ValueError, AttributeError):
+        # Loading the model reports an unreadable config.json later.
         return {}
     if not isinstance(declared, dict) or not declared.keys() <= {*ModelDefaults._fields}:
         raise UserError(
@@ -93,9 +105,10 @@ def read_declared(file: Path) -> dict[str, Any]:
 
 
 def base_folder(folder: Path) -> Path | None:
-    """The directory of the model that a policy was trained from; None if it is not on this machine.
+    """Returns the directory of the model that a policy was trained from, or None if not local.
 
-    A relative path begins where that run was started, which usually is above the policy.
+    A relative path is relative to the directory in which that run was started. This is usually a
+    parent of the policy's folder, so all parents are tried.
     """
     model = training_settings(folder).get("model")
     path = model.get("path") if isinstance(model, dict) else None

@@ -1,4 +1,4 @@
-"""Keeps the digests of a file of weights, so that one process reads it once."""
+"""Caches the digests of a weight file on disk, so that only one process has to read the weights."""
 
 import fcntl
 import hashlib
@@ -11,18 +11,21 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-Digests = dict[str, str]  # by the name of a tensor
+Digests = dict[str, str]  # maps each tensor's name to its digest
 
-# A file that is written twice within one tick of its file system's clock keeps its times.
+# The resolution of a file system's timestamps. Two writes within one tick leave the same
+# timestamps.
 TICK_SECONDS = 0.02
-COARSE_TICK_SECONDS = 2.0  # of file systems that store whole seconds
+# The resolution that is assumed for file systems that store whole seconds.
+COARSE_TICK_SECONDS = 2.0
 
 
 def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
-    """`compute(path)` of a file or a sharded checkpoint, or its last result if it is unchanged.
+    """Returns `compute(path)` for a file or sharded checkpoint, cached until the files change.
 
-    Ranks ask before they are connected. The first one locks the entry and reads the weights, and
-    the others wait for its result. If the cache cannot be written, every call reads them.
+    The ranks call this before they can communicate. The first one locks the cache entry and reads
+    the weights, and the others wait for its result. If the cache cannot be written, every call
+    reads the weights.
     """
     version = file_version(path)
     entry = entry_of(path, version)
@@ -32,9 +35,10 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
     except OSError:
         return compute(path)
     with stream:
-        with suppress(OSError):  # some file systems have no locks
+        with suppress(OSError):  # Some file systems have no locks.
             fcntl.flock(stream, fcntl.LOCK_EX)
-        with suppress(OSError, ValueError, KeyError, TypeError):  # it is new or damaged
+        # Reading fails if the entry is new or damaged; the digests are then computed below.
+        with suppress(OSError, ValueError, KeyError, TypeError):
             stream.seek(0)
             return dict(json.load(stream)[version])
         digests = compute(path)
@@ -45,15 +49,21 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
 
 
 def entry_of(path: Path, version: str) -> Path:
-    """Each version has its own entry: nodes that share the cache may have their own copies of a
-    model at one path, and must neither wait for nor evict one another."""
+    """Returns the cache file for one version of the weights at `path`.
+
+    Each version has its own entry. Nodes that share the cache may have their own copies of a model
+    at the same path, and must neither wait for nor evict each other.
+    """
     cache = os.environ.get("HF_ASSETS_CACHE") or constants.HF_ASSETS_CACHE
     name = hashlib.blake2b(bytes(path.resolve()) + version.encode(), digest_size=16).hexdigest()
     return Path(cache, "rlzoo", "weight_digests", f"{name}.json").expanduser()
 
 
 def file_version(path: Path) -> str:
-    """A text that changes with every later write. Unlike mtime, no program can set ctime back."""
+    """Returns a string that changes whenever the file or folder is written again.
+
+    It includes ctime, which no program can set back, unlike mtime.
+    """
     stats = [file.stat() for file in (path, *sorted(path.rglob("*")))]
     changed_at = max(stat.st_ctime for stat in stats)
     tick = COARSE_TICK_SECONDS if changed_at.is_integer() else TICK_SECONDS

@@ -30,7 +30,7 @@ from rlzoo.types import RolloutBatch
 
 
 class Block(NamedTuple):
-    """Some positions, and the function that reduces their distributions to a few values."""
+    """A block of positions, with the function that reduces their distributions to a few values."""
 
     positions: Tensor  # [m] int64
     # The function takes the [m, D] hidden states and the head, and returns [m, ...] float32.
@@ -82,7 +82,7 @@ def _response_top_k(
     positions = torch.arange(len(hidden), device=hidden.device)
 
     def split(head: Head) -> Iterator[Block]:
-        # A rank without responses gets an empty block, so that its head has a gradient too.
+        # A rank without responses gets one empty block, so that its head has a gradient too.
         for rows in block_slices(len(positions), len(head.weight), head) or [slice(0, 0)]:
             yield Block(positions[rows], partial(top_of_block, k=k))
 
@@ -94,7 +94,10 @@ def _response_top_k(
 
 
 def top_of_block(hidden: Tensor, head: Head, k: int) -> Tensor:
-    """Returns [m, 2, k]: the largest log-probs and their ids, which float32 holds exactly."""
+    """Returns the top k log-probs and their token ids, stacked as [m, 2, k] float32.
+
+    float32 represents the ids exactly.
+    """
     with full_precision(hidden):
         logprobs, ids = head_logprobs(head, hidden, len(head.weight)).topk(k)
     return torch.stack([logprobs, ids.float()], dim=1)
@@ -106,7 +109,7 @@ def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
 
 
 def block_slices(num_positions: int, vocabulary: int, head: Head) -> list[slice]:
-    """Cuts the positions into blocks whose logits have the size of a tile."""
+    """Cuts the positions into blocks whose logits have about `tile_elements` elements."""
     return slices(num_positions, max(1, tile_elements(head.weight.device) // vocabulary))
 
 
@@ -117,7 +120,9 @@ def reduce_distributions(
     split: Callable[[Head], Iterable[Block]],
     shape: tuple[int, ...] = (),
 ) -> Tensor:
-    """Returns [M, *shape] float32 results of all blocks, with gradient; 0 outside of the blocks.
+    """Reduces the next-token distributions block by block, and returns [M, *shape] float32.
+
+    The result has a gradient. It is 0 at positions that are in no block.
 
     Args:
         hidden: [M, D] last hidden states of the model.
@@ -136,10 +141,11 @@ def reduce_distributions(
 
 
 class Blockwise(torch.autograd.Function):
-    """Reduces each block, and does so again in the backward pass.
+    """Reduces each block without a graph, and recomputes the block in the backward pass.
 
-    No allocation outlasts its block. With `torch.utils.checkpoint` the small nodes of each graph
-    would, and keep glibc from reusing the tiles between them: gigabytes for 1,000 tokens on a CPU.
+    All memory of a block is freed before the next block. With `torch.utils.checkpoint`, the small
+    graph nodes of each block would survive, and keep glibc from reusing the logits' memory between
+    them. On a CPU that costs gigabytes for 1,000 tokens.
     """
 
     @staticmethod
@@ -166,7 +172,9 @@ class Blockwise(torch.autograd.Function):
         hidden, weight, bias = ctx.saved_tensors
         settings, blocks = ctx.arguments
         if not torch._C._autograd._get_current_graph_task_keep_graph():
-            del ctx.arguments  # the graph lives on during the next pass, and would hold the heads
+            # The graph survives into the next forward pass, and these arguments would keep the
+            # heads' weights in memory.
+            del ctx.arguments
         weight = weight.detach().requires_grad_(ctx.needs_input_grad[1])
         bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])
         head = Head(weight, bias, *settings)
@@ -186,7 +194,7 @@ class Blockwise(torch.autograd.Function):
 
 
 def move_gradient(parameter: Tensor | None, total: Tensor | None) -> Tensor | None:
-    """Moves a parameter's gradient into a float32 total, and returns that.
+    """Moves a parameter's gradient into a float32 total, and returns the total.
 
     A total in bfloat16 would round away more of each block the larger it grows.
     """

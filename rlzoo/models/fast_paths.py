@@ -1,8 +1,8 @@
-"""Chooses the fast paths of a run: those that are right on its device and in its precision.
+"""Chooses a run's fast paths: the optimizations that are correct on its device and precision.
 
-A fast path is right if scores and gradients of `rlzoo.models.probe` equal those of the plain pass:
-transformers' layers and attention on one row at a time, and PyTorch's softmax. All models and all
-ranks take the same paths.
+A fast path is correct if the scores and gradients of `rlzoo.models.probe` equal those of the plain
+pass. The plain pass uses transformers' layers and attention on one row at a time, and PyTorch's
+softmax. All models and all ranks use the same paths.
 """
 
 import logging
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class FastPath(Enum):
-    """In the order in which they are added to the plain pass."""
+    """The optional optimizations of a pass, in the order in which they are tried."""
 
     TILED_HEAD = "tiled head"
     FUSED_LAYERS = "fused layers"
@@ -56,12 +56,15 @@ def choose_fast_paths(
     precision: Callable[[], AbstractContextManager[None]],
     entropy_gradient: bool = False,
 ) -> list[FastPath]:
-    """Switches on the fast paths that are right, and warns of each that is not. Collective.
+    """Switches on the fast paths that give correct results, and warns about the others.
+
+    All ranks must call it.
 
     Args:
-        trained: holds the policy and all else that trains, such as a critic, on their device.
+        trained: the module that holds the policy and any other trained network, such as a critic.
+            It must be on its device already.
         frozen: the reference and teachers, on the same device.
-        precision: context of the forward passes.
+        precision: returns the context, such as autocast, in which forward passes run.
         entropy_gradient: whether the loss has an entropy term.
 
     Returns:
@@ -73,7 +76,8 @@ def choose_fast_paths(
     switches = Switches([trained, *frozen], models)
     probes = [Probe(model, precision, model is policy, entropy_gradient) for model in models]
     paths = switches.available(policy, precision)
-    available = all_gather(paths)  # the machines may have different processors
+    # The machines may have different processors, so only paths that all ranks have are kept.
+    available = all_gather(paths)
     paths = [path for path in paths if all(path in of_rank for of_rank in available)]
     comparisons = [Comparison(probe, switches) for probe in probes]
     comparisons = [comparison for comparison in comparisons if comparison.run_plain_pass()]
@@ -95,7 +99,7 @@ def is_language_model(model: nn.Module) -> bool:
 def add_one_by_one(
     paths: Sequence[FastPath], find_fault: Callable[[Collection[FastPath]], str | None]
 ) -> list[FastPath]:
-    """The paths that are right when each is added to the right ones before it."""
+    """Tries the paths one at a time, on top of those accepted, and returns the correct ones."""
     proven: list[FastPath] = []
     for path in paths:
         if path in NEED_PACKING and FastPath.PACKING not in proven:
@@ -112,7 +116,7 @@ def add_one_by_one(
 
 
 class Switches:
-    """Switches the fast paths of a run's models.
+    """Turns the fast paths of a run's models on and off.
 
     Args:
         modules: all networks of the run.
@@ -122,7 +126,8 @@ class Switches:
     def __init__(self, modules: Sequence[nn.Module], models: Sequence[PreTrainedModel]) -> None:
         self.modules = modules
         self.models = models
-        self.packed = {  # the models whose families can be packed, with their attention
+        # Maps each model that supports packed rows to its attention implementation.
+        self.packed = {
             model: attention
             for model in models
             if (attention := attention_of(model)) in (PACKED, SHARED_PROMPTS)
@@ -131,7 +136,7 @@ class Switches:
     def available(
         self, policy: PreTrainedModel, precision: Callable[[], AbstractContextManager[None]]
     ) -> list[FastPath]:
-        """The paths that the models can take on the policy's device and in a precision."""
+        """Returns the paths that the models can use on the policy's device in this precision."""
         weight = next(policy.parameters())
         device = weight.device
         with precision():
@@ -169,7 +174,7 @@ class Switches:
 
 
 class Comparison:
-    """Compares a model's results with those of its plain pass. All methods are collective."""
+    """Compares a model's results with and without fast paths. All ranks must call each method."""
 
     def __init__(self, probe: Probe, switches: Switches) -> None:
         self.probe = probe
@@ -187,7 +192,7 @@ class Comparison:
         return problem is None
 
     def find_fault(self, paths: Collection[FastPath]) -> str | None:
-        """What is wrong with some paths on any rank; None if nothing is."""
+        """Describes the first fault that any rank finds with these paths, or returns None."""
         return self.on_all_ranks(lambda: self.set_actual(paths)) or self.on_all_ranks(self.compare)
 
     def run(self, paths: Collection[FastPath]) -> Results:
@@ -219,10 +224,13 @@ class Comparison:
         return None
 
     def on_all_ranks(self, find_problem: Callable[[], str | None]) -> str | None:
-        """The first problem that a rank finds; an error is one too."""
+        """Calls `find_problem` on every rank, and returns the first problem that any finds.
+
+        An exception counts as a problem.
+        """
         try:
             problem = find_problem()
-        except Exception as error:  # a kernel may raise anything
+        except Exception as error:  # A kernel may raise any exception.
             problem = f"{self.family} raised {type(error).__name__}: {one_line(error)[:200]}"
             self.probe.recover()
         return next(filter(None, all_gather(problem)), None)

@@ -1,4 +1,4 @@
-"""Floating-point operations of training, and the speed of GPUs."""
+"""Counts the floating-point operations of training, and lists the specifications of GPUs."""
 
 import re
 from typing import NamedTuple
@@ -12,10 +12,10 @@ from rlzoo.models.vocabulary import backbone_of
 
 
 def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
-    """Operations of a model without its head for a forward and a backward pass.
+    """Returns the FLOPs of a forward and a backward pass through a model without its head.
 
     Args:
-        lengths: [N] tokens of each sequence, prompt and response.
+        lengths: [N] tokens in each sequence, counting prompt and response.
 
     Returns:
         None for models that do not use each weight once per token (experts, convolutions), or whose
@@ -38,13 +38,14 @@ def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
         if len(full_shape(weight)) == 2
     )
     width = heads * (getattr(config, "head_dim", None) or config.hidden_size // heads)
-    per_pair = 6 * config.num_hidden_layers * width  # causal attention computes half of all pairs
+    # The factor is 6 instead of 12 because causal attention computes half of all token pairs.
+    per_pair = 6 * config.num_hidden_layers * width
     lengths = lengths.double()
     return float(per_token * lengths.sum() + per_pair * lengths.square().sum())
 
 
 def policy_flops(policy: PreTrainedModel, lengths: Tensor, responses: Tensor) -> float | None:
-    """`trunk_flops` plus the operations of the head at response tokens.
+    """Returns `trunk_flops` plus the FLOPs of the output head at the response tokens.
 
     Args:
         responses: [N] response tokens of each sequence.
@@ -56,14 +57,15 @@ def policy_flops(policy: PreTrainedModel, lengths: Tensor, responses: Tensor) ->
 
 
 class Gpu(NamedTuple):
-    """Figures of a data sheet, except the memory, which is what torch reports."""
+    """A GPU's specifications from its data sheet. Only `memory` is the value that torch reports."""
 
-    name: str  # a part of the device's name
+    name: str  # a substring of the device's name
     memory: float  # bytes
     bandwidth: float | None = None  # bytes per second; None if it is unknown
     peak: float | None = None  # dense bfloat16 operations per second, with sums in float32
-    is_integrated: bool = False  # whether its memory is that of the host
-    # Bytes per second in one direction. None if a machine's GPUs need not all be joined by NVLink.
+    is_integrated: bool = False  # whether the GPU shares the host's memory
+    # NVLink bandwidth, in bytes per second in one direction. None if NVLink does not necessarily
+    # connect all GPUs of a machine.
     nvlink: float | None = None
 
 
@@ -71,7 +73,7 @@ GPUS = {
     "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12, nvlink=900e9),
     "gh200": Gpu("GH200", 101.5e9, 4.0e12, 989e12),  # 96 GB
     "gh200_144gb": Gpu("GH200", 153.0e9, 4.9e12, 989e12),
-    # Its peak is derived from the published one of sparse FP4.
+    # The GB10's bfloat16 peak is derived from its published peak for sparse FP4.
     "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True),
     "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12, nvlink=900e9),
     "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12, nvlink=450e9),
@@ -85,18 +87,20 @@ GPUS = {
     "l40s": Gpu("L40S", 47.7e9, 0.864e12, 362e12),
     "l4": Gpu("L4", 23.6e9, 0.3e12, 121e12),
     "a10g": Gpu("A10G", 23.7e9, 0.6e12, 70e12),
-    "t4": Gpu("T4", 15.8e9, 0.32e12),  # no bfloat16; 65e12 in float16, in which nothing trains
+    # The T4 has no bfloat16. Its peak of 65e12 is for float16, in which rlzoo does not train.
+    "t4": Gpu("T4", 15.8e9, 0.32e12),
     "rtx3090": Gpu("RTX 3090", 25.4e9, 0.936e12, 71e12),
     "rtx4090": Gpu("RTX 4090", 25.4e9, 1.008e12, 165e12),
     "rtx5090": Gpu("RTX 5090", 33.7e9, 1.792e12, 209.5e12),
     "rtx_pro_6000": Gpu("RTX PRO 6000", 102.0e9, 1.792e12, 503.8e12),
 }
-OTHER_VERSIONS = r"\b(MIG|Laptop|Max-Q)\b"  # parts of GPUs, and slower ones
+# Matches GPU partitions and slower variants, to which the figures in `GPUS` do not apply.
+OTHER_VERSIONS = r"\b(MIG|Laptop|Max-Q)\b"
 PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"  # These versions have NVLink only with optional bridges.
 
 
 def find_gpu(name: str, memory: float = 0) -> Gpu:
-    """The GPU with this name and memory; without its speed if it is not in GPUS."""
+    """Looks up a GPU by name and memory. One that is not in `GPUS` gets no speed figures."""
     gpus = [gpu for gpu in GPUS.values() if re.search(rf"\b{gpu.name}\b", name)]
     if not gpus or re.search(OTHER_VERSIONS, name):
         return Gpu(name, memory)
@@ -106,19 +110,19 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
 
 
 def installed_gpu(memory: float) -> Gpu:
-    """The first GPU of this machine, with so many bytes."""
+    """Returns the specifications of this machine's first GPU, with `memory` bytes of memory."""
     gpu = find_gpu(torch.cuda.get_device_name(0), memory)
     is_integrated = getattr(torch.cuda.get_device_properties(0), "is_integrated", False)
     return gpu._replace(is_integrated=gpu.is_integrated or bool(is_integrated))
 
 
 def peak_of(device: torch.device, precision: str) -> float | None:
-    """The device's peak in 1e12 operations per second.
+    """Returns the device's peak speed in 1e12 operations per second.
 
-    None for a CPU, for a GPU whose peak is unknown, and for float32.
+    The result is None for a CPU, for a GPU whose peak is unknown, and for float32.
 
     Args:
-        precision: Lightning's name.
+        precision: Lightning's name for the precision, such as "bf16-mixed".
     """
     if device.type != "cuda" or not precision.startswith(("bf16", "16")):
         return None

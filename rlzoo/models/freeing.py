@@ -6,19 +6,26 @@ from typing import Any
 
 from rlzoo.models.malloc import return_freed_memory
 
-# The algorithms whose memory is worth a collection of garbage, which takes tenths of a second
+# Algorithms whose models are large enough to justify a garbage collection, which takes tenths of a
+# second.
 _large_algorithms: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 def return_memory_when_freed(algo: object) -> None:
-    """Trims the heap once a large algorithm is freed. malloc itself only shortens its end."""
+    """Arranges for the heap to be trimmed once a large algorithm is freed.
+
+    On its own, malloc only returns memory at the end of the heap to the system.
+    """
     if algo not in _large_algorithms:
         _large_algorithms.add(algo)
         weakref.finalize(algo, trim_after_collection).atexit = False
 
 
 def trim_after_collection() -> None:
-    """A finalizer runs before the collector frees the tensors, so the trim has to wait for it."""
+    """Schedules a trim of the heap for the end of the garbage collection.
+
+    A finalizer runs before the collector frees the tensors, so trimming at once would be too early.
+    """
     if trim_once not in gc.callbacks:
         gc.callbacks.append(trim_once)
 
@@ -30,13 +37,14 @@ def trim_once(phase: str, info: dict[str, Any]) -> None:
 
 
 def free_large_algorithms() -> None:
-    """Frees at once the large algorithms that the program has dropped.
+    """Immediately frees the large algorithms that the program no longer refers to.
 
     An algorithm and its Trainer refer to each other, so they would stay until Python's next full
     collection.
     """
     if _large_algorithms:
-        import torch  # imported lazily, so that invalid settings are refused without it
+        # Imported lazily, so that invalid settings are refused without loading PyTorch.
+        import torch
 
         gc.collect()
         torch.cuda.empty_cache()

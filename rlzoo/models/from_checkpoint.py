@@ -1,4 +1,4 @@
-"""Gives Lightning's `load_from_checkpoint` rlzoo's reader, which also joins sharded checkpoints."""
+"""Makes Lightning's `load_from_checkpoint` use rlzoo's safe reader, which also joins shards."""
 
 import os
 from collections.abc import Callable
@@ -15,11 +15,12 @@ from rlzoo.models.serialization.loading import libraries_load_safely, torch_load
 
 
 def loading_safely(base: type) -> Any:
-    """Returns the class method `load_from_checkpoint` of a class of Lightning, with this reader.
+    """Returns a version of `base.load_from_checkpoint` that uses rlzoo's safe reader.
 
-    Lightning passes anything that is no path on to `torch.load`. So it gets a placeholder, and only
-    the call with that placeholder is answered here. The constructor and the hooks, which Lightning
-    calls next, reach torch with their own calls.
+    Lightning passes any argument that is not a path on to `torch.load`. So Lightning gets a
+    placeholder instead of the path, and only the `torch.load` call with that placeholder is
+    intercepted. Calls of `torch.load` in the constructor and the hooks, which Lightning runs next,
+    are not affected.
     """
     method = vars(base)["load_from_checkpoint"]
 
@@ -48,8 +49,10 @@ def is_sharded_checkpoint(source: Any) -> bool:
 
 
 def read_sharded(folder: Path, map_location: Any, needs_weights: bool) -> dict[str, Any]:
-    """Reads a folder of DeepSpeed or FSDP as if it were one file. The weights are joined on the
-    CPU, and stay there unless `map_location` is a device."""
+    """Reads a checkpoint folder of DeepSpeed or FSDP as if it were one file.
+
+    The weights are joined on the CPU, and stay there unless `map_location` is a device.
+    """
     weights = saved_weights(folder) if needs_weights else {}
     if isinstance(map_location, str | torch.device):
         weights = {name: tensor.to(map_location) for name, tensor in weights.items()}

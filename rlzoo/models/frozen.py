@@ -27,14 +27,18 @@ from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import RolloutBatch
 from rlzoo.utils.ranks import all_gather, world
 
-SUFFIX = "_logprobs"  # the score of a frozen model is NAME_logprobs
-AVERAGE = "average"  # the name of the model that follows the policy by `Traits.average_rate`
+# The log-probs of the frozen model NAME are the score called NAME_logprobs.
+SUFFIX = "_logprobs"
+# The name of the frozen model that is a moving average of the policy, with the rate
+# `Traits.average_rate`.
+AVERAGE = "average"
 
 
 def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBatch:
-    """The batch for another model of the policy's family, whose padded embedding may be smaller.
+    """Clamps a batch's token ids to the vocabulary of another model of the policy's family.
 
-    Only tokens that the tokenizer lacks are affected. They become the model's last one.
+    That model's padded embedding may be smaller than the policy's. Only ids that the tokenizer
+    lacks are affected, and they become the model's last id.
     """
     last = vocabulary_size(model.get_output_embeddings()) - 1
     ids = {name: getattr(batch, name).clamp(max=last) for name in ("input_ids", "response_ids")}
@@ -42,18 +46,18 @@ def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBat
 
 
 def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
-    """`stored_weights`, without the gathered copies that FSDP keeps after a forward pass."""
+    """Returns `stored_weights` after dropping FSDP's temporary gathered copies of the weights."""
     reshard(model)
     return stored_weights(model)
 
 
 def checkpoint_key(name: str) -> str:
-    """Where a checkpoint has a frozen model that has moved."""
+    """Returns the checkpoint key for a frozen model that has been moved towards the policy."""
     return "reset_reference" if name == "ref" else f"reset_reference/{name}"
 
 
 def full_weight(weight: Tensor) -> Tensor:
-    """Collective if the weight is sharded."""
+    """Returns the unsharded weight. All ranks must call it if the weight is sharded."""
     ((_, values),) = gather_parameters([("", weight)])
     return values.detach()
 
@@ -61,8 +65,10 @@ def full_weight(weight: Tensor) -> Tensor:
 def advance_average(
     target: Tensor, previous: Tensor | None, values: Tensor, rate: float
 ) -> Tensor | None:
-    """Moves a float32 average towards some values, and rounds it into a weight of half precision,
-    which would lose such small steps by itself; collective.
+    """Moves a float32 moving average towards `values`, and writes it, rounded, into `target`.
+
+    `target` is a half-precision weight, in which such small steps would be rounded away. All ranks
+    must call this function.
 
     Returns:
         The new average, in the host memory of rank 0; None on the other ranks.
@@ -83,13 +89,16 @@ def advance_average(
 class FrozenModels(dict[str, PreTrainedModel]):
     """Models that are not trained, by name, such as the reference or a teacher.
 
-    It is no ModuleDict: checkpoints and optimizers must not contain these models.
+    This is deliberately not a ModuleDict: checkpoints and optimizers must not contain these models.
     """
 
     @cached_property
     def averages(self) -> dict[str, dict[str, Tensor | None]]:
-        """For each model that has moved, and so differs from the one that a resume builds: the
-        results of `advance_average` by the name of the weight, if it has any."""
+        """The float32 moving averages from `advance_average`, by model name and weight name.
+
+        Every model that has been moved towards the policy has an entry, even if it has no averages.
+        Such a model differs from the one that a resumed run would build.
+        """
         return {}
 
     def freeze(self, trainer: Trainer | None) -> None:
@@ -119,8 +128,11 @@ class FrozenModels(dict[str, PreTrainedModel]):
         )
 
     def move_towards(self, name: str, policy: PreTrainedModel, rate: float) -> None:
-        """Moves each weight of a model a share of the way to the policy's, one tensor at a time;
-        collective. A rate of 1 copies the policy."""
+        """Moves each weight of a frozen model the fraction `rate` of the way to the policy's.
+
+        A rate of 1 copies the policy. One tensor is gathered at a time, and all ranks must call
+        this method.
+        """
         targets = lasting_weights(self[name])
         sources = lasting_weights(policy)
         for key, target in targets.items():
@@ -142,8 +154,11 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 averages[key] = advance_average(target, previous, values, rate)
 
     def moved_state(self, name: str) -> dict[str, Tensor]:
-        """A model's full weights on rank 0, and its buffers on all ranks; collective. The weights
-        with a float32 average are in float32."""
+        """Returns the state to save for a frozen model that was moved towards the policy.
+
+        Rank 0 gets the full weights, and all ranks get the buffers. A weight that has a float32
+        average is returned in float32. All ranks must call this method.
+        """
         weights = lasting_weights(self[name])
         buffers = {key: x.cpu() for key, x in self[name].named_buffers() if key in weights}
         averages = self.averages[name]
@@ -152,37 +167,40 @@ class FrozenModels(dict[str, PreTrainedModel]):
         return state | {key: x for key, x in averages.items() if x is not None}
 
     def load_moved_state(self, name: str, state: Mapping[str, Tensor]) -> None:
-        """The inverse of `moved_state`; collective."""
+        """Restores a frozen model from the result of `moved_state`. All ranks must call it."""
         targets = lasting_weights(self[name])
         for key, target in targets.items():
             overwrite(target, state.get(key))
         exact = all_gather([key for key, x in state.items() if x.dtype == torch.float32])[0]
         averaged = [key for key in exact if targets[key].dtype in HALF]
-        # A copy does not keep the checkpoint's file mapped.
+        # The tensors are cloned so that they do not keep the checkpoint file memory-mapped.
         self.averages[name] = {
             key: state[key].clone() if world()[0] == 0 else None for key in averaged
         }
 
     def load_moved_models(self, checkpoint: Mapping[str, Any]) -> None:
-        """Loads the models that a checkpoint holds because they had moved; collective."""
+        """Restores the frozen models that had been moved towards the policy from a checkpoint.
+
+        All ranks must call it.
+        """
         for name in self:
             if checkpoint_key(name) in checkpoint:
                 self.load_moved_state(name, checkpoint[checkpoint_key(name)])
 
     def gives(self, score: str) -> bool:
-        """Whether one of these models computes the score."""
+        """Returns whether a frozen model computes this score, such as "ref_logprobs"."""
         name = score.removesuffix(SUFFIX)
         return name != score and (name in self or name == "ref")
 
     def passes(self, names: Iterable[str]) -> int:
-        """Forward passes that scores need: one for each frozen model, one for all others."""
+        """Counts the forward passes for these scores: one per frozen model, one for the rest."""
         is_frozen = [self.gives(name) for name in names]
         return sum(is_frozen) + (not all(is_frozen))
 
     def scores(
         self, names: Iterable[str], policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     ) -> dict[str, Tensor]:
-        """Log-probs [B, T] of a microbatch, for those names that a frozen model computes.
+        """Returns a microbatch's [B, T] log-probs for those `names` that frozen models compute.
 
         The reference of a policy with LoRA is the same network with its initial adapters.
         """

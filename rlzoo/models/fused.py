@@ -1,9 +1,9 @@
-"""Layers of transformers' models with less memory traffic, which limits their speed on a GPU.
+"""Fused versions of transformers' layers, with less of the memory traffic that limits a GPU.
 
-Under autocast, hidden states are float32 and matrix products half precision. With weights in
+Under autocast, hidden states are float32 and matrix products are half precision. With weights in
 bfloat16, as under ZeRO, FSDP and LoRA, hidden states are bfloat16 too. Llama's code, which most
-families have copied, takes many kernels to normalize, cast and rotate them. These functions take
-few, with equal results up to rounding.
+families have copied, launches many kernels to normalize, cast and rotate the hidden states. The
+functions here launch few, and give the same results up to rounding.
 """
 
 import inspect
@@ -22,9 +22,12 @@ JOINT_INPUTS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
 
 
 def code_of(function: Any) -> Any:
-    """What a function computes, without docstrings and names of variables; None if that is not
-    Python code."""
-    while isinstance(function, nn.Module):  # the package `kernels` wraps functions in modules
+    """Returns a function's bytecode in a form for comparison, or None if it is not Python code.
+
+    Docstrings and the names of local variables are left out.
+    """
+    # The package `kernels` wraps functions in modules, so unwrap them.
+    while isinstance(function, nn.Module):
         function = inspect.getclosurevars(type(function).forward).nonlocals.get("func")
     code = getattr(function, "__code__", None)
     if code is None:
@@ -38,15 +41,16 @@ ROTARY = {name: code_of(getattr(llama, name)) for name in ("apply_rotary_pos_emb
 
 
 def has_code(function: Any, code: Any) -> bool:
-    """Whether a function is known to compute `code`, a result of `code_of`."""
+    """Returns whether a function is known to compute `code`, a result of `code_of`."""
     return code is not None and code_of(function) == code
 
 
 def fuse_layers(model: nn.Module) -> None:
-    """Replaces norms, casts and rotary embeddings of a model, which may be sharded.
+    """Replaces a model's norms, casts and rotary embeddings with fused versions.
 
-    Other code than Llama's stays, and so do linear layers with adapters. The rotary embedding is a
-    function of the family, so it changes for all its models.
+    The model may be sharded. Layers whose code differs from Llama's are left alone, and so are
+    linear layers with adapters. The rotary embedding is a function in the family's Python module,
+    so it changes for all models of that family.
     """
     for module in model.modules():
         if has_code(module.forward, NORM):
@@ -66,7 +70,8 @@ def unfuse_layers(model: nn.Module) -> None:
     """Undoes `fuse_layers`."""
     for module in model.modules():
         if is_partial_of(module.forward, rms_norm):
-            del module.forward  # uncovers the method of the class
+            # Deleting the instance attribute restores the class's method.
+            del module.forward
         for key, hook in list(module._forward_pre_hooks.items()):
             if hook is cast_input:
                 del module._forward_pre_hooks[key]
@@ -78,9 +83,9 @@ def unfuse_layers(model: nn.Module) -> None:
 
 
 def use_bfloat16_norms(model: nn.Module, enabled: bool) -> None:
-    """Sets whether `fuse_layers` also serves the norms of a model whose weights are bfloat16.
+    """Sets whether `fuse_layers` also fuses the norms of a model whose weights are bfloat16.
 
-    It does by default, and may be called before or after this function.
+    By default it does. `fuse_layers` may be called before or after this function.
     """
     for module in model.modules():
         if hasattr(module, "variance_epsilon"):
@@ -88,8 +93,11 @@ def use_bfloat16_norms(model: nn.Module, enabled: bool) -> None:
 
 
 def place_of_rotation(family: Any) -> tuple[Any, str]:
-    """The object and its attribute that hold a family's rotary embedding. A module of the package
-    `kernels` must stay in the family: pickled models refer to it."""
+    """Returns the object and the attribute name to patch for a family's rotary embedding.
+
+    If the package `kernels` has wrapped the function in a module, that module's `forward` is
+    patched. The module itself must stay in place, because pickled models refer to it.
+    """
     function = getattr(family, "apply_rotary_pos_emb", None)
     if isinstance(function, nn.Module):
         return function, "forward"
@@ -97,7 +105,7 @@ def place_of_rotation(family: Any) -> tuple[Any, str]:
 
 
 def families_of(model: nn.Module) -> set[Any]:
-    """The Python modules that define a model's layers."""
+    """Returns the Python modules that define a model's layers."""
     return {sys.modules.get(type(module).__module__) for module in model.modules()}
 
 
@@ -108,12 +116,13 @@ def is_partial_of(candidate: Any, function: Any) -> bool:
 def rms_norm(norm: Any, hidden: Tensor) -> Tensor:
     """Computes `forward` of an RMS norm, in one kernel if there is one for its dtypes.
 
-    In bfloat16 that kernel rounds once, where Llama's code rounds before and after the weight.
+    In bfloat16 that kernel rounds once, while Llama's code rounds before and after multiplying by
+    the weight.
     """
     if not has_norm_kernel(norm, hidden):
         result: Tensor = type(norm).forward(norm, hidden)
         return result
-    # Autocast would convert input and weight to float32.
+    # Autocast is disabled because it would convert input and weight to float32.
     with full_precision(hidden):
         return F.rms_norm(hidden, hidden.shape[-1:], norm.weight, norm.variance_epsilon)
 
@@ -127,7 +136,10 @@ def has_norm_kernel(norm: Any, hidden: Tensor) -> bool:
 
 
 def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Casts the input of several linear layers once; autocast would do so for each of them."""
+    """Casts the shared input of several linear layers once, instead of once for each layer.
+
+    This is a forward pre-hook. Autocast would repeat the cast in every layer.
+    """
     first = [x.to(product_dtype(x)) for x in args[:1]]
     named = {name: x.to(product_dtype(x)) for name, x in kwargs.items() if name == "hidden_states"}
     return (*first, *args[1:]), kwargs | named
@@ -136,10 +148,11 @@ def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
 def rotary(
     original: Any, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1
 ) -> Any:
-    """Computes `apply_rotary_pos_emb`; under autocast rounded once, to the dtype of attention.
+    """Computes `apply_rotary_pos_emb`; under autocast it rounds once, to attention's dtype.
 
-    In bfloat16 the results are exactly those of the original, since engines and other models of
-    the process share this function. Most of the saving is in the backward pass there.
+    In bfloat16 the results must be exactly those of the original, because inference engines and
+    other models in the process share this function. In that dtype, most of the time is saved in the
+    backward pass.
     """
     is_bfloat16 = q.dtype == k.dtype == cos.dtype == torch.bfloat16
     has_gradient = q.requires_grad or k.requires_grad
@@ -150,7 +163,7 @@ def rotary(
 
 
 class Rotation(torch.autograd.Function):
-    """`rotate`. Its gradient is the opposite rotation."""
+    """Applies `rotate` with autograd. The backward pass is the opposite rotation."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
@@ -165,10 +178,10 @@ class Rotation(torch.autograd.Function):
 
 
 def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
-    """[..., D] with each pair (x[i], x[i + D/2]) rotated, computed in the dtype of `cos`.
+    """Rotates each pair (x[i], x[i + D/2]) of a [..., D] tensor, computing in `cos.dtype`.
 
     Args:
-        cos, sin: [..., D] of the angles, with two equal halves.
+        cos, sin: [..., D] cosines and sines of the angles; the two halves of each are equal.
     """
     if x.dtype == cos.dtype == dtype == torch.bfloat16:
         return rotate_bfloat16(x, cos, sin)
@@ -183,7 +196,7 @@ def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def rotate_bfloat16(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Computes `rotate` as Llama's code rounds it: each product, and then their sum."""
+    """Computes `rotate` with the rounding of Llama's code: each product, and then their sum."""
     half = x.shape[-1] // 2
     result = x * cos
     crossed = x * sin

@@ -1,4 +1,4 @@
-"""Parameters that are sharded over ranks or in half precision."""
+"""Gathers, loads and checks parameters that are sharded over ranks or in half precision."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -17,22 +17,23 @@ from transformers.pytorch_utils import Conv1D
 from rlzoo.utils.ranks import world
 
 T = TypeVar("T")
-DTYPES = {"64": torch.float64, "16": torch.float16, "bf16": torch.bfloat16}  # Lightning's names
+# The keys are Lightning's names for precisions.
+DTYPES = {"64": torch.float64, "16": torch.float16, "bf16": torch.bfloat16}
 HALF = (torch.bfloat16, torch.float16)
 
 
 def is_partitioned(parameter: Tensor) -> bool:
-    """Whether ZeRO-3 shards the parameter."""
+    """Returns whether ZeRO-3 shards the parameter."""
     return hasattr(parameter, "ds_id")
 
 
 def has_shards(model: nn.Module) -> bool:
-    """Whether FSDP or ZeRO-3 shards a model, so that all ranks must make each pass together."""
+    """Returns whether FSDP or ZeRO-3 shards a model, so that all ranks must run it together."""
     return isinstance(model, FSDPModule) or any(map(is_partitioned, model.parameters()))
 
 
 def full_shape(tensor: Tensor) -> torch.Size:
-    """Shape of the full tensor, also if ZeRO-3 shards it or it is packed in 4 bits."""
+    """Returns the shape of the full tensor, even if ZeRO-3 shards it or it is packed in 4 bits."""
     unpacked = getattr(tensor, "quant_state", tensor)
     shape: torch.Size = getattr(tensor, "ds_shape", unpacked.shape)
     return shape
@@ -44,9 +45,10 @@ def full_tensor(tensor: Tensor) -> Tensor:
 
 
 def local_shard(tensor: Tensor) -> Tensor:
-    """This rank's shard of a tensor; the full tensor if it is not sharded."""
+    """Returns this rank's shard of a tensor, or the full tensor if it is not sharded."""
     if hasattr(tensor, "ds_tensor") and hasattr(tensor, "ds_numel"):  # ZeRO-3
-        shard: Tensor = tensor.ds_tensor.flatten()  # the last rank's ends in uninitialized padding
+        # The last rank's shard ends in uninitialized padding, which the slice below cuts off.
+        shard: Tensor = tensor.ds_tensor.flatten()
         return shard[: max(0, tensor.ds_numel - world()[0] * shard.numel())]
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
@@ -62,13 +64,15 @@ def reshard(model: nn.Module) -> None:
 
 
 def stored_weights(module: nn.Module) -> dict[str, Tensor]:
-    """Parameters and persistent buffers, which some families compute with, by name.
+    """Returns a module's parameters and persistent buffers by name.
 
-    These are what `save_pretrained` writes. Tied weights are under their first name.
+    These are the tensors that `save_pretrained` writes; some families compute with such buffers.
+    Tied weights appear only under their first name.
     """
     weights: dict[int, tuple[str, Tensor]] = {}
     for name, tensor in module.state_dict(keep_vars=True).items():
-        if isinstance(tensor, Tensor) and not name.endswith("_extra_state"):  # of layers for float8
+        # Layers for float8 add `_extra_state` entries, which are not weights.
+        if isinstance(tensor, Tensor) and not name.endswith("_extra_state"):
             weights.setdefault(id(tensor), (name, tensor))
     return dict(weights.values())
 
@@ -91,7 +95,7 @@ def gather_parameters(
 def gathered_in_place(
     parameters: Iterable[Tensor], modify: bool = False
 ) -> AbstractContextManager[None]:
-    """Context in which parameters that ZeRO-3 shards are full.
+    """Returns a context inside which the parameters that ZeRO-3 shards are gathered.
 
     Args:
         modify: broadcast rank 0's changes to all ranks at the end.
@@ -110,20 +114,21 @@ def gathered_in_place(
 
 
 def track_prefetches(module: nn.Module) -> None:
-    """Lets each parameter of a module in a ZeRO-3 engine find that engine's running prefetches."""
+    """Gives each parameter a reference to its ZeRO-3 engine's registry of running prefetches."""
     prefetches = module.ds_inflight_param_registry
     for parameter in module.parameters():
         vars(parameter)["prefetches"] = prefetches
 
 
 def finish_prefetches(parameter: Tensor) -> None:
-    """Waits for all parameters that the ZeRO-3 engine of this one is still fetching.
+    """Waits for all prefetches that are still running in this parameter's ZeRO-3 engine.
 
-    ZeRO-3 prefetches by the order of modules that it has recorded, which includes passes outside
-    its engine. After such a pass it may be fetching for one that does not come, and it can neither
-    gather nor shard these parameters.
+    ZeRO-3 prefetches parameters in the order in which it has seen the modules run, which includes
+    forward passes outside of its engine. After such a pass, it may be prefetching for a pass that
+    never comes. It can then neither gather nor shard those parameters.
     """
-    prefetches = vars(parameter).get("prefetches")  # None before training is set up
+    # This is None until training is set up.
+    prefetches = vars(parameter).get("prefetches")
     while prefetches:
         _, handle = prefetches.popitem()
         handle.wait()
@@ -133,8 +138,8 @@ def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str,
     """Copies weights to the CPU while they are gathered.
 
     Args:
-        named: gathers a weight at each step of the iteration. That is a collective call, so a rank
-            that keeps nothing must iterate too.
+        named: an iterator that gathers one weight per step. Gathering is a collective call, so a
+            rank that keeps nothing must iterate too.
         keep: False returns an empty dictionary.
     """
     state = {}
@@ -145,14 +150,15 @@ def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str,
 
 
 def full_state(module: nn.Module, keep: bool) -> dict[str, Tensor]:
-    """The module's full state_dict on the CPU; tied weights are under each of their names.
+    """Returns a module's unsharded state_dict on the CPU, with tied weights under each name.
 
     Args:
         keep: False returns an empty dictionary. All ranks must call this function, but only one
             needs the result.
     """
     state: dict[str, Tensor] = {}
-    first_names: dict[int, str] = {}  # by parameter
+    # Maps the `id` of each tensor to its first name, to detect tied weights.
+    first_names: dict[int, str] = {}
     for name, tensor in module.state_dict(keep_vars=True).items():
         first_name = first_names.setdefault(id(tensor), name)
         if first_name != name:
@@ -169,7 +175,7 @@ def load_full_state(module: nn.Module, state: Mapping[str, Tensor], strict: bool
     """Loads a state_dict of full tensors, also if FSDP or ZeRO-3 shards the module.
 
     Raises:
-        RuntimeError: shapes differ, or names do and `strict` is true.
+        RuntimeError: shapes differ, or `strict` is true and names differ.
     """
     targets = module.state_dict(keep_vars=True)
     if not any(is_partitioned(x) or isinstance(x, DTensor) for x in targets.values()):
@@ -188,10 +194,12 @@ def load_full_state(module: nn.Module, state: Mapping[str, Tensor], strict: bool
 
 @torch.no_grad()
 def overwrite(target: Tensor, values: Tensor | None) -> None:
-    """Gives a weight new full values; collective if it is sharded, and then rank 0's values count.
+    """Overwrites a weight in place with unsharded values.
+
+    If the weight is sharded, all ranks must call this function, and rank 0's values are used.
 
     Args:
-        values: may be None on the other ranks.
+        values: the new values. For a sharded weight, they may be None on all ranks but 0.
     """
     if isinstance(target, DTensor):
         full = torch.empty(target.shape) if values is None else values
@@ -205,7 +213,7 @@ def overwrite(target: Tensor, values: Tensor | None) -> None:
 
 @contextmanager
 def without_partitioning() -> Iterator[None]:
-    """Context in which transformers loads full models although ZeRO-3 is configured."""
+    """Makes transformers load unsharded models inside the context, even under ZeRO-3."""
     reference = integration._hf_deepspeed_config_weak_ref
     config = None if reference is None else reference()
     integration.unset_hf_deepspeed_config()
@@ -224,7 +232,9 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
     """
     if not isinstance(module, FSDPModule) or vars(module).get("is_in_forward"):
         return function(*arguments)
-    vars(module)["is_in_forward"] = True  # an inner forward would shard the parameters at its end
+    # Nested calls skip the hooks, because the end of an inner forward would shard the parameters
+    # again.
+    vars(module)["is_in_forward"] = True
     try:
         return as_forward(module, function, *arguments)
     finally:
@@ -240,14 +250,15 @@ def as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -
 
 @contextmanager
 def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterator[None]:
-    """Context in which a call of the module calls the function."""
+    """Replaces the module's `forward` with `function` inside the context."""
     original = vars(module).get("forward")
     module.forward = function
     try:
         yield
     finally:
         if original is None:
-            del module.forward  # uncovers the method of the class
+            # Deleting the instance attribute restores the class's method.
+            del module.forward
         else:
             module.forward = original
 
@@ -257,9 +268,10 @@ def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterato
 
 @torch.no_grad()
 def broken_weights(named: Iterable[tuple[str, Tensor]]) -> list[str]:
-    """Names of tensors with NaN or infinite values; checks this rank's shard of sharded ones.
+    """Returns the names of the tensors that contain NaN or infinite values.
 
-    Reads every weight once and synchronizes with a GPU once.
+    Of a sharded tensor, only this rank's shard is checked. The function reads every weight once and
+    synchronizes with the GPU once.
     """
     names = []
     extremes = []
@@ -267,7 +279,8 @@ def broken_weights(named: Iterable[tuple[str, Tensor]]) -> list[str]:
         shard = local_shard(tensor)
         if shard.numel() and shard.is_floating_point():
             names.append(name)
-            extremes.append(torch.stack(shard.detach().aminmax()).float())  # NaN propagates
+            # Minimum and maximum are enough to check, because `aminmax` propagates NaN.
+            extremes.append(torch.stack(shard.detach().aminmax()).float())
     if not names:
         return []
     finite = torch.stack([pair.to(extremes[0].device) for pair in extremes]).isfinite().all(-1)
@@ -275,15 +288,15 @@ def broken_weights(named: Iterable[tuple[str, Tensor]]) -> list[str]:
 
 
 def not_finite(named: Iterable[tuple[str, Tensor]]) -> str | None:
-    """The first name of `broken_weights`, or None."""
+    """Returns the name of the first tensor with NaN or infinite values, or None."""
     return next(iter(broken_weights(named)), None)
 
 
 def lost_update_fraction(parameters: Iterable[Tensor], lr: float) -> float:
-    """Fraction of weights that an update of size `lr`, as Adam makes them, rounds back.
+    """Returns the fraction of weights for which a step of size `lr` is lost to rounding.
 
-    These are the weights whose next representable number is more than `2 * lr` away. Counts this
-    rank's shard of sharded parameters.
+    Adam's steps have about that size. A step is lost if the weight's next representable number is
+    more than `2 * lr` away. Of a sharded parameter, only this rank's shard is counted.
     """
     lost = 0
     count = 0
@@ -295,10 +308,11 @@ def lost_update_fraction(parameters: Iterable[Tensor], lr: float) -> float:
 
 
 def float_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Copies of a module's floating-point buffers by name, for `restore_buffers`.
+    """Returns copies of a module's floating-point buffers by name, for `restore_buffers`.
 
-    `precision=*-true` converts buffers too, such as the frequencies of rotary embeddings: at
-    position 3,000 an angle would be off by radians, and no engine has such a policy.
+    `precision=*-true` converts buffers too, such as the frequencies of rotary embeddings. At
+    position 3,000 an angle would then be off by radians, and the policy would differ from that of
+    every inference engine.
     """
     named = module.named_buffers()
     return {name: buffer.clone() for name, buffer in named if buffer.is_floating_point()}
@@ -313,7 +327,7 @@ def restore_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
 
 
 def match_policy_precision(model: PreTrainedModel, trainer: Trainer | None) -> None:
-    """Converts a frozen model to the weights that the policy's passes compute with, in place.
+    """Converts a frozen model, in place, to the precision in which the policy computes.
 
     Lightning and DeepSpeed only convert the trained module. A reference in float32 would have other
     log-probs than the policy for equal weights, and take twice the memory. With `*-true`, and with
@@ -324,12 +338,15 @@ def match_policy_precision(model: PreTrainedModel, trainer: Trainer | None) -> N
     dtype = DTYPES.get(name)
     if not trainer or not dtype:
         return
-    if any(map(is_partitioned, model.parameters())):  # ZeRO-3's engine converts them
+    if any(map(is_partitioned, model.parameters())):  # ZeRO-3's engine converts them.
         return
-    parameters = list(model.parameters())  # not buffers: see `float_buffers`
-    is_sharded = hasattr(trainer.strategy, "device_mesh")  # FSDP gathers in half precision
+    # Buffers are not converted; `float_buffers` explains why.
+    parameters = list(model.parameters())
+    # FSDP gathers all weights in half precision, even with `*-mixed`.
+    is_sharded = hasattr(trainer.strategy, "device_mesh")
     if kind != "true" and isinstance(trainer.precision_plugin, MixedPrecision) and not is_sharded:
-        embeddings = {id(p) for p in model.get_input_embeddings().parameters()}  # a tied head too
+        # The embeddings keep their dtype, and so does an output head that is tied to them.
+        embeddings = {id(p) for p in model.get_input_embeddings().parameters()}
         layers = [m for m in model.modules() if type(m) in (nn.Linear, Conv1D)]
         parameters = [p for m in layers for p in m.parameters() if id(p) not in embeddings]
     for parameter in parameters:

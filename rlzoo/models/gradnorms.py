@@ -33,12 +33,15 @@ from rlzoo.models.vocabulary import (
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 
-MAX_GRAM_LENGTH = 2  # in widths of the hidden states; for longer responses the gradient is cheaper
-GRAM_ROWS = 64  # rows of a Gram matrix per product, which skips most of the upper triangle
+# The Gram form is used for responses up to this multiple of the hidden size. For longer responses,
+# computing the gradient itself is cheaper.
+MAX_GRAM_LENGTH = 2
+# A Gram matrix is computed in blocks of this many rows, which skips most of its upper triangle.
+GRAM_ROWS = 64
 
 
 def norm_parameters(policy: PreTrainedModel, norm_of: NormOf) -> list[nn.Parameter]:
-    """The trained parameters that `norm_of` names.
+    """Returns the trainable parameters that `norm_of` names.
 
     Raises:
         UserError: they are sharded, or none of them is trained.
@@ -68,13 +71,18 @@ def backward_norms(
     norm_of: NormOf,
     temperature: float,
 ) -> Tensor:
-    """[len(indices)] || d/d parameters sum_t log pi(a_t) ||_2 of each rollout; collective."""
+    """Returns each rollout's gradient norm, from one backward pass per sequence.
+
+    The result is [len(indices)]: || d/d parameters sum_t log pi(a_t) ||_2. All ranks must call this
+    function.
+    """
     rank, world_size = world()
     parameters = norm_parameters(policy, norm_of)
     norms = dict[int, float]()
     for i in indices[rank::world_size]:
-        sums: dict[int, Tensor] = {}  # by parameter
-        for row in rollouts.rows([i])[0].sequences():  # an episode may not fit in one pass
+        sums: dict[int, Tensor] = {}  # summed gradients, by parameter index
+        # Runs one sequence at a time, since a whole episode may not fit in one pass.
+        for row in rollouts.rows([i])[0].sequences():
             batch = collate([row]).to(parameters[0].device)
             with torch.enable_grad():
                 total = response_scores(policy, batch, temperature).logprobs.sum()
@@ -97,12 +105,12 @@ def head_gradient_norms(
     transform: LogitTransform = PLAIN,
     float32_output: bool = False,
 ) -> Tensor:
-    """|| d/dW sum_t log pi(token_t) ||_2 of each response; [B] float32.
+    """Returns || d/dW sum_t log pi(token_t) ||_2 for each response, as [B] float32.
 
-    Responses up to `MAX_GRAM_LENGTH` times the width of the hidden states use the Gram form
-    sum_{t,s} (delta_t . delta_s)(h_t . h_s), computed together with the softmax. Longer ones use
-    the gradient itself. Both are exact. Under autocast, products have its precision. A tied head is
-    treated as a separate matrix.
+    W is the weight of the output head. Responses up to `MAX_GRAM_LENGTH` times the hidden size use
+    the Gram form sum_{t,s} (delta_t . delta_s)(h_t . h_s), computed together with the softmax.
+    Longer ones use the gradient itself. Both are exact. Under autocast, matrix products use
+    autocast's precision. A tied head is treated as a separate matrix.
 
     Args:
         hidden: B x [T, D] last hidden states at the positions that predict the tokens.
@@ -110,7 +118,7 @@ def head_gradient_norms(
         tokens: B x [T] int64.
         temperature: the sampling temperature; it divides the logits.
         head_bias: [V] or None. The norm does not include its gradient.
-        transform: from the head's output to the model's logits.
+        transform: turns the head's output into the model's logits.
         float32_output: see `Head`.
     """
     dtype = product_dtype(head_weight)
@@ -126,7 +134,7 @@ def head_gradient_norms(
 
 
 def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
-    """[] norm of one response from its gradient, which is computed in parts of the vocabulary."""
+    """Returns one response's norm by computing its gradient, in slices of the vocabulary."""
     states = hidden.to(head.dtype)
     ones = torch.ones_like(tokens, dtype=torch.float32)
     log_norm = softmax_of(states, head, tokens).log_norm
@@ -140,7 +148,7 @@ def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
 
 
 def gram_norms(head: Head, hidden: Sequence[Tensor], tokens: Sequence[Tensor]) -> Tensor:
-    """[B] norms from one pass over the tiles of logits.
+    """Returns the [B] norms by the Gram form, in one sweep over the tiles of logits.
 
     Let q_t = 1 - p_t(a_t), and p'_t the softmax with 0 at the token itself. Then delta_t is
     (q_t onehot(a_t) - p'_t) f' / tau. The sums of p'_t . p'_s are updated with the softmax. No
@@ -180,14 +188,15 @@ def gram_norm(
     mass: Tensor,
     others: Tensor,
 ) -> Tensor:
-    """[] norm of one response.
+    """Returns one response's norm, a scalar, from the sums that `gram_norms` has accumulated.
 
     Args:
-        gram: [T, T] products of the softmax weights of two positions; see `add_to_gram`.
+        gram: [T, T] dot products of the softmax weights at each pair of positions; see
+            `add_to_gram`.
         mass, others: [T] sums of the softmax weights with and without the token itself.
     """
     at_tokens = head.part(tokens)
-    logits = at_tokens.logits(states)  # [T, T] of each token at each position
+    logits = at_tokens.logits(states)  # [T, T]: each token's logit at each position
     slope = at_tokens.slope(logits)
     same = tokens[:, None] == tokens
     probs = (logits - log_norm[:, None]).exp().masked_fill(same, 0)
@@ -203,12 +212,12 @@ def gram_norm(
 
 
 def add_to_gram(gram: Tensor, weights: Tensor, decay: Tensor) -> None:
-    """Adds one tile of a response, in blocks of rows up to the diagonal.
+    """Adds one tile of logits to a response's Gram matrix, in row blocks up to the diagonal.
 
     Args:
         gram: [T, T] sums over earlier tiles.
-        weights: [T, v] exp(logit - max_logit), 0 at each token itself, times the slope if that
-            varies.
+        weights: [T, v] exp(logit - max_logit), with 0 at each position's sampled token. They are
+            multiplied by the slope of the logit transform unless that is constant.
         decay: [T] factor that rescales the earlier sums.
     """
     gram.mul_(decay[:, None]).mul_(decay)
@@ -217,10 +226,10 @@ def add_to_gram(gram: Tensor, weights: Tensor, decay: Tensor) -> None:
 
 
 def response_blocks(lengths: Sequence[int], max_tokens: int) -> list[tuple[slice, list[int]]]:
-    """Groups consecutive responses into blocks: their tokens, and their indices.
+    """Groups consecutive responses into blocks; returns each block's token slice and indices.
 
     Args:
-        max_tokens: limit of a block, unless a single response is longer.
+        max_tokens: the most tokens in a block, unless a single response is longer.
     """
     blocks: list[tuple[slice, list[int]]] = []
     start = 0

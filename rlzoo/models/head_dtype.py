@@ -12,7 +12,7 @@ from rlzoo.models.vocabulary import use_float32_output, wants_float32_head
 
 
 class ModelOwner(Protocol):
-    """What these functions read of a `PolicyAlgorithm`."""
+    """The attributes of a `PolicyAlgorithm` that this module reads."""
 
     head_dtype: str
     is_built: bool
@@ -25,15 +25,17 @@ class ModelOwner(Protocol):
 
 
 def has_float32_head(algo: ModelOwner) -> bool:
-    """Returns whether `head_dtype` stands for float32 on the Trainer's device, where the models
-    may not be yet."""
+    """Returns whether `head_dtype` resolves to float32 on the Trainer's device.
+
+    The models may not have been moved to that device yet.
+    """
     strategy = getattr(algo._trainer, "strategy", None)
     device = getattr(strategy, "root_device", algo.device)
     return wants_float32_head(algo.head_dtype, on_gpu=device.type == "cuda")
 
 
 def apply_head_dtype(algo: ModelOwner) -> None:
-    """Gives the policy and the frozen models the same kind of head, if they are built."""
+    """Applies `head_dtype` to the policy and the frozen models, if they are built."""
     if not algo.is_built:
         return
     for model in filter(is_language_model, (algo.policy, *algo.frozen.values())):

@@ -1,4 +1,4 @@
-"""Models that take images: their class, and whether a run gives them any (docs/vision.md)."""
+"""Finds the class of a vision-language model, and marks it if it gets images (docs/vision.md)."""
 
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -18,11 +18,14 @@ from transformers.models.auto.modeling_auto import (
 from rlzoo.errors import UserError
 from rlzoo.types.images import Images, vision
 
-FAMILIES = (  # model types whose log-probs with images are tested against transformers' own pass
+# The supported model types. Their log-probs with images are tested against transformers' own
+# forward pass.
+FAMILIES = (
     *("gemma3", "gemma4", "idefics3", "internvl", "llava", "mistral3", "qwen2_5_vl", "qwen3_5"),
     *("qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe", "smolvlm"),
 )
-TOWER = "image_tower_of_run"  # attribute of a model: its `rlzoo.data.vision.tower.Tower`, or None
+# The name of the model attribute that holds its `rlzoo.data.vision.tower.Tower`, or None.
+TOWER = "image_tower_of_run"
 
 
 class ImageBackbone(Protocol):
@@ -36,22 +39,23 @@ class ImageBackbone(Protocol):
 
 
 def takes_images(config: PretrainedConfig) -> bool:
-    """Whether the model of a configuration has a vision tower."""
+    """Returns whether the model of a configuration has a vision tower."""
     is_listed = config.model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
     return is_listed and getattr(config, "vision_config", None) is not None
 
 
 def has_causal_class(config: PretrainedConfig) -> bool:
-    """Whether AutoModelForCausalLM loads a model; of most that take images it does not."""
+    """Returns whether AutoModelForCausalLM can load a model. For most vision models it cannot."""
     is_remote = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ())
     return is_remote or config.model_type in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 
 def auto_class(config: PretrainedConfig, images: bool = False) -> Any:
-    """The class of transformers that loads a model.
+    """Returns the auto class of transformers with which to load a model.
 
     Args:
-        images: whether the model gets its vision tower, if its family has a class without one.
+        images: whether to load the vision tower. This only matters if the family also has a
+            text-only class.
     """
     needs_tower = not has_causal_class(config) or (images and config.model_type in FAMILIES)
     if needs_tower and takes_images(config):
@@ -63,7 +67,7 @@ def check_takes_images(config: PretrainedConfig, source: str) -> None:
     """Raises a UserError unless rlzoo can give images to a model.
 
     Args:
-        source: names the model.
+        source: names the model in the error message.
     """
     if takes_images(config) and config.model_type in FAMILIES:
         return
@@ -82,18 +86,18 @@ def expect_images(model: PreTrainedModel, source: str) -> None:
 
 
 def reads_images(model: nn.Module) -> bool:
-    """Whether `expect_images` has marked a model."""
+    """Returns whether `expect_images` has marked a model."""
     return TOWER in vars(model)
 
 
 def has_image_blocks(config: PretrainedConfig) -> bool:
-    """Whether the tokens of an image also attend to its later tokens."""
+    """Returns whether attention is bidirectional among the tokens of an image."""
     bidirectional = getattr(config.get_text_config(), "use_bidirectional_attention", None)
     return config.model_type == "gemma3" or bidirectional == "vision"
 
 
 def tower_names(model: PreTrainedModel) -> list[str]:
-    """Full names of the modules beside the language model, such as tower and projector."""
+    """Returns the full names of the modules outside the language model: tower, projector, etc."""
     decoder = model.get_decoder()
     prefix = model.base_model_prefix
     return [f"{prefix}.{name}" for name, x in model.base_model.named_children() if x is not decoder]
@@ -102,7 +106,10 @@ def tower_names(model: PreTrainedModel) -> list[str]:
 def image_pass(
     model: PreTrainedModel, input_ids: Tensor, images: Sequence[Images | None]
 ) -> ImageBackbone | None:
-    """What computes hidden states of [B, S] tokens whose rows have these images; None for text."""
+    """Returns a backbone that computes hidden states for [B, S] tokens with these images.
+
+    The result is None if no row has an image.
+    """
     if not any(images):
         return None
     backbone: ImageBackbone = vision("passes").ImagePass.of(model, input_ids, images)

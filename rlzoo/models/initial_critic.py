@@ -1,4 +1,4 @@
-"""Loads the critic in the checkpoint of `init_from`, or says that a run drops it."""
+"""Loads the critic from the checkpoint of `init_from`, or warns that the run drops it."""
 
 import logging
 from pathlib import Path
@@ -14,7 +14,8 @@ from rlzoo.models.source import PolicySource
 
 log = logging.getLogger(__name__)
 
-CRITIC = "critic."  # begins the names of its weights
+# The prefix of the critic's weights in a checkpoint.
+CRITIC = "critic."
 
 
 def has_critic(init_from: str) -> bool:
@@ -32,10 +33,10 @@ def warn_of_dropped_critic(source: PolicySource) -> None:
 
 
 def load_initial_critic(critic: Critic, source: PolicySource) -> None:
-    """Gives a new run's critic the weights of the one in `init_from`, with merged adapters.
+    """Initializes a new run's critic from the critic in `init_from`, with adapters merged.
 
     Raises:
-        UserError: there is no critic of the same kind, or this one is quantized.
+        UserError: the checkpoint has no critic of the same kind, or the new critic is quantized.
     """
     init_from = source.options.get("init_from")
     if init_from is None or source.is_resumed:

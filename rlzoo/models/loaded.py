@@ -1,4 +1,4 @@
-"""A model that a program has loaded or built itself, as a policy."""
+"""Turns a model object that the user's program has loaded or built into a policy."""
 
 import copy
 import logging
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 def check_model(model: nn.Module) -> PreTrainedModel:
-    """The transformers model to train: the given one, or the one inside a PeftModel.
+    """Checks a user's model, and returns the transformers model, unwrapped from any PeftModel.
 
     Raises:
         UserError: it is no causal language model, or its weights or adapters cannot be trained.
@@ -79,7 +79,7 @@ def check_trainable(model: nn.Module) -> None:
 
 
 def check_all_quantized(model: PreTrainedModel) -> None:
-    """Raises a UserError if `load_policy` would quantize layers that a model has left out."""
+    """Raises a UserError if `load_policy` would quantize layers that this model has excluded."""
     skipped = getattr(model.config.quantization_config, "llm_int8_skip_modules", None)
     head = model.get_output_embeddings()
     layers = [x for name, x in model.named_modules() if not is_adapter(name)]
@@ -92,10 +92,10 @@ def check_all_quantized(model: PreTrainedModel) -> None:
 
 
 def check_merge(model: PreTrainedModel) -> None:
-    """Warns if `rlzoo.train` merges adapters that have learned something into its copy of a model.
+    """Warns if `rlzoo.train` is going to merge trained adapters into its copy of a model.
 
     Raises:
-        UserError: rlzoo cannot merge them, or quantization would undo it.
+        UserError: rlzoo cannot merge the adapters, or quantization would round their training away.
     """
     check_adapters(model)
     if not has_trained_adapters(model):
@@ -113,7 +113,7 @@ def check_merge(model: PreTrainedModel) -> None:
 
 
 def write_merged(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
-    """Writes a model that has peft's adapters as a plain model, to a new folder."""
+    """Merges a model's peft adapters, and writes the result to a new folder as a plain model."""
     prepare_quantized(model)
     weights = PolicyWeights(stored_weights(model), adapter_settings(model), replaces_conv1d(model))
     dtype = weights.merged_dtype if has_trained_adapters(model) else weights.dtype
@@ -125,7 +125,10 @@ def write_merged(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, fol
 
 
 def disable_module_noise(model: PreTrainedModel) -> None:
-    """`disable_noise` for a model that is built: its modules have copied the rates."""
+    """Disables dropout and other noise in a model that is already built.
+
+    `disable_noise` alone is not enough, because the modules have copied the rates from the config.
+    """
     disable_noise(model.config)
     for name, module in model.named_modules():
         if ".lora_dropout" in name:
@@ -138,25 +141,31 @@ def disable_module_noise(model: PreTrainedModel) -> None:
 
 
 def unshare_weights(model: PreTrainedModel) -> None:
-    """Copies weights in shared memory. ddp_spawn passes them so, and all ranks would update one."""
+    """Replaces weights in shared memory with private copies.
+
+    ddp_spawn passes a model in shared memory, so all ranks would update the same tensors.
+    """
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.device.type == "cpu" and tensor.is_shared():
             tensor.data = tensor.data.clone()
 
 
 def model_class(model: PreTrainedModel) -> type[PreTrainedModel]:
-    """The class of a model; FSDP replaces it by a subclass."""
+    """Returns a model's original class, even if FSDP has replaced it with a subclass."""
     classes = [x for x in type(model).__mro__ if issubclass(x, PreTrainedModel)]
     return next(x for x in classes if not issubclass(x, FSDPModule))
 
 
 def weight_dtype(model: PreTrainedModel) -> torch.dtype:
-    """The dtype of a model's base weights; adapters may have another."""
+    """Returns the dtype of a model's base weights. Adapters may have another dtype."""
     return next(model.get_input_embeddings().parameters()).dtype
 
 
 def merged_copy(model: PreTrainedModel) -> PreTrainedModel:
-    """A copy on the CPU with merged adapters; collective if weights are sharded."""
+    """Returns a copy of a model on the CPU, with its adapters merged.
+
+    All ranks must call it if the weights are sharded.
+    """
     dtype = weight_dtype(model)
     with without_partitioning(), no_init_weights(), torch.random.fork_rng(devices=[]):
         plain: PreTrainedModel = model_class(model)._from_config(saved_config(model), dtype=dtype)
@@ -178,8 +187,10 @@ def merged_copy(model: PreTrainedModel) -> PreTrainedModel:
 
 
 def write_description(model: PreTrainedModel, folder: Path) -> None:
-    """Writes a model directory without weights: the model's config and generation config as they
-    are in memory, and tokenizer, processor and prompt template of the directory that it came from.
+    """Writes a model directory without weights.
+
+    The config and the generation config are written as they are in memory. The tokenizer, processor
+    and prompt template are copied from the directory that the model was loaded from.
     """
     config = saved_config(model)
     config.architectures = [transformers_class(model).__name__]
@@ -189,9 +200,11 @@ def write_description(model: PreTrainedModel, folder: Path) -> None:
     origin = model.name_or_path
     if not origin:
         return
-    with suppress(UserError):  # `load_tokenizer` asks for a tokenizer if it needs this one
+    # A missing tokenizer is no error here: `load_tokenizer` asks the user for one if it is needed.
+    with suppress(UserError):
         tokenizer = explain_errors(origin, lambda: read_tokenizer(origin))
-        if len(tokenizer) > len(tokenizer.all_special_ids):  # without files, it has only these
+        # If the directory has no tokenizer files, the loaded tokenizer has only special tokens.
+        if len(tokenizer) > len(tokenizer.all_special_ids):
             adopt_processor_template(tokenizer, origin, config)
             tokenizer.save_pretrained(folder)
     copy_processor(model, folder)
@@ -199,6 +212,6 @@ def write_description(model: PreTrainedModel, folder: Path) -> None:
 
 
 def transformers_class(model: PreTrainedModel) -> type:
-    """The class by which vLLM knows a model, which may be of a user's subclass."""
+    """Returns the transformers class by which vLLM knows a model, skipping a user's subclass."""
     classes = type(model).__mro__
     return next((x for x in classes if x.__module__.startswith("transformers.models.")), classes[0])

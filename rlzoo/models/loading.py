@@ -1,4 +1,4 @@
-"""Configuration, weights and token limits of model directories and hub models."""
+"""Loads the configuration, weights and token limits of model directories and hub models."""
 
 import json
 import re
@@ -41,13 +41,17 @@ from rlzoo.types import Prompt
 
 T = TypeVar("T")
 
-BUFFERS = re.compile(  # in old checkpoints; these are no weights
-    r"rotary_emb\.(cos|sin)_cached$|\.attn\.(attention\.)?(masked_)?bias$"
-)
-FILE_NAMES = ("model.safetensors", "pytorch_model.bin")  # in the order that transformers prefers
-FROZEN = "rlzoo_frozen.txt"  # in a model directory: names of weights that are not trained
-NOISE = ("drop", "jitter")  # in the names of noise rates: attn_pdrop, router_jitter_noise
-POSITIONS = (  # keys of config.json for the number of positions
+# Matches buffers that old checkpoints contain. They are not weights, so they may be ignored.
+BUFFERS = re.compile(r"rotary_emb\.(cos|sin)_cached$|\.attn\.(attention\.)?(masked_)?bias$")
+# The names of weight files, in the order in which transformers prefers them.
+FILE_NAMES = ("model.safetensors", "pytorch_model.bin")
+# This file in a model directory lists the weights that are not trained.
+FROZEN = "rlzoo_frozen.txt"
+# A config value with one of these words in its name is a noise rate, such as attn_pdrop or
+# router_jitter_noise.
+NOISE = ("drop", "jitter")
+# The keys of config.json that may give a model's context length.
+POSITIONS = (
     "max_position_embeddings",
     "n_positions",
     "max_seq_len",
@@ -55,7 +59,9 @@ POSITIONS = (  # keys of config.json for the number of positions
     "max_target_positions",
     "n_ctx",
 )
-PREFILL_TOKENS = 2**14  # of prompts, tools or scored texts in one forward pass, with padding
+# The most tokens, including padding, in one forward pass over prompts, tool outputs or texts to
+# score.
+PREFILL_TOKENS = 2**14
 
 
 class TokenLimits(NamedTuple):
@@ -63,14 +69,14 @@ class TokenLimits(NamedTuple):
 
     path: str
     vocabulary: int | None  # rows of the embedding
-    longest: int | None  # tokens of a sequence
+    longest: int | None  # most tokens in a sequence
 
 
 # Files
 
 
 def model_file(directory: str, name: str) -> Path | None:
-    """A file of a model directory or hub model; None if the model has no such file.
+    """Returns the path of a file of a local or hub model, or None if it has no such file.
 
     Raises:
         LocalEntryNotFoundError: the hub cannot be reached, so the file may exist.
@@ -83,21 +89,23 @@ def model_file(directory: str, name: str) -> Path | None:
     except RemoteEntryNotFoundError:
         return None
     except LocalEntryNotFoundError:
-        if constants.HF_HUB_OFFLINE:  # only the cache counts
+        # In offline mode, a file that is not in the cache counts as missing.
+        if constants.HF_HUB_OFFLINE:
             return None
         raise
 
 
 def is_cached(directory: str, name: str) -> bool:
-    """Whether the cache has a file of a hub model."""
+    """Returns whether a file of a hub model is in the local cache."""
     return not Path(directory).is_dir() and isinstance(try_to_load_from_cache(directory, name), str)
 
 
 def weight_files(directory: str) -> list[Path]:
-    """The files that transformers loads."""
+    """Returns the weight files that transformers would load for a model."""
     for name in FILE_NAMES:
         index_name = f"{name}.index.json"
-        # A hub that is down cannot say that a sharded model lacks the single file.
+        # Checks the cache first: if the hub is unreachable, it cannot confirm that a sharded model
+        # has no single weight file.
         is_sharded = is_cached(directory, index_name) and not is_cached(directory, name)
         index = model_file(directory, index_name) if is_sharded else None
         if index is None and (file := model_file(directory, name)):
@@ -115,7 +123,7 @@ def load_config(
     """Loads the configuration of a model directory or hub model.
 
     Raises:
-        UserError: there is none, or its weights cannot be trained.
+        UserError: there is no configuration, or rlzoo cannot train this kind of model.
     """
     directory = model_directory(path, key)
     source = f"{key}={path}"
@@ -151,7 +159,8 @@ def explain_errors(source: str, load: Callable[[], T]) -> T:
     except Exception as error:
         message = one_line(error).replace("attn_implementation", "model.attention")[:500]
         hint = " A file is cut short or damaged." if isinstance(error, SafetensorError) else ""
-        if "connect to" in message:  # of a mistyped folder too
+        # A mistyped folder also gives a connection error, because its name is looked up on the hub.
+        if "connect to" in message:
             name = source.rpartition("=")[2]
             raise UserError(
                 f"{source}: there is no folder {name}, and the Hugging Face hub did not give a"
@@ -179,12 +188,12 @@ def load_model(
 
     Args:
         init_from: another model directory or hub model, whose weights are loaded.
-        quantization: the format of the linear layers; None is `dtype`.
+        quantization: the format of the linear layers; None keeps them in `dtype`.
         images: whether its prompts may have images.
 
     Raises:
-        UserError: no model, or weights that are missing, unexpected or of another shape; the
-            message names them.
+        UserError: the model does not exist, or has weights that are missing, unexpected or of
+            another shape. The message names them.
     """
     directory = model_directory(path)
     source = f"model.path={path}"
@@ -201,7 +210,9 @@ def load_model(
         "attn_implementation": attention,
         "trust_remote_code": trust_remote_code,
     }
-    if is_deepspeed_zero3_enabled() or quantization:  # transformers then does not check shapes
+    # transformers does not check shapes under ZeRO-3 or quantization, so a first load onto the meta
+    # device does.
+    if is_deepspeed_zero3_enabled() or quantization:
         with without_partitioning():
             empty = read_model(directory, source, images, device_map="meta", **options)
     if quantization is not None:
@@ -227,22 +238,24 @@ def load_model(
 def read_model(
     directory: str | Path, source: str, images: bool = False, **options: Any
 ) -> PreTrainedModel:
-    """`from_pretrained`; raises a UserError unless files and model have the same weights."""
+    """Calls `from_pretrained`; raises a UserError unless the files match the model's weights."""
     auto = auto_class(options["config"], images) if "config" in options else AutoModelForCausalLM
     pair: Any = explain_errors(
         source,
         lambda: auto.from_pretrained(
             directory,
             output_loading_info=True,
-            ignore_mismatched_sizes=True,  # reported below by name
-            use_kernels=False,  # code from the hub, which would replace layers
+            ignore_mismatched_sizes=True,  # Mismatches are reported below, by name.
+            # Kernels are code from the hub, and would replace the model's layers.
+            use_kernels=False,
             **options,
         ),
     )
     model: PreTrainedModel = pair[0]
     info = pair[1]
     family = type(model).__name__
-    mismatched = {name: shapes for name, *shapes in info["mismatched_keys"]}  # file's, model's
+    # Each value is the shape in the file, followed by the shape in the model.
+    mismatched = {name: shapes for name, *shapes in info["mismatched_keys"]}
     problems = {
         "missing": set(info["missing_keys"]) - mismatched.keys(),
         "unexpected": [n for n in info["unexpected_keys"] if not BUFFERS.search(n)],
@@ -271,7 +284,8 @@ def short_list(names: Iterable[str]) -> str:
 def check_tied(policy: PreTrainedModel, source: str) -> None:
     """Raises a UserError if the files hold two values for weights that config.json ties.
 
-    transformers would load them as two weights; an engine or a reload of the export would not.
+    transformers would load them as two separate weights, but an inference engine or a reload of the
+    exported model would tie them.
     """
     tied = policy._tied_weights_keys
     if not getattr(policy.config, "tie_word_embeddings", False) or not isinstance(tied, dict):
@@ -294,7 +308,7 @@ def freeze_other_modalities(policy: PreTrainedModel) -> None:
 
 
 def weights_beside_decoder(policy: PreTrainedModel) -> list[torch.nn.Parameter]:
-    """The weights of a multimodal model that are not of its language model."""
+    """Returns the weights of a multimodal model that are outside of its language model."""
     if policy.config.get_text_config() is policy.config:
         return []
     parts = (policy.get_decoder(), policy.get_output_embeddings())
@@ -303,10 +317,11 @@ def weights_beside_decoder(policy: PreTrainedModel) -> list[torch.nn.Parameter]:
 
 
 def has_trainable_tower(policy: PreTrainedModel) -> bool:
-    """Whether weights that text never passes through may have `requires_grad`.
+    """Returns whether weights that text never passes through may have `requires_grad`.
 
-    These are the adapters in the tower of a model that gets no images, and the towers that Phi-4
-    has inside its decoder. To freeze them would change the optimizer of existing checkpoints.
+    These are the adapters in the vision tower of a model that gets no images, and the towers that
+    Phi-4 has inside its decoder. Freezing them would make the optimizer differ from that of
+    existing checkpoints.
     """
     if policy.config.model_type == "phi4_multimodal":
         return True
@@ -314,10 +329,10 @@ def has_trainable_tower(policy: PreTrainedModel) -> bool:
 
 
 def freeze_listed(policy: PreTrainedModel, path: str) -> None:
-    """Freezes the weights that the file FROZEN of a model directory names.
+    """Freezes the weights that are listed in a model directory's `FROZEN` file.
 
     Raises:
-        UserError: the model has no weight of such a name.
+        UserError: the file lists a weight that the model does not have.
     """
     file = Path(model_directory(path)) / FROZEN
     if not file.is_file():
@@ -336,7 +351,7 @@ def freeze_listed(policy: PreTrainedModel, path: str) -> None:
 def disable_noise(config: PretrainedConfig) -> None:
     """Sets all rates of dropout, layer dropping and router jitter to 0.
 
-    The policy that is trained must be the one that generated.
+    The policy that is trained must be the same as the one that generated the responses.
     """
     for name, value in list(vars(config).items()):
         if isinstance(value, PretrainedConfig):
@@ -349,7 +364,7 @@ def disable_noise(config: PretrainedConfig) -> None:
 
 
 def longest_sequence(config: PretrainedConfig) -> int | None:
-    """Largest number of prompt and response tokens that a model supports; None without a limit.
+    """Returns the most prompt and response tokens that a model supports, or None if unlimited.
 
     With `dynamic` and `longrope`, all rotary frequencies change once a sequence passes a length.
     This length is then the limit: beyond it, the trainer would score the first tokens of a response
@@ -363,7 +378,8 @@ def longest_sequence(config: PretrainedConfig) -> int | None:
     longest = sizes[0]
     limits = []
     ropes = getattr(config, "rope_parameters", None) or getattr(config, "rope_scaling", None) or {}
-    for rope in [ropes, *(x for x in ropes.values() if isinstance(x, dict))]:  # one per layer type
+    # Some models have separate RoPE parameters for each layer type.
+    for rope in [ropes, *(x for x in ropes.values() if isinstance(x, dict))]:
         kind = rope.get("rope_type", rope.get("type"))
         original = rope.get("original_max_position_embeddings") or sizes[0]
         if kind in ("linear", "yarn") and rope.get("factor"):
@@ -383,7 +399,7 @@ def check_tokenizer(tokenizer: PreTrainedTokenizerBase, name: str) -> None:
 
 
 def limits_of(tokenizer: PreTrainedTokenizerBase) -> TokenLimits:
-    """The limits set by `load_tokenizer`; none for other tokenizers."""
+    """Returns the limits that `load_tokenizer` stored; other tokenizers get empty limits."""
     return getattr(tokenizer, "token_limits", TokenLimits("the model", None, None))
 
 
@@ -423,11 +439,11 @@ def check_ids(limits: TokenLimits, subject: str, largest: int) -> None:
 
 
 def prefill_batches(sizes: Sequence[int], max_rows: int | None = None) -> Iterator[list[int]]:
-    """Indices of what one forward pass processes, the longest first.
+    """Groups sequences into batches for forward passes, longest first; yields their indices.
 
     Args:
-        sizes: tokens of each sequence.
-        max_rows: of a pass.
+        sizes: the number of tokens in each sequence.
+        max_rows: the most sequences in one batch.
     """
     indices = sorted(range(len(sizes)), key=lambda i: (-sizes[i], i))
     while indices:

@@ -1,10 +1,11 @@
-"""Log-probs of response tokens, from passes without padding and logits in tiles.
+"""Computes the log-probs of response tokens, without padding and with logits in tiles.
 
-The [tokens, V] logits never exist at once. All rows of a microbatch form one sequence, with
-attention only within each row, if `rlzoo.models.checks` found that the family supports it. Rows
-with the same prompt then share its tokens. Other families are padded. An episode of several
-sequences is cut into a row for each, here and nowhere else.
-`rlzoo.models.fast_paths` switches off what is wrong on a device.
+The full [tokens, V] logits never exist at once: they are computed in tiles, which are small blocks
+of that matrix. All rows of a microbatch are packed into one sequence, with attention only within
+each row, if `rlzoo.models.checks` found that the model family supports it. Rows with the same
+prompt then share its tokens. Other families are padded. An episode of several sequences is cut into
+one row per sequence, and only this module does that. `rlzoo.models.fast_paths` switches off the
+optimizations that give wrong results on a device.
 """
 
 import math
@@ -50,12 +51,18 @@ from rlzoo.models.vocabulary import (
 )
 from rlzoo.types import BatchRow, RolloutBatch, collate
 
-PACKED = "packed"  # model.attention, and the name of `packed_attention` in transformers
-SHARED_PROMPTS = "packed_shared_prompts"  # its name if rows with the same prompt share it
-LONG_ROW = 1024  # queries above which causal sdpa is faster than sdpa with a mask
-PLAIN_BLOCK = 64  # least tokens of a block in `plain_scores`, which reads the whole head for each
-LARGEST_FLASH_HEAD = 256  # of PyTorch's kernel (flash_api.cpp)
-IGNORED = {  # arguments that families pass to any attention; they have no effect here
+# A value of `model.attention`, and the name under which transformers knows `packed_attention`.
+PACKED = "packed"
+# The name of `packed_attention` for models in which rows with the same prompt share its tokens.
+SHARED_PROMPTS = "packed_shared_prompts"
+# For rows with more queries than this, causal sdpa is faster than sdpa with a mask.
+LONG_ROW = 1024
+# The fewest tokens in a block of `plain_scores`, which reads the whole head for each block.
+PLAIN_BLOCK = 64
+# The largest head size that PyTorch's flash attention kernel supports (flash_api.cpp).
+LARGEST_FLASH_HEAD = 256
+# Model families pass these arguments to any attention function. `packed_attention` can ignore them.
+IGNORED = {
     "position_ids",
     "position_embeddings",
     "cache_position",
@@ -69,7 +76,7 @@ IGNORED = {  # arguments that families pass to any attention; they have no effec
 
 class TokenScores(NamedTuple):
     logprobs: Tensor  # [M] nats, float32; carries gradient if the hidden states do
-    entropy: Tensor  # [M] nats, float32, of the distribution at the sampling temperature
+    entropy: Tensor  # [M] nats, float32, at the sampling temperature
 
 
 def token_scores(
@@ -80,7 +87,7 @@ def token_scores(
     entropy_gradient: bool = False,
     transform: LogitTransform = PLAIN,
 ) -> TokenScores:
-    """Log-prob and entropy at M positions. The softmax is float32.
+    """Returns the log-prob and the entropy at M positions. The softmax is computed in float32.
 
     Args:
         hidden: [M, D] last hidden states at the positions that predict the tokens.
@@ -89,7 +96,7 @@ def token_scores(
         tokens: [M] int64.
         temperature: the sampling temperature; it divides the logits.
         entropy_gradient: whether the entropy carries gradient, for an entropy bonus.
-        transform: from the head's output to the model's logits.
+        transform: turns the head's output into the model's logits.
     """
 
     def scored(hidden: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor]:
@@ -112,9 +119,10 @@ def use_tiles(head: nn.Module, enabled: bool) -> None:
 def plain_scores(
     hidden: Tensor, head: Head, tokens: Tensor, entropy_gradient: bool
 ) -> tuple[Tensor, Tensor]:
-    """The results of `Scored`, from PyTorch's softmax and autograd.
+    """Computes the same results as `Scored`, but with PyTorch's softmax and autograd.
 
-    It takes a block of tokens at a time, and the backward pass recomputes the logits of each.
+    It processes one block of tokens at a time, and the backward pass recomputes each block's
+    logits.
     """
 
     def block_scores(states: Tensor, ids: Tensor) -> Tensor:
@@ -126,20 +134,22 @@ def plain_scores(
         return torch.stack([logprobs.gather(1, ids[:, None])[:, 0], entropy])
 
     block_size = max(PLAIN_BLOCK, tile_elements(hidden.device) // len(head.weight))
-    blocks = slices(len(tokens), block_size) or [slice(0, 0)]  # no tokens have a gradient too
+    # Without tokens, one empty block is scored, so that the result still has a gradient.
+    blocks = slices(len(tokens), block_size) or [slice(0, 0)]
     scores = [checkpoint(block_scores, hidden[x], tokens[x], use_reentrant=False) for x in blocks]
     logprobs, entropy = torch.cat(scores, dim=1)
     return logprobs, entropy if entropy_gradient else entropy.detach()
 
 
 class Scored(torch.autograd.Function):
-    """Log-prob and entropy of each token, [M] float32.
+    """Computes each token's log-prob and entropy, [M] float32, one tile of logits at a time.
 
-    The backward pass recomputes each tile of logits: four matrix products instead of the three of
-    full logits. The forward pass stores the tiles if all logits have at most `MAX_STORED_LOGITS`.
-    With a frozen head (LoRA) the gradient of each log-prob with respect to its hidden state does
-    not depend on the loss, and the forward pass computes it: two products, as with full logits.
-    Gradients are summed in float32; that of the head is then rounded once to its weight's dtype.
+    The backward pass recomputes each tile of logits, which takes four matrix products instead of
+    the three that full logits need. The forward pass stores the tiles if there are at most
+    `MAX_STORED_LOGITS` logits in total. With a frozen head (LoRA), the gradient of each log-prob
+    with respect to its hidden state does not depend on the loss. The forward pass then computes
+    that gradient, which takes two products, as with full logits. Gradients are summed in float32,
+    and the head's gradient is then rounded once to its weight's dtype.
     """
 
     @staticmethod
@@ -187,7 +197,8 @@ class Scored(torch.autograd.Function):
         blocks = square_blocks(tokens)
         states = hidden.to(head.dtype)
         tiles = iter(ctx.tiles or ())
-        ctx.tiles = None  # they are overwritten; a second pass recomputes them
+        # This pass overwrites the stored tiles, so a second backward pass must recompute them.
+        ctx.tiles = None
         grad_hidden = torch.zeros_like(hidden, dtype=torch.float32)
         grad_weight = torch.empty_like(weight) if ctx.needs_input_grad[1] else None
         grad_bias = None if bias is None else torch.zeros_like(bias, dtype=torch.float32)
@@ -226,16 +237,17 @@ def packed_attention(
     row_tokens: Tensor | None = None,
     **others: Any,
 ) -> tuple[Tensor, None]:
-    """Causal attention within each row; calls sdpa for a pass that is not packed.
+    """Computes causal attention within each packed row; calls sdpa if the rows are not packed.
 
     Args:
         query, key: [1, heads, tokens, head size]; the key may have fewer heads.
         value: [1, heads of key, tokens, value head size].
-        cu_seq_lens_q: [B + 1] int32, the first token of each row, and the number of tokens.
+        cu_seq_lens_q: [B + 1] int32, the index of each row's first token, followed by the total
+            number of tokens.
         max_length_q: tokens of the longest row.
-        cu_seq_lens_k, max_length_k: the same with shared prompts counted in each row; by default
-            there are none.
-        row_tokens: index of each row's tokens, shared ones included, row after row.
+        cu_seq_lens_k, max_length_k: the same for the keys, where a shared prompt counts in each of
+            its rows. By default no prompts are shared.
+        row_tokens: the indices of each row's tokens, including shared ones, row after row.
 
     Returns:
         [1, tokens, heads, value head size].
@@ -268,7 +280,8 @@ def packed_attention(
     rows = zip(*(x.split(sizes, dim=2) for x, sizes in parts), strict=True)
     outputs = []
     for q, k, v in rows:
-        # Long rows get zero queries for their shared prompt, so that they need no mask.
+        # A long row gets queries of zeros for its shared prompt. Queries and keys then have the
+        # same length, so sdpa needs no mask.
         shared = k.shape[2] - q.shape[2]
         added = shared if q.shape[2] > max(3 * shared, LONG_ROW) else 0
         q = pad(q, (0, 0, added, 0)) if added else q
@@ -278,30 +291,38 @@ def packed_attention(
 
 
 def sdpa(module: Any, q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    """transformers' sdpa. On a GPU without flash attention it repeats key-value heads, or
-    grouped-query attention would use the math kernel, whose memory is quadratic in the length."""
+    """Calls transformers' sdpa, with repeated key-value heads on a GPU without flash attention.
+
+    Otherwise grouped-query attention would use the math kernel, whose memory is quadratic in the
+    length.
+    """
     if q.is_cuda and not has_flash_attention(q, v):
         k, v = (repeat_kv(x, q.shape[1] // x.shape[1]) for x in (k, v))
-        module = SimpleNamespace(is_causal=getattr(module, "is_causal", True))  # without groups
+        # This stand-in has no key-value groups, so transformers does not repeat the heads again.
+        module = SimpleNamespace(is_causal=getattr(module, "is_causal", True))
     return sdpa_attention_forward(module, q, k, v, *args, **kwargs)[0]
 
 
 def use_flash_attention(model: nn.Module, enabled: bool) -> None:
-    """Sets whether `packed_attention` calls `flash_attention` where it can, which is the default,
-    or sdpa for each row."""
+    """Sets whether `packed_attention` calls `flash_attention` where possible (the default).
+
+    Otherwise it calls sdpa for each row.
+    """
     for module in model.modules():
         vars(module)["uses_flash_attention"] = enabled
 
 
 def use_block_attention(model: nn.Module, enabled: bool) -> None:
-    """Sets whether `packed_attention` calls `block_attention` in bfloat16, or sdpa for each row,
-    which is the default."""
+    """Sets whether `packed_attention` calls `block_attention` in bfloat16.
+
+    By default it calls sdpa for each row instead.
+    """
     for module in model.modules():
         vars(module)["uses_block_attention"] = enabled
 
 
 def has_flash_attention(query: Tensor, value: Tensor) -> bool:
-    """Whether PyTorch has flash attention for this GPU, dtype and head size."""
+    """Returns whether PyTorch has flash attention for this GPU, dtype and head size."""
     return (
         query.is_cuda
         and value.dtype in (torch.bfloat16, torch.float16)
@@ -319,10 +340,11 @@ def flash_attention(
     starts: tuple[Tensor, Tensor],
     longest: tuple[int, int],
 ) -> tuple[Tensor, None]:
-    """`packed_attention` of all rows in one kernel, which aligns the ends of queries and keys.
+    """Computes `packed_attention` for all rows in one flash attention kernel.
 
-    The kernel needs query, key and value heads of one size, a multiple of 8. Smaller ones are
-    padded with zeros, which change no product of query and key; the output is cut to size.
+    The kernel aligns the end of each row's queries with the end of its keys. It needs query, key
+    and value heads of one size, a multiple of 8. Smaller heads are padded with zeros, which change
+    no product of query and key, and the output is cut back to size.
     """
     head_size = query.shape[-1]
     value_size = value.shape[-1]
@@ -336,12 +358,16 @@ def flash_attention(
         enable_gqa=query.shape[1] != key.shape[1],
     )
     assert isinstance(output, Tensor)
-    return output[None, ..., :value_size].contiguous(), None  # some families take a view of it
+    # The output must be contiguous, because some model families call `view` on it.
+    return output[None, ..., :value_size].contiguous(), None
 
 
 def causal_mask(query: Tensor, key: Tensor, window: int) -> Tensor | None:
-    """[1, 1, queries, keys] bool: the last `window` keys up to each query, which is one of the
-    last keys. 0 is all. None if sdpa's own mask is the same."""
+    """Returns a [1, 1, queries, keys] bool causal mask, or None if sdpa's own mask is the same.
+
+    The queries belong to the last positions of the keys. Each query attends to the last `window`
+    keys up to its own position; a window of 0 means all of them.
+    """
     queries = query.shape[2]
     keys = key.shape[2]
     has_window = 0 < window < keys
@@ -359,7 +385,7 @@ for name in (PACKED, SHARED_PROMPTS):
 
 
 def attention_of(policy: PreTrainedModel) -> str | None:
-    config = getattr(policy, "config", None)  # a plain module has none
+    config = getattr(policy, "config", None)  # A plain nn.Module has no config.
     return config._attn_implementation if isinstance(config, PretrainedConfig) else None
 
 
@@ -379,31 +405,35 @@ def packed_hidden(
     shared: tuple[Tensor, Tensor] | None = None,
     images: ImageBackbone | None = None,
 ) -> Tensor:
-    """[M, D] last hidden states from a pass over all tokens except padding.
+    """Returns [M, D] last hidden states from one forward pass over all tokens except padding.
 
     Args:
         input_ids: [B, S], padded on the right.
         lengths: [B] tokens of each row, at least 1.
-        wanted: [M] rows and [M] positions in them.
-        shared: [B] tokens at the start of each row that another row has too, and [B] that row.
-            They are computed there alone. None: there are none.
-        images: of the rows, if they have any.
+        wanted: the [M] row indices and the [M] positions whose hidden states are returned.
+        shared: the [B] lengths of the prefixes that rows share with another row, and the [B]
+            indices of those other rows. A prefix is computed only in the other row. None shares
+            nothing.
+        images: the backbone for rows with images, or None for text.
     """
     positions = torch.arange(input_ids.shape[1], device=lengths.device).expand_as(input_ids)
     in_row = positions < lengths[:, None]
     computed = in_row if shared is None else in_row & (positions >= shared[0][:, None])
-    tokens = (computed.flatten().cumsum(0) - 1).view_as(input_ids)  # index of each in the pass
+    # The index of each token in the packed sequence.
+    tokens = (computed.flatten().cumsum(0) - 1).view_as(input_ids)
     if shared is not None:
         tokens = tokens.where(computed, tokens[shared[1]])
     sizes = torch.stack([computed.sum(1), lengths])
     starts = pad(sizes.cumsum(1), (1, 0)).int()
-    longest, total = torch.stack([sizes.amax(1), sizes.sum(1)]).tolist()  # synchronizes with a GPU
+    # `tolist` synchronizes with the GPU.
+    longest, total = torch.stack([sizes.amax(1), sizes.sum(1)]).tolist()
     indices = computed.flatten().nonzero()[:, 0]
     backbone = backbone_of(policy) if images is None else images.packed(indices)
     outputs = backbone(
         input_ids=input_ids.flatten()[indices][None],
         position_ids=positions.flatten()[indices][None],
-        # With four dimensions transformers builds no mask. `packed_attention` ignores it.
+        # Given a 4-dimensional mask, transformers builds none itself. `packed_attention` ignores
+        # this one.
         attention_mask=torch.ones(1, 1, 1, 1, dtype=torch.bool, device=lengths.device),
         use_cache=False,
         cu_seq_lens_q=starts[0],
@@ -417,15 +447,19 @@ def packed_hidden(
 
 
 def shared_lengths(batch: RolloutBatch) -> Tensor:
-    """[Q] tokens of each sequence's prompt if an earlier sequence has it too, else 0."""
+    """Returns each sequence's prompt length if an earlier one has the same prompt, else 0; [Q]."""
     sequences = batch.read_sequences()
     rows = torch.arange(len(sequences.starts), device=sequences.starts.device)
     return sequences.prompt_lengths * (sequences.prompt_rows != rows)
 
 
 def sequence_inputs(batch: RolloutBatch) -> tuple[Tensor, tuple[Tensor, Tensor]]:
-    """[Q, S] token ids with a row for each sequence, padded on the right with its last token or as
-    the microbatch is; and the [M] rows and [M] positions in them that predict response tokens."""
+    """Returns the model's input for a microbatch, and the positions that predict its responses.
+
+    The input is [Q, S] token ids with one row for each sequence. It is padded on the right, with
+    the row's last token or with the microbatch's own padding. The positions are [M] row indices and
+    [M] offsets within the rows.
+    """
     rows, offsets = batch.response_mask.nonzero(as_tuple=True)
     positions = batch.prompt_lengths[rows] - 1 + offsets
     if not batch.has_cuts:
@@ -439,7 +473,7 @@ def sequence_inputs(batch: RolloutBatch) -> tuple[Tensor, tuple[Tensor, Tensor]]
 
 
 def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
-    """[M, D] hidden states that predict the M response tokens of a microbatch, row by row.
+    """Returns the [M, D] hidden states that predict a microbatch's response tokens, row by row.
 
     They belong to the positions where `batch.response_mask` is True, in order.
     Rows that are not packed are padded on the right, where causal attention hides the padding.
@@ -466,7 +500,9 @@ def response_scores(
     hidden: Tensor | None = None,
     entropy_gradient: bool = False,
 ) -> TokenScores:
-    """Log-probs and entropies of a microbatch's response tokens, each [B, T]; 0 off the response.
+    """Returns the log-probs and entropies of a microbatch's response tokens.
+
+    Each is [B, T], and 0 outside of the response.
 
     Args:
         hidden: [M, D] result of `response_hidden`; None computes it.
@@ -497,13 +533,13 @@ def _response_scores(
 def sequence_logprobs(
     policy: PreTrainedModel, sequences: Sequence[Sequence[int]], device: torch.device
 ) -> list[Tensor]:
-    """Log-probs, at temperature 1, of every token but the first of each sequence."""
+    """Returns the log-probs, at temperature 1, of every token but the first of each sequence."""
     batch = collate([BatchRow(ids[:1], torch.tensor(ids[1:])) for ids in sequences]).to(device)
     scores = response_scores(policy, batch, 1.0).logprobs.cpu()
     return [row[: len(ids) - 1] for row, ids in zip(scores, sequences, strict=True)]
 
 
 def scatter(values: Tensor, mask: Tensor) -> Tensor:
-    """[B, T] float32: the [M] values where the mask is True, in order, and 0 elsewhere."""
+    """Returns [B, T] float32 with the [M] values in order where the mask is True, else 0."""
     zeros = torch.zeros(mask.shape, dtype=torch.float32, device=mask.device)
     return zeros.masked_scatter(mask, values)

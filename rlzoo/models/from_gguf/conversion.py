@@ -17,13 +17,13 @@ from rlzoo.errors import UserError, import_optional
 from rlzoo.models.loading import explain_errors, read_model
 from rlzoo.models.saving import match_permissions
 
-if TYPE_CHECKING:  # an optional package
+if TYPE_CHECKING:  # gguf is an optional dependency.
     from gguf import GGUFReader
 
 log = logging.getLogger(__name__)
 
-# Values of `tokenizer.ggml.pre` (llama.cpp, llama-vocab.cpp) for byte-level vocabularies that split
-# text like GPT-2, and for those that also split numbers into digits
+# Values of `tokenizer.ggml.pre` (llama.cpp, llama-vocab.cpp) for byte-level vocabularies. Those in
+# `LIKE_GPT2` split text like GPT-2; those in `DIGIT_BY_DIGIT` also split numbers into digits.
 LIKE_GPT2 = ("default", "gpt-2", "mpt", "olmo", "jais")
 DIGIT_BY_DIGIT = ("smollm", "starcoder", "refact", "command-r", "codeshell", "exaone")
 
@@ -32,11 +32,11 @@ def convert(file: Path, directory: Path) -> None:
     """Writes the model of a GGUF file in float32, and its tokenizer.
 
     Args:
-        directory: does not exist yet, or is empty.
+        directory: the destination, which must be empty or not exist yet.
 
     Raises:
-        UserError: no GGUF file, one that transformers cannot read completely, or a directory that
-            is not empty.
+        UserError: the file is not GGUF, transformers cannot read it completely, or the directory is
+            not empty.
     """
     if directory.is_file() or (directory.is_dir() and any(directory.iterdir())):
         raise UserError(f"{directory} is not empty. Name a new directory.")
@@ -50,8 +50,10 @@ def convert(file: Path, directory: Path) -> None:
         )
     tokenizer = read_tokenizer(reader, file)
     policy = read_policy(reader, file)
-    vars(policy.config).pop("quantization_config", None)  # the file's; these weights are plain
-    with torch.device("meta"):  # a new model, because the dequantized one cannot be saved
+    # The quantization config describes the GGUF file; the loaded weights are dequantized.
+    vars(policy.config).pop("quantization_config", None)
+    # transformers cannot save the dequantized model, so an empty new model saves its weights.
+    with torch.device("meta"):
         plain = AutoModelForCausalLM.from_config(
             policy.config, dtype=torch.float32, trust_remote_code=False
         )
@@ -62,13 +64,14 @@ def convert(file: Path, directory: Path) -> None:
 
 
 def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
-    """The model of a GGUF file in float32. Raises a UserError unless it has all of its weights."""
+    """Loads the model of a GGUF file in float32; raises a UserError if weights are left out."""
     policy = read_model(
         file.parent, str(file), gguf_file=file.name, dtype=torch.float32, trust_remote_code=False
     )
     expected = sum(int(tensor.n_elements) for tensor in reader.tensors)
     actual = sum(parameter.numel() for parameter in policy.parameters())
-    if expected != actual:  # transformers ignores weights such as optional biases
+    # transformers silently ignores some weights, such as optional biases.
+    if expected != actual:
         raise UserError(
             f"{file} holds {expected:,} weights, but transformers only reads {actual:,} of them"
             f" for {type(policy).__name__}, so the result would be another model. Use the original"
@@ -78,7 +81,7 @@ def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
 
 
 def read_tokenizer(reader: "GGUFReader", file: Path) -> PreTrainedTokenizerBase:
-    """The tokenizer of a GGUF file, which splits numbers as its vocabulary needs it."""
+    """Loads the tokenizer of a GGUF file, and makes it split digits if its vocabulary needs it."""
     tokenizer: PreTrainedTokenizerBase = explain_errors(
         str(file),
         lambda: AutoTokenizer.from_pretrained(
@@ -89,7 +92,7 @@ def read_tokenizer(reader: "GGUFReader", file: Path) -> PreTrainedTokenizerBase:
     kind = "default" if field is None else str(field.contents())
     backend = tokenizer.backend_tokenizer
     if kind in LIKE_GPT2 or not isinstance(backend.pre_tokenizer, pre_tokenizers.ByteLevel):
-        return tokenizer  # transformers supports it
+        return tokenizer  # transformers already splits this kind of vocabulary correctly.
     if kind in DIGIT_BY_DIGIT:
         digits = pre_tokenizers.Digits(individual_digits=True)
         backend.pre_tokenizer = pre_tokenizers.Sequence([digits, backend.pre_tokenizer])

@@ -1,8 +1,9 @@
-"""A linear layer with an adapter in half precision, rounded once.
+"""A linear layer with a LoRA adapter in half precision, whose output is rounded only once.
 
-peft adds the adapter's output to the frozen layer's, which is rounded already. Rounding the sum
-then gives most entries back unchanged, and the trainer computes a policy that has learned less
-than the engine's. Here the adapter's output joins the float32 sums of the frozen layer's product.
+peft adds the adapter's output to the frozen layer's output, which is already rounded. Rounding that
+sum leaves most entries unchanged, so the trainer computes a policy that has learned less than the
+inference engine's. Here the adapter's output is added inside the frozen layer's matrix product,
+which accumulates in float32.
 """
 
 from typing import Any
@@ -16,18 +17,23 @@ from rlzoo.models.vocabulary import product_dtype
 
 
 def rounds_once(layer: Any) -> bool:
-    """Whether a layer of peft takes `linear_plus`. Products in 4 bits take no summand."""
+    """Returns whether a peft layer can use `linear_plus`.
+
+    A 4-bit layer cannot, because its matrix product accepts no term to add.
+    """
     base = layer.base_layer
     is_plain = type(base).forward in (nn.Linear.forward, Conv1D.forward) and not layer.merged
     return is_plain and not base.weight.requires_grad and product_dtype(base.weight) in HALF
 
 
 def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tensor:
-    """`forward` of a layer of peft."""
+    """Computes the `forward` of a peft layer, with `linear_plus` where possible."""
     if options or layer.active_adapters != [adapter] or not rounds_once(layer):
         output: Tensor = type(layer).forward(layer, x, **options)
         return output
-    if layer.disable_adapters:  # the same kernels, so that the reference equals the new policy
+    # The same kernels are used without adapters, so that the reference exactly equals the untrained
+    # policy.
+    if layer.disable_adapters:
         return linear_plus(layer.base_layer, x, x.new_zeros(*x.shape[:-1], layer.out_features))
     down = layer.lora_A[adapter]
     inner = down(layer.lora_dropout[adapter](x.to(down.weight.dtype)))
@@ -35,9 +41,10 @@ def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tens
 
 
 def linear_plus(layer: nn.Linear | Conv1D, x: Tensor, change: Tensor) -> Tensor:
-    """`layer(x) + change` for a layer with a frozen weight."""
+    """Computes `layer(x) + change` in one matrix product, for a layer with a frozen weight."""
 
-    def forward(x: Tensor) -> Tensor:  # reads the weights, which ZeRO-3 gathers in a forward pass
+    # Runs as the layer's forward pass, because ZeRO-3 gathers the weights only during one.
+    def forward(x: Tensor) -> Tensor:
         dtype = product_dtype(layer.weight)
         rows, summand = (values.reshape(-1, values.shape[-1]).to(dtype) for values in (x, change))
         arguments = rows, layer.weight.to(dtype), summand, isinstance(layer, Conv1D)
@@ -49,7 +56,11 @@ def linear_plus(layer: nn.Linear | Conv1D, x: Tensor, change: Tensor) -> Tensor:
 
 
 class FrozenProduct(torch.autograd.Function):
-    """`torch.addmm`, which would keep a view of the weight, and so all that ZeRO-3 has gathered."""
+    """Computes `torch.addmm` with a frozen weight, without saving a view of that weight.
+
+    `torch.addmm` itself saves a view, which would keep everything that ZeRO-3 has gathered in
+    memory.
+    """
 
     @staticmethod
     def forward(

@@ -1,4 +1,4 @@
-"""Writes adapters in the format of peft, and tells whether a model on disk is their base."""
+"""Writes LoRA adapters in peft's format, and checks whether a model on disk is their base model."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -21,7 +21,8 @@ from rlzoo.models.model_files import saved_config
 from rlzoo.models.origin import stop_conditions
 from rlzoo.utils.values import leaves
 
-WITHOUT_EFFECT = (  # endings of the keys of a config that change no log-prob
+# Config keys with these endings do not affect the log-probs.
+WITHOUT_EFFECT = (
     "_name_or_path",
     "_token_id",
     "architectures",
@@ -34,11 +35,11 @@ WITHOUT_EFFECT = (  # endings of the keys of a config that change no log-prob
 def write_adapter(
     weights: PolicyWeights, adapters: Mapping[str, Tensor], base: str, folder: Path
 ) -> None:
-    """Writes what `AutoPeftModelForCausalLM.from_pretrained(folder)` reads.
+    """Writes a folder that `AutoPeftModelForCausalLM.from_pretrained` can load.
 
     Args:
         adapters: `weights.adapters()` on the CPU.
-        base: the directory or hub name of the model that they belong to.
+        base: the directory or hub name of the adapters' base model.
     """
     assert weights.lora is not None
     experts = [name for name in weights.frozen if adapter_of_experts(name)]
