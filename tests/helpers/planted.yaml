@@ -298,8 +298,8 @@
 - [a mask has no lower limit, importance_weights, (limited >= low) & (limited <= cap), limited <= cap, tests/learning/test_losses.py]
 - ["the old log-probs of a first step are the trainer's all the same", losses.correct_off_policy, "by_engine and has_ratio", "False", tests/algos/base/test_old_logprobs.py]
 - [a truncated ratio has no gradient, engine_old_logprobs, logprobs.detach(), logprobs, tests/algos/base/test_old_logprobs.py]
-- [sequence means are sums, token_weights, "aggregation == 'seq_mean_token_mean'", "aggregation == 'seq_mean_token_mean' and (lengths := torch.ones_like(lengths)) is not None", tests/learning/test_losses.py tests/learning/test_microbatching.py tests/algos/test_algorithms.py]
-- [a fixed length that is not fixed, token_weights, "aggregation == 'fixed_length'", "aggregation == 'fixed_length' and (max_length := lengths.max()) is not None", tests/algos/test_algorithms.py tests/learning/test_microbatching.py]
+- [sequence means are sums, microbatching.token_weights, "aggregation == 'seq_mean_token_mean'", "aggregation == 'seq_mean_token_mean' and (lengths := torch.ones_like(lengths)) is not None", tests/learning/test_losses.py tests/learning/test_microbatching.py tests/algos/test_algorithms.py]
+- [a fixed length that is not fixed, microbatching.token_weights, "aggregation == 'fixed_length'", "aggregation == 'fixed_length' and (max_length := lengths.max()) is not None", tests/algos/test_algorithms.py tests/learning/test_microbatching.py]
 - [responses without a pass leave the divisor, microbatching.assign_microbatches, "token_weights(lengths[index], weights[index], aggregation, max_length)", "token_weights(lengths[index], weights[index] * (1 if passed is None else passed[index]), aggregation, max_length)", tests/learning/test_laws.py]
 - [a divisor per microbatch, microbatching.assign_microbatches, "Assignment(mine, stacked, token.divisor)", "Assignment(mine, stacked, float(stacked.sum()))", tests/learning/test_laws.py]
 - ["every rank trains rank 0's part", microbatching.assign_microbatches, "microbatches(units, num_tokens, prompts, budget, padded, world_size, cuts)", "microbatches(units, num_tokens, prompts, budget, padded, world_size, cuts)[:1] * world_size", tests/loop/test_two_ranks.py]
@@ -617,7 +617,7 @@
 
 # rlzoo/testing
 - [an advisory law fails the check, Findings.add, "self.warnings if law in ADVISORY else self.broken", self.broken, tests/testing/test_check_algorithm.py -k advisory_laws_warn]
-- [the law of the temperature compares a step with itself, check_temperature, "update_with_scaled_logits(probe, 2)", "update_with_scaled_logits(probe, 1)", tests/testing/test_check_algorithm.py -k advisory_laws_warn]
+- [the law of the temperature compares a step with itself, advisory_laws.check_temperature, "update_with_scaled_logits(probe, 2)", "update_with_scaled_logits(probe, 1)", tests/testing/test_check_algorithm.py -k advisory_laws_warn]
 - [an argument that only acts in a run is called unused, ArgumentCheck.changes_run, "repeated.checksums != run.checksums", "False", tests/testing/test_check_algorithm.py -k acts_elsewhere]
 
 # rlzoo/types
