@@ -259,9 +259,7 @@ def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
 
 
 def has_object_lines(blocks: Sequence[bytes]) -> bool:
-    """Returns whether a file looks like JSON Lines: one object on the first line, and more
-    lines.
-    """
+    """Returns whether a file's first line is a JSON object and more lines follow it."""
     first = FILLED.search(blocks[0]) if blocks else None
     if first is None or first[0] != b"{":
         return False

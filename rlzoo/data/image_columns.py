@@ -237,7 +237,10 @@ def pick_images(
 
 
 def check_image_columns(table: Table, variants: Sequence[Columns], rows: Sequence[Row]) -> None:
-    """Raises a UserError if a configured image column is in neither the first nor later `rows`."""
+    """Raises a UserError if the table lacks a configured image column.
+
+    `rows` are the table's first rows. Later rows are searched only if these lack the column.
+    """
     for name in variants[0].images:
         if any(has_column(row, name) for row in rows):
             continue

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 CHUNK = 1024
 # The usual names of a column that holds system prompts.
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")
-# To check that they tokenize alike, ranks compare the tokens of this many prompts per split.
+# Ranks compare the tokens of this many prompts per split, to detect differing tokenizers.
 NUM_COMPARED = 16
 # A checkpoint hashes the tokens of only this many prompts, as a sample of all.
 NUM_HASHED = 64

@@ -1,4 +1,4 @@
-"""The order of training prompts that come from several sources, each with its share."""
+"""Orders training prompts from several data sets (sources), so that each gets its share."""
 
 import logging
 from collections import Counter
@@ -17,14 +17,14 @@ from rlzoo.utils.rng import shuffled
 
 log = logging.getLogger(__name__)
 
-Weights = Mapping[str, float] | None  # by source; None: by size
+Weights = Mapping[str, float] | None  # source name -> weight; None weights each source by its size
 
 
 def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
-    """The share of each source that has prompts; their sum is 1.
+    """Returns the fraction of the training prompts that each source supplies. They sum to 1.
 
     Raises:
-        UserError: the weights name other sources.
+        UserError: the weights do not name exactly the sources that have prompts.
     """
     sizes = {name: len(indices) for name, indices in sources.indices().items()}
     if weights and weights.keys() != sizes.keys():
@@ -38,14 +38,15 @@ def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
             f" {', '.join(map(repr, sizes))}."
         )
     values = np.array([(weights or sizes)[name] for name in sizes], float)
-    values /= values.max()  # the sum of huge weights would overflow
+    # Normalize by the maximum first, since the sum of huge weights would overflow.
+    values /= values.max()
     return dict(zip(sizes, (values / values.sum()).tolist(), strict=True))
 
 
 def describe_sources(
     sources: SourceIndex, shares: Mapping[str, float], val_prompts: Iterable[Prompt]
 ) -> str:
-    """A line for each source, with its share, its size and how often it is read."""
+    """Returns a log message with each source's share, its size and how often it is read."""
     num_validated = Counter(prompt.source for prompt in val_prompts)
     total = len(sources.codes)
     lines = [f"Sources, and how often each is read while {total:,} prompts are trained on:"]
@@ -59,14 +60,14 @@ def describe_sources(
 
 
 def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], Array]:
-    """The source of each of the next prompts: always the one that is furthest behind its share.
+    """Picks a source for each of the next `count` prompts: the one furthest behind its share.
 
     Args:
-        shares: [S] with the sum 1; a source with the share 0 is never chosen.
-        deficits: [S] prompts that each source has had fewer than its share so far.
+        shares: [S] the share of each source, summing to 1. A source with share 0 is never chosen.
+        deficits: [S] by how many prompts each source is behind its share so far.
 
     Returns:
-        [count] indices of sources, and the deficits after them.
+        The [count] indices of the chosen sources, and the updated deficits.
     """
     deficits = deficits.copy()
     excluded = np.where(shares > 0, 0.0, -np.inf)
@@ -80,16 +81,16 @@ def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], A
 
 @dataclass(eq=False, kw_only=True)
 class SourceOrder(PromptOrder):
-    """The order of one source, which makes its own passes."""
+    """The prompt order within one source, which is reshuffled independently of the others."""
 
     name: str
-    indices: Array  # of its prompts
+    indices: Array  # the indices of this source's prompts among all training prompts
 
     def permutation(self, *key: int | str) -> Array:
         return self.select(self.indices[shuffled(len(self.indices), self.seed, *key, self.name)])
 
     def read(self, count: int, sampler: Sampler) -> list[tuple[int, Prompt]]:
-        """Index and prompt of the next `count`; of several passes if the source has fewer."""
+        """Returns the next `count` (index, prompt) pairs, repeating a small source if needed."""
         size = len(self.select(self.indices))
         chosen = list[tuple[int, Prompt]]()
         while len(chosen) < count:
@@ -106,12 +107,14 @@ class SourceOrder(PromptOrder):
 
 @dataclass(eq=False, kw_only=True)
 class MixedOrder(PromptOrder):
-    """Takes the prompts from the sources alternately, by their shares. A sampler chooses
-    among the prompts of one source at a time, so it cannot change the shares.
+    """Interleaves the prompts of several sources according to their shares.
+
+    A sampler chooses among the prompts of one source at a time, so it cannot change the shares.
 
     Attributes:
-        orders: by source; empty in a run that began in one order for all prompts, and keeps it.
-        deficits: see `interleave`.
+        orders: the prompt order of each source. It is empty if the run resumed from a checkpoint
+            with a single order for all prompts, which the run then keeps.
+        deficits: by how many prompts each source is behind its share; see `interleave`.
     """
 
     weights: Weights = None
@@ -128,7 +131,8 @@ class MixedOrder(PromptOrder):
         }
 
     def selected(self, indices: Array) -> Array:
-        return self.select(indices)  # which a callback may replace later
+        # Look up `self.select` on each call, since a callback may replace it later.
+        return self.select(indices)
 
     def advance(self, allocation_index: int, count: int, sampler: Sampler) -> None:
         if not self.orders:
@@ -185,7 +189,7 @@ class MixedOrder(PromptOrder):
 
 
 def number_repeats(prompts: Iterable[Prompt]) -> list[Prompt]:
-    """The prompts with distinct ids: ID#2 is the second of them with the id ID."""
+    """Makes the ids of repeated prompts unique: the second prompt with id ID becomes ID#2."""
     counts = Counter[str]()
     numbered = []
     for prompt in prompts:

@@ -1,4 +1,4 @@
-"""Several prompt sources as one, each with its own template (docs/data.md)."""
+"""Combines several prompt sources into one, each with its own template (docs/data.md)."""
 
 from __future__ import annotations
 
@@ -30,15 +30,18 @@ if TYPE_CHECKING:
 
 @checked
 class Mixture:
-    """The prompt source of `data=mixture`. Its prompts have the name of their source, and ids that
-    begin with it.
+    """The prompt source behind `data=mixture`, which combines several data sets.
+
+    Each prompt records the name of its source, and its id begins with that name.
 
     Args:
-        sources: a `Source` whose data is a `PromptSource`, by name unless it has its own.
-        template: that an exported policy records; None: that of the first source.
+        sources: maps a name to a `Source` whose data is a `PromptSource`. If the `Source` has a
+            name itself, that name is used.
+        template: the prompt template that is saved with an exported policy; None uses the first
+            source's.
 
     Attributes:
-        source_weights: by name; None if the shares follow the sizes.
+        source_weights: the weight of each source by name; None if sources are weighted by size.
     """
 
     def __init__(self, sources: Mapping[str, Any], template: PromptTemplate | None = None) -> None:
@@ -54,37 +57,40 @@ class Mixture:
         self.template: PromptTemplate = TemplateBySource(template or templates[names[0]], templates)
 
     def require(self, solution: bool = False, row: bool = False) -> None:
-        """See `FilePrompts.require`."""
+        """Calls `FilePrompts.require` on every source that has this method."""
         for source in self.sources.values():
             if hasattr(source, "require"):
                 source.require(solution=solution, row=row)
 
     def drop_long_rows(self, drop: bool = True) -> None:
-        """See `FilePrompts.drop_long_rows`."""
+        """Calls `FilePrompts.drop_long_rows` on every source that has this method."""
         for source in self.sources.values():
             if hasattr(source, "drop_long_rows"):
                 source.drop_long_rows(drop)
 
     def locate(self, prompt: Prompt) -> str | None:
-        """See `FilePrompts.locate`."""
+        """Returns the file and line of a prompt, or None if its source cannot tell."""
         source = self.sources.get(prompt.source or "")
         return source.locate(prompt) if source and hasattr(source, "locate") else None
 
     def look_for_images(self) -> None:
-        """See `FilePrompts.look_for_images`."""
+        """Calls `FilePrompts.look_for_images` on every source that has this method."""
         for source in self.sources.values():
             if hasattr(source, "look_for_images"):
                 source.look_for_images()
 
     def load(self, split: str) -> Sequence[Prompt]:
-        """The prompts of a split, one source after the other."""
+        """Returns the prompts of a split from all sources, concatenated."""
         parts = self.read_each(split, lambda source: source.load(split))
         joined = self.join({name: as_lazy(prompts) for name, prompts in parts.items()})
         is_lazy = any(isinstance(prompts, LazyPrompts) for prompts in parts.values())
         return joined if is_lazy else joined[:]
 
     def encode(self, split: str, *arguments: Any) -> LazyPrompts:
-        """`encode_split` of each source: only large ones are rendered on access."""
+        """Tokenizes a split of each source with `encode_split`, and concatenates the results.
+
+        Only large sources are rendered lazily, on access.
+        """
         return self.join(self.read_each(split, lambda x: encode_split(x, split, *arguments)))
 
     def read_each(self, split: str, read: Callable[[PromptSource], Any]) -> dict[str, Any]:
@@ -97,7 +103,10 @@ class Mixture:
         return parts
 
     def join(self, parts: Mapping[str, LazyPrompts]) -> LazyPrompts:
-        """The prompts of all sources. Their hashes stay those of the ids within a source."""
+        """Concatenates the prompts of all sources.
+
+        The id hashes stay those of the original ids, without the source's prefix.
+        """
         sizes = [len(prompts) for prompts in parts.values()]
         starts = np.cumsum([0, *sizes])
         columns = zip(*(prompts.hashes for prompts in parts.values()), strict=True)
@@ -112,7 +121,10 @@ class Mixture:
         return joined
 
     def create(self, creators: Sequence[Any], starts: Array, indices: Array) -> list[Prompt]:
-        """The prompts at some indices of the joined sources, which begin at `starts`."""
+        """Creates the prompts at `indices` of the concatenated sources.
+
+        `starts` holds the index at which each source begins.
+        """
         owners = np.searchsorted(starts, indices, side="right") - 1
         prompts: dict[int, Prompt] = {}
         for owner, name in enumerate(self.sources):
@@ -144,8 +156,10 @@ def check_built(name: str, source: Source) -> None:
 
 
 class TemplateBySource(PromptTemplate):
-    """Renders each prompt with the template of its source. Its own settings are those of `main`,
-    which renders prompts without a source."""
+    """A prompt template that renders each prompt with the template of its source.
+
+    Its attributes are copied from `main`, which also renders prompts that have no source.
+    """
 
     def __init__(self, main: PromptTemplate, templates: Mapping[str, PromptTemplate]) -> None:
         vars(self).update(vars(main))

@@ -1,4 +1,4 @@
-"""Multiple choice: the columns with the options, and the option that an answer names."""
+"""Multiple-choice data: finds the option columns, and the option that an answer refers to."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -20,9 +20,12 @@ from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-# Answer formats. The last two are detected: a mark at the correct option, which may always be first
+# The ways in which an answer can name an option. The last two can only be detected, not set: `mark`
+# flags the correct option, and with `first_option` the correct option always comes first.
 CHOICE_FORMATS = ("letter", "index", "index_from_1", "option", "mark", "first_option")
-OPTION_LISTS = (  # the first two may also be texts such as "A) 1 B) 2"
+# The usual names of a column that lists all options. Columns with the first two names may also hold
+# a string such as "A) 1 B) 2".
+OPTION_LISTS = (
     "choices",
     "options",
     "choice",
@@ -33,35 +36,49 @@ OPTION_LISTS = (  # the first two may also be texts such as "A) 1 B) 2"
     "question.choices",
     "answers",
 )
-OPTION_COLUMNS = [  # one column for each option
+# Patterns of column names for data that has one column per option, such as `option_a`.
+OPTION_COLUMNS = [
     re.compile(pattern, re.IGNORECASE)
     for pattern in (r"(?:option|choice|answer)[ _]?([a-j0-9])", r"op([a-d])", r"([a-j])")
 ]
-WRONG_OPTION = re.compile(  # with an s: a list
+# Matches the name of a column of wrong options. With a plural name, the column holds a list.
+WRONG_OPTION = re.compile(
     r"(?:incorrect|wrong)[ _](?:answer|option)(?:s|[ _]?[1-9])|distractor(?:s|[ _]?[1-9])",
     re.IGNORECASE,
 )
-OBJECT_KEYS = (r"\w*text|choices?|answers?|content", r"label|letter|key|\w*id")  # of options
-NO_LABEL = ("-1", "-1.0")  # the answer in test splits whose labels are secret
-MIN_MATCHES = 0.9  # share of the first rows that an answer format has to fit
+# If options are dicts, these patterns match the key of the text and the key of the label.
+OBJECT_KEYS = (r"\w*text|choices?|answers?|content", r"label|letter|key|\w*id")
+# Test splits with hidden labels have one of these values as the answer.
+NO_LABEL = ("-1", "-1.0")
+# An answer format is accepted if it fits at least this fraction of the sampled rows.
+MIN_MATCHES = 0.9
 
 _MARK = re.compile(r"(?:is)?_?(?:correct|right)|labels?", re.IGNORECASE)
-_ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)  # perhaps the options
+# Columns with these names may hold options, but may also hold spellings of the answer.
+_ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)
 _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
-_TEXT_COMMAND = re.compile(r"\A\\text(?:bf)?\{(.*)\}\Z")  # of LaTeX, around a letter
-_NAMED = re.compile(r"(?:OPTION|CHOICE|ANSWER)[ _]?(?=\w$)")  # of an answer such as option2
+# Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
+_TEXT_COMMAND = re.compile(r"\A\\text(?:bf)?\{(.*)\}\Z")
+# Matches the word before the label in an answer such as "option2".
+_NAMED = re.compile(r"(?:OPTION|CHOICE|ANSWER)[ _]?(?=\w$)")
 
 
 class Options(NamedTuple):
-    """The options of a row. An empty one is "", so that the others keep their letter and index."""
+    """The multiple-choice options of a row.
 
-    labels: list[str]  # of the data, else A, B, C
+    An empty option is kept as "", so that the others keep their letter and index.
+    """
+
+    labels: list[str]  # the data's labels if it has any, else A, B, C
     texts: list[str]
 
     @property
     def letters(self) -> Sequence[str]:
-        """What a prompt calls the options: as the data does if it has letters, so that worked
-        solutions and reward functions mean the same option."""
+        """The letters that label the options in the prompt.
+
+        These are the data's labels if they are letters, so that worked solutions and reward
+        functions refer to the same options.
+        """
         labels = [label for label, text in zip(self.labels, self.texts, strict=True) if text]
         return self.labels if len({*labels} & {*LETTERS}) == len(labels) else LETTERS
 
@@ -70,15 +87,17 @@ class Options(NamedTuple):
         return "\n".join(f"{letter}. {text}" for letter, text in options if text)
 
     def position(self, answer: str, answer_format: str) -> int:
-        """The index of the option that an answer names."""
+        """Returns the index of the option that an answer refers to."""
         position = -1
         label = _NAMED.sub("", answer.strip("(). ").upper())
         if answer_format == "option":
-            mark = _LABEL.match(answer)  # of "B) Rome"
+            # The answer may have a label in front, as in "B) Rome".
+            mark = _LABEL.match(answer)
             names = (answer, answer[mark.end() :] if mark else answer)
             matches = [i for i, text in enumerate(self.texts) if text in names]
             position = matches[0] if len(matches) == 1 else -1
-        elif answer_format == "letter":  # of the data, or of the prompt
+        elif answer_format == "letter":
+            # The letter may be one of the data's labels, or one that the prompt shows.
             labels = self.labels if label in self.labels else [*self.letters]
             position = labels.index(label) if label in labels else -1
         elif answer_format.startswith("index") and re.fullmatch("[0-9]{1,2}", answer):
@@ -90,14 +109,16 @@ class Options(NamedTuple):
 
 
 def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Options:
-    """The options of a row, from one column with all or from a column for each.
+    """Reads a row's options, from one column that lists them all or from one column per option.
 
-    If the data always has the correct one first, their order depends on the texts alone.
+    If the data always puts the correct option first, the options are reordered by a hash of their
+    text.
     """
     if len(names) > 1:
         cells = [get_cell(row, name) for name in names]
         texts = option_texts(x for cell in cells for x in (cell if type(cell) is list else [cell]))
-        # Their own letters or numbers, which answers may name
+        # Label each option with the last character of its column's name, which answers may refer
+        # to.
         options = Options([name[-1].upper() for name in names], texts)
     else:
         options = parse_options(get_cell(row, names[0]))
@@ -115,7 +136,7 @@ def option_texts(cells: Iterable[Any]) -> list[str]:
 
 
 def parse_options(cell: Any) -> Options:
-    """The options in a cell: a list, an object, either as JSON text, or the text `A) 1 B) 2`."""
+    """Parses the options in a cell: a list or dict (possibly as JSON), or text like `A) 1 B) 2`."""
     if isinstance(cell, str):
         marks = list(_LABEL.finditer(cell))
         if len(marks) > 1 and "".join(mark[1] for mark in marks).upper() == LETTERS[: len(marks)]:
@@ -127,7 +148,9 @@ def parse_options(cell: Any) -> Options:
         names = sorted(fields, key=lambda name: not name.endswith("text"))
         lists = (next((fields[n] for n in names if re.fullmatch(k, n)), []) for k in OBJECT_KEYS)
         texts, labels = map(option_texts, lists)
-    elif isinstance(cell, dict):  # {A: ..., B: ...}; parquet has null where a row lacks one
+    elif isinstance(cell, dict):
+        # The dict maps labels to texts, as in {A: ..., B: ...}. Parquet fills absent options with
+        # null.
         texts = option_texts(cell.values())
         labels = list(cell)
     elif not isinstance(cell, list):
@@ -138,7 +161,8 @@ def parse_options(cell: Any) -> Options:
         matches = [_LABEL.match(text) for text in texts]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
-        # One letter may be missing. More are initials: B. Franklin, C. Darwin, J. Adams
+        # The letters are labels only if at most one is skipped. With more gaps they are initials,
+        # as in B. Franklin, C. Darwin, J. Adams.
         if has_all and max(letters, default="A") <= LETTERS[len(letters)]:
             pairs = zip(texts, matches, strict=True)
             labels = [mark[1] if mark else "" for mark in matches]
@@ -149,7 +173,10 @@ def parse_options(cell: Any) -> Options:
 
 
 def option_fields(cell: Any) -> dict[str, list[Any]]:
-    """The lists of {label: [...], text: [...]}, which may be a list of {label, text}."""
+    """Returns structured options as a dict of lists, such as {label: [...], text: [...]}.
+
+    The cell may have that form already, or be a list of dicts such as {label, text}.
+    """
     if isinstance(cell, list) and cell and all(isinstance(option, dict) for option in cell):
         return {name: [option.get(name) for option in cell] for name in column_names(cell)}
     fields = cell.items() if isinstance(cell, dict) else ()
@@ -157,16 +184,17 @@ def option_fields(cell: Any) -> dict[str, list[Any]]:
 
 
 def read_marks(cell: Any) -> list[bool]:
-    """Whether each option is marked as correct; [] without marks."""
+    """Returns for each option whether the data flags it as correct; [] if there are no flags."""
     for name, column in option_fields(cell).items():
-        is_number = [*map(str, column)] == ["0", "1"]  # perhaps of two options
+        # The values [0, 1] may just number two options, so they do not count as flags.
+        is_number = [*map(str, column)] == ["0", "1"]
         if _MARK.fullmatch(name) and not is_number and all(x in (None, 0, 1) for x in column):
             return [*map(bool, column)]
     return []
 
 
 def correct_letter(row: Row, names: Sequence[str], answer: str, answer_format: str) -> str | None:
-    """The letter of a row's correct option; None if the answer is missing."""
+    """Returns the letter of a row's correct option, or None if the row has no answer."""
     value = get_cell(row, answer)
     if not is_filled(value):
         return None
@@ -189,13 +217,15 @@ def correct_letter(row: Row, names: Sequence[str], answer: str, answer_format: s
 
 
 def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
-    """The columns with the options of multiple choice; () for none."""
+    """Detects the columns that hold multiple-choice options; () if there are none."""
     names = column_names(rows)
     filled = [name for name in names if any(is_filled(get_cell(row, name)) for row in rows)]
     key = next(iter(filled_columns(CHOICE_ANSWERS, rows)), "")
     lists = [name for name in filled if _ANSWERS.fullmatch(name)]
     pairs = ((str(get_cell(row, key)), [get_cell(row, name) for name in lists]) for row in rows)
-    if not key or key.lower() in ANSWERS:  # they may be spellings of the answer
+    # Columns such as `answers` or `answer_1` may hold other spellings of the answer. They count as
+    # options only if every answer is a single letter or digit that they do not contain.
+    if not key or key.lower() in ANSWERS:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]
     for name in filled:
@@ -207,7 +237,8 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
         group = {name[-1].lower(): name for name in names if pattern.fullmatch(name)}
         used = [character for character, name in group.items() if name in filled]
         if len(used) > 1 and (first := min(group)) in "a01":
-            # With those that are empty or missing, so that the others keep their letters
+            # Include empty and missing columns in the range, so that later options keep their
+            # letters.
             characters = map(chr, range(ord(first), ord(max(used)) + 1))
             return tuple(group.get(x, f"{group[first][:-1]}{x}") for x in characters)
     if wrong := sorted(name for name in filled if WRONG_OPTION.fullmatch(name)):
@@ -216,7 +247,7 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
 
 
 def detect_marked_options(rows: Sequence[Row]) -> tuple[str, ...]:
-    """The column whose options have a mark at the correct one; () for none."""
+    """Detects a column of options in which the correct one is flagged; () if there is none."""
     for name in column_names(rows):
         marked = [row for row in rows if any(read_marks(get_cell(row, name)))]
         if marked and count_matches(marked, (name,), name, "mark") >= MIN_MATCHES * len(marked):
@@ -225,7 +256,7 @@ def detect_marked_options(rows: Sequence[Row]) -> tuple[str, ...]:
 
 
 def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format_: str) -> int:
-    """How many answers name an option."""
+    """Counts the rows whose answer refers to an option when it is read in `format_`."""
     count = 0
     for row in rows:
         with suppress(InvalidRow):
@@ -235,10 +266,10 @@ def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format
 
 
 def is_first_marked(cell: Any) -> bool:
-    """Whether a cell marks its first option as correct, and the data has not lettered the options.
+    """Returns whether a cell flags its first option as correct and has no letter labels.
 
     Args:
-        cell: options with their marks, or the list of marks alone.
+        cell: the options with their flags, or just the list of flags.
     """
     has_letters = "'A'" in str(cell)
     marks = read_marks(cell) or cell
@@ -248,9 +279,9 @@ def is_first_marked(cell: Any) -> bool:
 def detect_choice_format(
     options: tuple[str, ...], answer: str, rows: Sequence[Row], table: str
 ) -> str | None:
-    """How the answers name an option; None if the columns are no options.
+    """Detects how the answers refer to options; None if the columns do not hold options.
 
-    Columns called a, b and so on are options only if the answers are letters.
+    Columns named a, b and so on count as options only if the answers are letters.
     """
     values = [cell for row in rows if is_filled(cell := get_cell(row, answer))]
     is_text = any(isinstance(value, str) for value in values)

@@ -17,58 +17,60 @@ from rlzoo.utils.rng import shuffled
 
 log = logging.getLogger(__name__)
 
-Position = tuple[int, int]  # pass over the data, index in the order of that pass
+Position = tuple[int, int]  # (pass over the data, index within that pass's shuffled order)
 
 
 class ChosenPrompts(NamedTuple):
-    """The prompts of an allocation, whose budgets are set together."""
+    """The prompts of one allocation, the batch of prompts whose budgets are set together."""
 
-    allocation_index: int  # counted from the start of the run; -1 before the first
+    # Allocations are numbered from the start of the run. The index is -1 before the first.
+    allocation_index: int
     prompts: list[Prompt]
-    indices: Array  # [P] in the training prompts
+    indices: Array  # [P] the prompts' indices in the training set
 
 
 @dataclass(eq=False)
 class PromptOrder:
-    """Takes prompts from a seeded permutation, a new one for each pass over the data.
+    """Reads prompts in a seeded random order, which is reshuffled for each pass over the data.
 
     Attributes:
-        max_prompt_tokens: longer prompts are left out.
-        responses_per_prompt: for the advice of an error message.
-        select: returns those of some indices that are trained on.
-        chosen: the prompts of the last allocation.
-        position: where those of the next allocation start.
+        max_prompt_tokens: prompts with more tokens than this are skipped.
+        responses_per_prompt: only used to suggest settings in error messages.
+        select: filters an array of prompt indices down to those that are trained on.
+        chosen: the prompts of the latest allocation.
+        position: where in the order the next allocation starts.
     """
 
     prompts: LazyPrompts
     seed: int
     max_prompt_tokens: int
     responses_per_prompt: int
-    select: Callable[[Array], Array] = np.asarray  # all; ddp_spawn pickles no lambda
+    # The default keeps all indices. It is not a lambda, since ddp_spawn must pickle it.
+    select: Callable[[Array], Array] = np.asarray
     chosen: ChosenPrompts = ChosenPrompts(-1, [], np.zeros(0, int))
     position: Position = (0, 0)
 
     def advance(self, allocation_index: int, count: int, sampler: Sampler) -> None:
-        """Takes the `count` prompts of an allocation, which the sampler chooses."""
+        """Lets the sampler choose the next `count` prompts, and stores them in `chosen`."""
         chosen = self.next_prompts(count, sampler)
         self.chosen = ChosenPrompts(allocation_index, [*chosen.values()], np.array([*chosen]))
 
     def next_prompts(self, count: int, sampler: Sampler) -> dict[int, Prompt]:
-        """The next prompts by index; moves the position behind them."""
+        """Returns the next `count` prompts, keyed by index, and advances the position."""
         chosen, self.position = self.cut(count, sampler, *self.position)
         return chosen
 
     def permutation(self, *key: int | str) -> Array:
-        """The indices of the prompts that are trained on, in an order that the key decides."""
+        """Returns the indices of the selected prompts, shuffled with the seed and `key`."""
         return self.select(shuffled(len(self.prompts), self.seed, *key))
 
     def cut(
         self, count: int, sampler: Sampler, data_pass: int, start: int
     ) -> tuple[dict[int, Prompt], Position]:
-        """The prompts from a position on, by index, and the position behind them.
+        """Returns `count` prompts from a position on, keyed by index, and the new position.
 
-        If the rest of the pass has too few prompts, they are cut from the next one. If a complete
-        pass has too few, they include prompts that the sampler did not choose.
+        If the rest of the pass has too few prompts, all are taken from the next pass. If the
+        sampler accepts too few in a whole pass, prompts that it rejected fill the gap.
         """
         order = self.permutation("order", data_pass)
         chosen = dict[int, Prompt]()
@@ -83,8 +85,10 @@ class PromptOrder:
                 self.check_available(count, len(chosen) + len(rejected))
                 chosen |= self.take(np.array(rejected[:missing], int))
                 break
-            size = missing * sampler.pool  # prompts offered to the sampler
-            if sampler.pool > 1:  # divides the rest evenly: no choice from a small remainder
+            size = missing * sampler.pool  # the number of prompts offered to the sampler
+            # Split the rest of the pass into equal pools, so that the sampler never has to choose
+            # from a small remainder.
+            if sampler.pool > 1:
                 size = math.ceil(left / max(1, round(left / size)))
             indices = order[position : position + size]
             position += len(indices)
@@ -100,7 +104,7 @@ class PromptOrder:
         return chosen, (data_pass, position)
 
     def take(self, indices: Array) -> dict[int, Prompt]:
-        """The prompts at these indices that are not too long, by index."""
+        """Creates the prompts at `indices`, keyed by index, and omits those that are too long."""
         prompts = zip(indices.tolist(), self.prompts.create(indices), strict=True)
         return {i: p for i, p in prompts if len(p.token_ids) <= self.max_prompt_tokens}
 
@@ -111,8 +115,11 @@ class PromptOrder:
         rollout_step: int,
         sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """A prompt of each of these sources, as far as it has any whose id is not in `used`. A
-        sampler, if one is given, chooses among them."""
+        """Returns extra prompts whose ids are not in `used`, one for each entry of `sources`.
+
+        There are fewer if the data runs out. If a sampler is given, it chooses among the
+        candidates.
+        """
         count = len(sources)
         order = self.permutation("others", rollout_step)
         sampler = sampler or Sampler()
@@ -153,7 +160,7 @@ class PromptOrder:
         )
 
     def sizes_for(self, num_prompts: int) -> str:
-        """The settings for epochs of one rollout step with this many prompts."""
+        """Returns the settings for an error message: epochs of one step with `num_prompts`."""
         return (
             f"datamodule.prompts_per_epoch={num_prompts} and"
             f" datamodule.responses_per_step={num_prompts * self.responses_per_prompt}"
@@ -175,7 +182,7 @@ class PromptOrder:
 
 
 def choose(sampler: Sampler, pool: dict[int, Prompt], count: int) -> dict[int, Prompt]:
-    """The prompts that the sampler chooses, at most `count`."""
+    """Lets the sampler choose at most `count` prompts from `pool`, and validates its choice."""
     choice = [*sampler.choose([*pool.values()], count)]
     if len(choice) > count or len({*choice} & {*range(len(pool))}) < len(choice):
         raise UserError(

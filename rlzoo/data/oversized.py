@@ -1,7 +1,7 @@
-"""Takes the rows that exceed the limits out of Arrow batches, before anything parses them.
+"""Removes rows that exceed the size or nesting limits from Arrow batches, before parsing.
 
-A batch with one empty row takes the place of each, so that the other rows keep their numbers. Its
-metadata says which limit the row exceeds.
+Each such row is replaced by a batch with one empty row, so that the other rows keep their numbers.
+That batch's metadata says which limit the row exceeded.
 """
 
 import json
@@ -15,11 +15,15 @@ from rlzoo.data.formats import JSON, json_batch
 from rlzoo.data.json_text import json_excess, suspect_texts
 from rlzoo.utils.input_limits import ROW, Excess
 
-EXCESS = b"rlzoo_excess"  # key of the metadata
+# The key in a batch's metadata under which the exceeded limit is stored.
+EXCESS = b"rlzoo_excess"
 
 
 def screen(batch: pyarrow.RecordBatch) -> Iterator[tuple[pyarrow.RecordBatch, Excess | None]]:
-    """Yields the batch in parts, with an empty row and its excess for each row over a limit."""
+    """Splits a batch so as to isolate oversized rows, and yields (part, exceeded limit) pairs.
+
+    Each oversized row is replaced by an empty row. For the other parts, the limit is None.
+    """
     excess = batch_excess(batch) if len(batch) else None
     if excess is None:
         yield batch, None
@@ -46,7 +50,7 @@ def read_excess(metadata: Mapping[bytes, bytes] | None) -> Excess | None:
 
 
 def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
-    """Returns a limit that a row exceeds, or that all rows together do."""
+    """Returns a limit that one row, or the batch as a whole, exceeds; None if there is none."""
     arrays = [array for column in batch.columns for array in nested_arrays(column)]
     texts = [x.storage for x in arrays if isinstance(x.type, pyarrow.JsonType)]
     texts += [batch[JSON]] if JSON in batch.schema.names else []
@@ -56,13 +60,14 @@ def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
 
 
 def nested_arrays(array: pyarrow.Array) -> Iterator[pyarrow.Array]:
-    """Yields an array and those inside of it, each with only the values that its rows have."""
+    """Yields an array and all arrays nested in it, each cut to the values that its rows use."""
     if isinstance(array, pyarrow.DictionaryArray):
         yield from nested_arrays(array.dictionary.take(array.indices.unique()))
     elif isinstance(array, pyarrow.ExtensionArray) and not isinstance(array.type, pyarrow.JsonType):
         yield from nested_arrays(array.storage)
     elif isinstance(array, pyarrow.StringViewArray | pyarrow.BinaryViewArray):
-        yield array.cast(pyarrow.large_binary())  # A slice of a view counts all of its buffers.
+        # Copy the values, since the `nbytes` of a sliced view array counts all of its buffers.
+        yield array.cast(pyarrow.large_binary())
     elif len(array):
         yield array
         for child in child_arrays(array):
@@ -72,13 +77,14 @@ def nested_arrays(array: pyarrow.Array) -> Iterator[pyarrow.Array]:
 def child_arrays(array: pyarrow.Array) -> list[pyarrow.Array]:
     if isinstance(array, pyarrow.StructArray):
         return [*array.flatten()]
-    if isinstance(array, pyarrow.MapArray):  # It cannot be flattened.
+    # Arrow cannot flatten a MapArray, so its values are sliced directly.
+    if isinstance(array, pyarrow.MapArray):
         return [array.values[array.offsets[0].as_py() : array.offsets[-1].as_py()]]
     return [array.flatten()] if hasattr(array, "values") else []
 
 
 def json_column_excess(texts: pyarrow.Array) -> Excess | None:
-    """Returns a limit that one of some JSON texts exceeds."""
+    """Returns a limit that any JSON text in an Arrow array exceeds, or None."""
     texts = texts.cast(pyarrow.large_binary())
     _, offset_buffer, data = texts.buffers()
     if data is None:

@@ -1,4 +1,4 @@
-"""What the log says about the prompts of a run when it starts."""
+"""Logs the data sources and an example prompt at the start of a run."""
 
 import logging
 from collections.abc import Sequence
@@ -13,9 +13,12 @@ from rlzoo.types.images import SMALLER_IMAGES
 
 log = logging.getLogger(__name__)
 
-MAX_SHOWN = 8  # sources whose first prompt is logged
-MAX_REPEATS = 3  # of an image's placeholder that are written out
-MANY_IMAGE_TOKENS = 512  # of a prompt, from which smaller images are suggested
+# The first prompt is logged for at most this many sources.
+MAX_SHOWN = 8
+# An image placeholder that repeats more often than this is logged once, with its count.
+MAX_REPEATS = 3
+# If a prompt's images take at least this many tokens, the log suggests smaller images.
+MANY_IMAGE_TOKENS = 512
 
 
 def log_prompts(
@@ -40,8 +43,10 @@ def log_prompts(
 
 
 def writes_prompts(environment: object) -> bool:
-    """Whether the policy reads the calls of an agent, which logs the first one itself, in place of
-    the prompts of the data."""
+    """Returns whether the environment is an agent that writes the policy's prompts itself.
+
+    The policy then never reads the data's prompts, and the agent logs its own first call.
+    """
     return bool(getattr(environment, "writes_prompts", False))
 
 
@@ -53,7 +58,7 @@ def log_first_prompt(prompt: Prompt, tokenizer: PreTrainedTokenizerBase, source:
 
 
 def prompt_text(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> str:
-    """The tokens of a prompt as text, with a run of image placeholders as `<image>[x 64]`."""
+    """Decodes a prompt's tokens, and shortens repeated image placeholders to `<image>[x 64]`."""
     parts = []
     pending: list[int] = []
     for token, run in groupby(prompt.token_ids):

@@ -1,4 +1,4 @@
-"""Prompts from files and from the Hugging Face hub, and their splits."""
+"""Loads prompts from files or the Hugging Face hub, and splits them into train, val and test."""
 
 import logging
 import os
@@ -27,7 +27,8 @@ from rlzoo.utils.values import AtLeast0, AtLeast1, PathText, Seed, ShareBelow1, 
 
 log = logging.getLogger(__name__)
 
-MAX_EAGER = 10_000  # prompts that are created at once; more are created on access
+# A split with more prompts than this creates them lazily, on access.
+MAX_EAGER = 10_000
 
 ChoiceFormat = Literal["letter", "index", "index_from_1", "option"]
 TextFormat = Literal["plain", "boxed", "hashes", "sentence", "any_of", "first", "all"]
@@ -36,50 +37,61 @@ AnswerFormat = Literal["auto", "any", TextFormat, ChoiceFormat]
 
 @checked
 class FilePrompts:
-    """The prompt source of every `data=` but `arithmetic`.
+    """The prompt source for data in files or on the Hugging Face hub.
 
     Args:
         path: the training prompts: a file, a folder, a pattern (`train-*.parquet`), OWNER/NAME on
             the Hugging Face hub, or a list of these.
-        question_column: a name, in which dots lead into objects and lists (`messages.0.content`);
-            several columns are joined by a space. `auto` detects the column, here and below.
-        answer_column: None for a reward that needs no reference answers. `optional` detects the
-            column and accepts data, or rows, without one.
-        subset, revision, split: of a data set on the hub. Files have no splits.
-        val_split, test_split: names of splits of `val_path` and `test_path`, or of `path`. A split
-            without path and name is held out of the training prompts by a hash of question and
-            seed. If the name is that of `split`, all prompts are in both, as benchmarks need it.
-        solution_column: worked solutions. Those before `####` lose their calculator notes
-            (`<<48/2=24>>`) and get the answer in a box.
-        tolerance_column: how far a number may be from the reference answer and still be correct.
-        options_column: the options of multiple choice, one column with a list or one for each.
-        system_column: system prompts. A row that has one is a complete chat.
-        tools_column, template_arguments_column: what a row passes to the chat template: schemas of
-            tools, and an object such as `{"enable_thinking": false}`.
-        source_column: names the source of each row, if there are several; `auto`: `data_source`.
-        weights: the share of the training prompts of each of these sources; None: by size.
-        on_bad_row: `error` stops at a row that is invalid, lacks a question or an answer, or
-            repeats the id of another, or its question with another answer; `skip` leaves it out and
-            logs the number. Rows with equal question and answer are one prompt.
-        min_val_prompts: prompts that are held out for validation at least, up to a fifth of them.
-        val_prompts, max_prompts: maximum numbers of validation prompts and of prompts of a split,
-            a seeded choice; None: all.
-        environment: the class that reads the other columns, if there is one.
-        image_column: one column or several, each with an image or a list of them: paths, bytes,
-            data URLs or web addresses. `auto` takes a column with a usual name, such as `image`.
-            `any`, which a run sets for a model with a vision tower, otherwise takes the columns of
-            images that the text marks, or the only one.
-        image_folder: where their relative paths begin; None: the folder of the data file, or else
-            the working directory.
+        question_column: the column with the question. Dots index into nested dicts and lists
+            (`messages.0.content`), and several columns are joined by a space. For this and the
+            other column settings, `auto` detects the column.
+        answer_column: the column with the reference answer; None for a reward that needs none.
+            `optional` detects the column, and accepts data or single rows without one.
+        subset, revision, split: select the configuration, version and split of a data set on the
+            hub. Files have no splits.
+        val_split, test_split: the names of the splits to read from `val_path` and `test_path`, or
+            else from `path`. If neither a path nor a name is given, the split is held out of the
+            training prompts by a hash of question and seed. If the name equals `split`, both splits
+            have all prompts, which benchmarks need.
+        solution_column: the column with worked solutions. Solutions that end in `####` lose their
+            calculator notes (`<<48/2=24>>`) and get the answer in a box.
+        tolerance_column: the column that says how far a number may be from the reference answer and
+            still be correct.
+        options_column: the multiple-choice options, as one column with a list or as one column per
+            option.
+        system_column: the column with system prompts. A row that has one is treated as a complete
+            chat.
+        tools_column, template_arguments_column: the columns that are passed to the chat template:
+            tool schemas, and a dict such as `{"enable_thinking": false}`.
+        source_column: the column that names each row's data set, if the file mixes several; `auto`
+            uses `data_source`.
+        weights: each source's share of the training prompts; None weights the sources by size.
+        on_bad_row: what to do with a row that is invalid, lacks a question or an answer, repeats
+            another row's id, or repeats a question with a different answer. `error` stops; `skip`
+            leaves such rows out and logs their number. Rows with the same question and answer count
+            as one prompt.
+        min_val_prompts: at least this many prompts are held out for validation, but this minimum is
+            capped at a fifth of all prompts.
+        val_prompts, max_prompts: the maximum number of prompts in the validation split, and in any
+            split. The subset is chosen by the seed; None keeps all.
+        environment: the environment class that reads the other columns, if there is one.
+        image_column: one or more columns whose cells hold an image or a list of images, as paths,
+            bytes, data URLs or web addresses. `auto` takes a column with a usual name, such as
+            `image`. A run with a vision model sets `any`, which falls back to the image columns
+            that the text's placeholders name, or to the only image column.
+        image_folder: the folder against which relative image paths are resolved; None tries the
+            data file's folder, and then the working directory.
         fetch_images: whether images are downloaded from their web addresses.
-        skip_totals: whether the last row of a CSV file is left out if it has the sums of all.
-        parser_version: 2 reads the data as rlzoo 0.4.0 did, so that its runs resume. It looks for
-            the answer in the whole cell, thoughts included. 1, of rlzoo 0.3.0, also takes the
-            first "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a
-            constant column for the question.
+        skip_totals: whether to leave out the last row of a CSV file if it holds the column sums.
+        parser_version: selects an older parser, so that runs of older versions can resume. 2 reads
+            the data as rlzoo 0.4.0 did: it looks for the answer in the whole cell, including
+            `<think>` reasoning. 1 reads it as rlzoo 0.3.0 did: in addition, it takes the first
+            "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a constant
+            column as the question.
 
     Raises:
-        UserError: no path, or no training prompts; in `load`, a file that cannot be used.
+        UserError: no path is set, or the fractions leave no training prompts. `load` raises it for
+            a file that cannot be used.
     """
 
     def __init__(
@@ -174,26 +186,31 @@ class FilePrompts:
         self.min_val_prompts = min_val_prompts
         self.needs_solution = False
         self.drops_long_rows = False
-        self.needs_row = environment is not None  # see `RowReader`
-        self._tables: dict[Any, tuple[Table, RowReader]] = {}  # by path and split
+        # An environment reads the whole row, so rows that differ in any column are different
+        # prompts.
+        self.needs_row = environment is not None
+        self._tables: dict[Any, tuple[Table, RowReader]] = {}  # keyed by (path, split name)
         self._scans: dict[Table, TableScan] = {}
-        self._sources: dict[Table, SourceIndex | None] = {}  # of the rows of each scan
+        # For each scanned table, the source of each of its valid rows.
+        self._sources: dict[Table, SourceIndex | None] = {}
 
     def require(self, solution: bool = False, row: bool = False) -> None:
-        """Adds worked solutions, or all columns of a row, to what a run reads. To be called before
-        the files are opened."""
+        """Declares that the run needs worked solutions, or all columns of each row.
+
+        Call it before the files are opened.
+        """
         self.needs_solution |= solution
         self.needs_row |= row
 
     def drop_long_rows(self, drop: bool = True) -> None:
-        """Sets whether a row over the limits of size is left out, and no error."""
+        """Sets whether a row over the size limits is dropped instead of raising an error."""
         if drop != self.drops_long_rows:
             self._scans.clear()
             self._sources.clear()
         self.drops_long_rows = drop
 
     def locate(self, prompt: Prompt) -> str | None:
-        """Returns the file and line of a prompt that `load` has given."""
+        """Returns the file and line of a prompt that `load` has returned."""
         for table, rows in self._scans.items():
             for index in rows.rows[rows.prompts.questions == np.uint64(prompt.row_key)]:
                 return table.location(int(index))
@@ -207,7 +224,7 @@ class FilePrompts:
                 cache.clear()
 
     def load(self, split: str) -> Sequence[Prompt]:
-        """The prompts of `train`, `val` or `test`, in the order of their file.
+        """Returns the prompts of `train`, `val` or `test`, in file order.
 
         Raises:
             UserError: a file or column is missing or unreadable, a row is invalid under
@@ -240,10 +257,11 @@ class FilePrompts:
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
     def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
-        """The sources of a table's valid rows; None if the data has only one.
+        """Returns the source of each valid row of a table, or None if the data has only one.
 
         Args:
-            is_first: whether no other table was read, so that this one has the training prompts.
+            is_first: whether this is the first table that is read, and so holds the training
+                prompts.
         """
         column = self.source_column
         sources = None if column is None else read_sources(table, column, is_required=is_first)
@@ -259,23 +277,25 @@ class FilePrompts:
         return sources if has_several or self.source_weights else None
 
     def is_separate(self, split: str) -> bool:
-        """Whether a split has a path or a name, and is not held out of the training prompts."""
+        """Returns whether a split has its own path or name, instead of being held out."""
         return self.paths[split] is not None or self.splits[split] is not None
 
     def split_indices(self, rows: TableScan, split: str) -> Array:
-        """The indices of a split's prompts among those of a table."""
+        """Returns the indices of a split's prompts among the valid rows of a table."""
         indices = np.arange(len(rows.rows))
         if not self.is_separate(split) or split == "train":
             position = uniform(rows.prompts.questions, derive_seed(self.seed, "split"))
             names = np.full(len(indices), "train")
-            # From opposite ends, so that a larger test split moves no prompt of validation
+            # Test and validation take opposite ends of the hash range, so that a larger test split
+            # does not change the validation split.
             if not self.is_separate("test"):
                 names[position >= 1 - self.fractions["test"]] = "test"
             if not self.is_separate("val"):
                 names[position < self.fractions["val"]] = "val"
                 if self.fractions["val"] > 0:
                     count = min(self.min_val_prompts, max(1, len(names) // 5), len(names) - 1)
-                    # A question with several solutions stays in one split
+                    # Select by hash value, so that all rows with the same question (but different
+                    # solutions) stay in one split.
                     names[np.isin(position, np.sort(position)[:count])] = "val"
             indices = indices[names == split]
         limits = [self.max_prompts, self.val_prompts if split == "val" else None]
@@ -293,14 +313,14 @@ class FilePrompts:
     # Tables
 
     def image_folders(self, table: Table) -> tuple[str, ...]:
-        """Where the relative paths of a table's images may begin."""
+        """Returns the folders against which a table's relative image paths are resolved."""
         folders = [os.path.dirname(file.name) for file in table.files]
         if self.image_folder is not None:
             folders = [os.path.expanduser(self.image_folder)]
         return tuple(dict.fromkeys(map(os.path.abspath, folders)))
 
     def open_split(self, split: str) -> tuple[Table, RowReader]:
-        """The table of a separate split, and the reader of its rows; opened once."""
+        """Returns the table and the row reader of a split, and opens each table only once."""
         path = self.paths[split]
         name = self.splits[split]
         key = f"{split}_path"
@@ -330,7 +350,8 @@ class FilePrompts:
             folders = self.image_folders(table)
             has_episodes = self.needs_row and not self.needs_solution
             layout = detect_layout(table, settings, not self._tables, folders, has_episodes)
-            # Only reward functions read answers of ANY format, and each may have its own rows.
+            # With `answer_format=any`, only reward functions read the answers. Each function may
+            # apply to only some rows, so other rows may lack an answer.
             is_optional = settings.answer == OPTIONAL or settings.answer_format == ANY
             needs_answer = not is_optional or self.on_bad_row == "skip"
             reader = RowReader(

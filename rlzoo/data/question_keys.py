@@ -1,8 +1,9 @@
-"""The keys by which test questions are found in training data.
+"""Hashes of the training questions ("keys"), used to detect test questions in training data.
 
-A study before it trains, a run with `eval=` and `rlzoo evaluate` all count with these functions.
-The training data is the whole train split, including prompts that the run will not reach or will
-drop as too long, so that the count depends neither on the model nor on the length of the run.
+`rlzoo study` (before it trains), a run with `eval=` and `rlzoo evaluate` all count the overlap with
+these functions. The training data is the whole train split, including prompts that the run will not
+reach or will drop as too long. So the count depends neither on the model nor on the length of the
+run.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,8 +25,10 @@ QUESTION_KEYS = "question_keys.npy"
 
 
 def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> PromptIndex:
-    """Returns the hashes of the train split, without what `on_overlap=drop` removes from it. They
-    are the same before and after the splits are encoded."""
+    """Returns the hashes of the train split, minus the prompts that `on_overlap=drop` removes.
+
+    The result is the same before and after the splits are encoded.
+    """
     index, val_index = (prompts.hashes_as_loaded or prompts.hashes for prompts in (train, val))
     if on_overlap == "drop":
         return index.at(~np.isin(index.questions, val_index.questions))
@@ -33,18 +36,19 @@ def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> 
 
 
 def keys_of_prompts(index: PromptIndex, reads_rows: bool = False) -> Array:
-    """Returns the keys of some training prompts.
+    """Returns the hashes by which training prompts are matched against test questions.
 
     Args:
         reads_rows: whether an environment reads the other columns. A question that several rows
-            share is then an instruction, such as "Play the game", and only the whole row counts.
+            share is then an instruction, such as "Play the game", so only the hash of the whole row
+            is used.
     """
     texts, counts = np.unique(index.texts, return_counts=True)
     return np.union1d(texts[counts == 1], index.questions) if reads_rows else texts
 
 
 def keys_of_rollouts(paths: Iterable[Path]) -> Array:
-    """Returns the keys of the questions in those of some rollout files that can be read."""
+    """Returns the hashes of the questions in rollout files, and skips unreadable files."""
     keys = set[int]()
     for path in paths:
         with suppress(OSError, ValueError, KeyError, TypeError, pyarrow.ArrowException):
@@ -61,13 +65,13 @@ def read_row_keys(path: Path) -> set[int]:
 
 
 def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
-    """Returns [Q] bool, whether each of some test questions has the key of a training prompt."""
+    """Returns for each test question whether its hash is among the training `keys`, [Q] bool."""
     index = index_prompts(questions)
     return np.asarray(np.isin(index.texts, keys) | np.isin(index.questions, keys))
 
 
 def read_keys(run_dir: Path) -> Array | None:
-    """Returns the keys that a run has stored; None if it has none, or they are damaged."""
+    """Returns the question hashes stored in a run directory; None if missing or damaged."""
     with suppress(OSError, ValueError, EOFError), (run_dir / QUESTION_KEYS).open("rb") as file:
         keys = np.load(file, allow_pickle=False)
         if isinstance(keys, np.ndarray) and keys.dtype == np.uint64:
@@ -76,10 +80,11 @@ def read_keys(run_dir: Path) -> Array | None:
 
 
 def write_keys(run_dir: Path, keys: Array, continued: Path | None = None) -> None:
-    """Stores the keys of a run, so that an evaluation does not need its data.
+    """Stores a run's question hashes, so that a later evaluation needs no training data.
 
     Args:
-        continued: the directory of a run whose weights it continues, and whose keys it adds.
+        continued: the directory of the run whose weights this run starts from. Its hashes are
+            stored too.
     """
     if continued is not None and (earlier := read_keys(continued)) is not None:
         keys = np.union1d(keys, earlier)

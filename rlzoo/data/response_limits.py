@@ -1,5 +1,7 @@
-"""The length limits of validation and evaluation: a response ends at the limit of its suite, or
-where it fills the model's context together with its own prompt."""
+"""Limits the length of responses in validation and evaluation.
+
+A response ends at its benchmark's limit, or when prompt and response fill the model's context.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -15,7 +17,10 @@ log = logging.getLogger(__name__)
 
 
 def within_context(params: SamplingParams, tokenizer: PreTrainedTokenizerBase) -> SamplingParams:
-    """The sampling with a limit of at most the model's context, since engines allocate by it."""
+    """Caps `max_response_tokens` at the model's context length.
+
+    Engines allocate memory according to this limit.
+    """
     limit = params.max_response_tokens
     return params._replace(max_response_tokens=min(limit, limits_of(tokenizer).longest or limit))
 
@@ -23,7 +28,7 @@ def within_context(params: SamplingParams, tokenizer: PreTrainedTokenizerBase) -
 def shortened_limit(
     prompt: Prompt, params: SamplingParams, tokenizer: PreTrainedTokenizerBase
 ) -> int | None:
-    """The tokens that the model's context leaves after a prompt; None if a whole response fits."""
+    """Returns the context tokens left after a prompt, or None if a full-length response fits."""
     context = limits_of(tokenizer).longest
     if context is None or len(prompt.token_ids) + params.max_response_tokens <= context:
         return None
@@ -33,7 +38,7 @@ def shortened_limit(
 def warn_of_shortened(
     name: str, prompts: Sequence[Prompt], params: SamplingParams, tokenizer: PreTrainedTokenizerBase
 ) -> None:
-    """Warns if some questions of a suite leave no room for a whole response."""
+    """Warns if some questions of a benchmark leave no room for a full-length response."""
     shortened = [x for prompt in prompts if (x := shortened_limit(prompt, params, tokenizer))]
     if shortened and is_first():
         model = limits_of(tokenizer)

@@ -1,7 +1,7 @@
-"""Rollout steps as parquet files, which are read back bit for bit by `replay=`.
+"""Saves rollout steps as Parquet files, which `replay=` reads back bit for bit.
 
-The fields of `Rollouts` declare their own columns. This module adds those of the prompts, and those
-that are derived for people.
+Each field of `Rollouts` declares its own column. This module adds the columns of the prompts, and
+derived columns for human readers.
 """
 
 import hashlib
@@ -41,7 +41,8 @@ from rlzoo.types.images import Images
 from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.types.turns import Turn, turns_fit
 
-REQUIRED = (  # columns that a replay needs
+# A file can be replayed only if it has these columns.
+REQUIRED = (
     "prompt_ids",
     "response_ids",
     "sampler_logprobs",
@@ -54,45 +55,66 @@ REQUIRED = (  # columns that a replay needs
     "truncated",
     "policy_version",
 )
-GAP = "logprob_gap"  # of each token: trainer log-prob minus engine log-prob, if it was scored
-TEACHER = "teacher_logprobs"  # of each token, from a run with a teacher
-GENERATED = "generated"  # of each token, if the policy has tools; see `Rollouts.generated`
-ATTACHED = "scores/"  # begins the column of a value that `extend_rollouts` has attached
-REUSED = "reused"  # of pilots: whether the file of a rollout step gets the response too
-ROW = "row"  # of the data source, as JSON; files of earlier versions lack it
-SOURCE = "source"  # its name, if the data has several
-MEDIA = "media_hash"  # see `Prompt`; only if a prompt has one
-IMAGES = "images"  # their files as JSON; only if a prompt has any
-GRADER = "grader"  # name of `Prompt.grader`, which is never imported; only if a prompt has one
-TRAINING_RECORD = b"training_record"  # in the metadata of a file: that field of `Rollouts` as JSON
-ORDER = (  # of the columns that a file has; any others follow
+# This column holds the trainer's log-prob minus the engine's for each token, where it was scored.
+GAP = "logprob_gap"
+# In a run with a teacher, this column holds the teacher's log-prob of each token.
+TEACHER = "teacher_logprobs"
+# In a run with tools, this column marks the tokens that the policy generated; see
+# `Rollouts.generated`.
+GENERATED = "generated"
+# The prefix of the columns for values that the hook `extend_rollouts` has attached.
+ATTACHED = "scores/"
+# In a file of pilot responses, this column says whether a response is also in a rollout step's
+# file.
+REUSED = "reused"
+# This column holds the prompt's data row as JSON. Files of earlier versions lack it.
+ROW = "row"
+# This column names the prompt's data set, if the data has several.
+SOURCE = "source"
+# This column holds `Prompt.media_hash`. It is written only if some prompt has one.
+MEDIA = "media_hash"
+# This column lists the prompt's image files as JSON. It is written only if some prompt has images.
+IMAGES = "images"
+# This column holds the class name of `Prompt.grader`, if some prompt has one. Reading a file never
+# imports that class.
+GRADER = "grader"
+# The key in a file's metadata that holds `Rollouts.training_record` as JSON.
+TRAINING_RECORD = b"training_record"
+# The order of the columns in a file. Columns that are not listed come last.
+ORDER = (
     *("rollout_step", "policy_version", "prompt_id", "question", "answer", ROW, "response"),
     *("reward", "verdict", "answer_read", "advantage", "reward/", "length", "truncated"),
     *("prompt_ids", "response_ids", "sampler_logprobs", SOURCE, REUSED, GENERATED, "token_ages"),
 )
 STEP_FILE = re.compile(r"step_(\d{6,})\.parquet")
 EMBEDDED_IMAGE = re.compile(f"data:image/|{BASE64_IMAGE.pattern}")
-MAX_MEDIA_BYTES = 256  # of a cell that the files of a run keep
-NUM_READABLE = 32  # responses of a table for people
-NUM_DECODED = 16  # responses of a file that are compared with their tokens
-HASHED_BYTES = 65536  # at both ends of a file
+# Binary data or a base64 image larger than this is replaced by its size in a run's rollout files.
+MAX_MEDIA_BYTES = 256
+# The table of example responses for human readers has at most this many rows.
+NUM_READABLE = 32
+# To check the tokenizer, about this many responses of a file are decoded and compared with their
+# text.
+NUM_DECODED = 16
+# `hash_file` reads this many bytes at each end of a file.
+HASHED_BYTES = 65536
 
 
 class RolloutWriter:
-    """Writes files of rollouts in a thread, one at a time, while the run continues."""
+    """Writes rollout files in a background thread, one at a time, while the run continues."""
 
     def __init__(self) -> None:
         self._writing: Future[None] | None = None
 
     def write(self, path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-        """Starts to write a file when the one before is complete."""
+        """Waits for the previous file to finish, and then starts writing this one."""
         self.wait()
         executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rlzoo-rollouts")
         self._writing = executor.submit(write_without_media, path, rollouts, tokenizer)
-        executor.shutdown(wait=False)  # the thread ends with its file
+        # The worker thread exits once it has written the file.
+        executor.shutdown(wait=False)
 
     def wait(self) -> None:
-        """Returns when the last file is complete; raises the error if it could not be written."""
+        """Blocks until the last file is written, and raises any error from writing it."""
         writing = self._writing
         self._writing = None
         if writing is not None:
@@ -100,14 +122,16 @@ class RolloutWriter:
 
 
 def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-    """`write_rollouts` without the files that are embedded in rows, which each response would
-    repeat. A replay calls no reward, so nothing reads them."""
+    """Writes rollouts without the images and binary data that are embedded in the data's rows.
+
+    Every response would repeat them. Nothing needs them either, since a replay calls no reward.
+    """
     prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
     write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
 
 
 def without_media(cell: Any) -> Any:
-    """A cell with the sizes of binary data and of images in base64 in their place."""
+    """Returns a cell with large binary data and base64 images replaced by their sizes."""
     if isinstance(cell, Mapping):
         return {name: without_media(value) for name, value in cell.items()}
     if isinstance(cell, list | tuple):
@@ -117,7 +141,7 @@ def without_media(cell: Any) -> Any:
 
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Writes one row per rollout, in order. The file is complete or absent."""
+    """Writes one row per rollout, in order. The write is atomic."""
     metadata = {DROP_TRUNCATED: json.dumps(bool(rollouts.drop_truncated))}
     if rollouts.training_record is not None:
         metadata[TRAINING_RECORD] = json.dumps(rollouts.training_record, default=str)
@@ -127,8 +151,8 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
 
 
 def rollouts_table(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> pyarrow.Table:
-    # Every column has a declared type: readers of a folder take the types of its first file, which
-    # may have no rows, or only missing values.
+    # Every column gets an explicit type. Tools that read a folder take the types from its first
+    # file, which may have no rows, or only missing values.
     columns = prompt_columns(rollouts) | derived_columns(rollouts, tokenizer)
     for name, value in rollouts.present_fields().items():
         if column := FIELDS[name].column:
@@ -144,7 +168,7 @@ def column_position(column: str) -> int:
 def to_columns(
     declared: Declaration, column: str, value: Any, num_rows: int
 ) -> dict[str, pyarrow.Array]:
-    """The value of a field of `Rollouts` as columns, by their names."""
+    """Converts the value of a `Rollouts` field to Arrow columns, keyed by column name."""
     match declared:
         case Named():
             parts = (
@@ -166,7 +190,7 @@ def to_columns(
 
 
 def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
-    """The prompt of each response."""
+    """Returns the columns that describe the prompt of each response."""
     prompts = rollouts.prompts
     texts: dict[str, Sequence[str | None]] = {
         "prompt_id": [prompt.id for prompt in prompts],
@@ -190,7 +214,7 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
 
 
 def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-    """Columns that show fields in another form, or a part of one."""
+    """Returns the columns that are derived from fields, such as the decoded response text."""
     columns = {
         "response": pyarrow.array(decode_all(tokenizer, rollouts.responses), pyarrow.string()),
         "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
@@ -219,14 +243,14 @@ def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> d
 
 
 def verdict_names(rollouts: Rollouts) -> list[str | None]:
-    """The verdict on each response as text; None if the reward is only a number."""
+    """Returns each response's verdict as text, or None where the reward is only a number."""
     names = [Verdict(verdict).name.lower() for verdict in rollouts.verdicts.tolist()]
     pairs = zip(names, rollouts.judged.tolist(), strict=True)
     return [name if is_judged or name == "unverifiable" else None for name, is_judged in pairs]
 
 
 def readable(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, list[Any]]:
-    """The first few responses of the policy as columns for people."""
+    """Returns the first few responses that the policy generated, as a human-readable table."""
     indices = (~rollouts.is_given).nonzero()[:NUM_READABLE, 0].tolist()
     prompts = [rollouts.prompts[int(rollouts.group_ids[i])] for i in indices]
     advantages = rollouts.advantages
@@ -244,7 +268,7 @@ def readable(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str
 
 
 def to_lists(rows: Sequence[Tensor], dtype: torch.dtype) -> pyarrow.ListArray:
-    """Tensors as a column of lists, without a Python object for each number."""
+    """Converts tensors to an Arrow list column, without creating a Python object per number."""
     offsets = [0, *itertools.accumulate(map(len, rows))]
     values = torch.cat([torch.zeros(0, dtype=dtype), *(row.to(dtype) for row in rows)])
     return pyarrow.ListArray.from_arrays(
@@ -255,11 +279,12 @@ def to_lists(rows: Sequence[Tensor], dtype: torch.dtype) -> pyarrow.ListArray:
 def read_rollouts(
     path: Path, rollout_step: int, tokenizer: PreTrainedTokenizerBase | None = None, model: str = ""
 ) -> Rollouts:
-    """The rollouts of a file by `write_rollouts`, as those of this run's `rollout_step`.
+    """Reads a file from `write_rollouts`, and assigns its rollouts to this run's `rollout_step`.
 
     Args:
-        tokenizer: of the policy, to check that it wrote the tokens; None skips the check.
-        model: whose processor reads the images; by default that of the tokenizer.
+        tokenizer: the policy's tokenizer, to check that the file's tokens come from it; None skips
+            the check.
+        model: the model whose processor reads the images; by default the tokenizer's model.
 
     Raises:
         UserError: the file is damaged, or was written with another tokenizer.
@@ -280,7 +305,7 @@ def table_rollouts(
     tokenizer: PreTrainedTokenizerBase | None,
     model: str,
 ) -> Rollouts:
-    """Makes the rollouts of a file's table; see `read_rollouts`."""
+    """Builds `Rollouts` from the table of a rollout file; see `read_rollouts`."""
     names = table.column_names
     texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, IMAGES, "verdict", "reward")
     rows: list[dict[str, Any]] = table.select([x for x in texts if x in names]).to_pylist()
@@ -320,7 +345,7 @@ def table_rollouts(
 
 
 def read_fields(table: pyarrow.Table) -> dict[str, Any]:
-    """The fields of `Rollouts` that a table has values of, by name."""
+    """Reads the `Rollouts` fields for which a table has values, keyed by field name."""
     sizes = [len(token_ids) for token_ids in table["response_ids"]]
     values = {
         name: from_columns(declared, declared.column, table, sizes)
@@ -335,7 +360,7 @@ def read_fields(table: pyarrow.Table) -> dict[str, Any]:
 
 
 def read_attached(table: pyarrow.Table, sizes: Sequence[int]) -> dict[str, Any]:
-    """The values that `extend_rollouts` has attached, each [N] or N x [L], by name."""
+    """Reads the values that `extend_rollouts` attached, by name; each is [N] or N x [L]."""
     scores = {}
     for column in table.schema:
         if column.name.startswith(ATTACHED):
@@ -348,7 +373,7 @@ def read_attached(table: pyarrow.Table, sizes: Sequence[int]) -> dict[str, Any]:
 def from_columns(
     declared: Declaration, column: str, table: pyarrow.Table, sizes: Sequence[int]
 ) -> Any:
-    """The inverse of `to_columns`; None if the table has no values of the field."""
+    """Reads a field that `to_columns` wrote, or returns None if the table has no values for it."""
     if isinstance(declared, Named):
         names = [name for name in table.column_names if name.startswith(f"{column}/")]
         values = {name: from_columns(declared.each, name, table, sizes) for name in names}
@@ -364,19 +389,19 @@ def from_columns(
 
 
 def to_tensor(cell: pyarrow.Scalar) -> Tensor | None:
-    """A list of numbers, without a Python object for each; None for an empty cell."""
+    """Converts an Arrow list to a tensor without a Python object per number; None if it is null."""
     return torch.tensor(cell.values.to_numpy(zero_copy_only=False)) if cell.is_valid else None
 
 
 def read_verdict(row: Mapping[str, Any]) -> Verdict:
-    """The verdict of a stored response; without one, by whether its reward is at least 1."""
+    """Returns a stored response's verdict. If it has none, a reward of at least 1 is correct."""
     if row["verdict"]:
         return Verdict[row["verdict"].upper()]
     return Verdict.RIGHT if is_correct(torch.tensor(row["reward"])) else Verdict.WRONG
 
 
 def column_names(path: Path) -> list[str]:
-    """The columns of a file, from its footer.
+    """Reads the column names of a rollout file from its Parquet footer.
 
     Raises:
         UserError: the file is damaged, or lacks a column that a replay needs.
@@ -396,7 +421,7 @@ def column_names(path: Path) -> list[str]:
 
 
 def check_nesting(path: Path, table: pyarrow.Table) -> None:
-    """Raises a UserError that names the first cell whose JSON is too deep."""
+    """Raises a UserError that names the first cell whose JSON is nested too deeply."""
     for name in (name for name in (ROW, IMAGES, "turns") if name in table.column_names):
         for number, text in enumerate(table[name].to_pylist(), 1):
             if text and (excess := json_excess(text.encode())) and excess.is_nesting:
@@ -407,7 +432,7 @@ def check_nesting(path: Path, table: pyarrow.Table) -> None:
 
 
 def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Raises a UserError if the tokenizer decodes the tokens to another text than the file's."""
+    """Raises a UserError if the tokenizer does not decode the stored tokens to the stored text."""
     for i in range(0, len(table), max(1, len(table) // NUM_DECODED)):
         (row,) = table.select(["response_ids", "response"]).slice(i, 1).to_pylist()
         text = tokenizer.decode(row["response_ids"])
@@ -420,7 +445,7 @@ def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenize
 
 
 def check_turns(path: Path, table: pyarrow.Table) -> None:
-    """Raises a UserError if the turns of an episode are not those of its tokens."""
+    """Raises a UserError if an episode's stored `turns` do not match its generated tokens."""
     for i, text in enumerate(table["turns"].to_pylist()):
         if text is None:
             continue
@@ -438,7 +463,7 @@ def check_turns(path: Path, table: pyarrow.Table) -> None:
 
 
 def rollout_files(path: str, key: str) -> list[Path]:
-    """The file at a path, or the files of a run's rollouts/ in the order of their steps.
+    """Returns the rollout file at `path`, or the files of a run's rollouts/ in step order.
 
     Args:
         key: the setting that holds the path.
@@ -459,14 +484,17 @@ def rollout_files(path: str, key: str) -> list[Path]:
 
 
 def answer_spans(mask: Tensor) -> list[tuple[int, int]]:
-    """(start, stop) of each run of True: the answers in a response with tools."""
+    """Returns (start, stop) of each run of True: the policy's turns in a response with tools."""
     outside = torch.zeros(1, dtype=torch.int32)
     edges = torch.diff(mask.int(), prepend=outside, append=outside).nonzero()[:, 0]
     return [(int(start), int(stop)) for start, stop in edges.view(-1, 2)]
 
 
 def hash_file(path: Path) -> str:
-    """A digest of size and both ends, which hold the statistics of parquet and safetensors."""
+    """Returns a digest of a file's size and of its first and last bytes.
+
+    The ends suffice, since Parquet and safetensors files keep their statistics there.
+    """
     size = path.stat().st_size
     hasher = hashlib.blake2b(str(size).encode(), digest_size=16)
     with path.open("rb") as file:
@@ -477,10 +505,11 @@ def hash_file(path: Path) -> str:
 
 
 def replay_changes(before: Sequence[str] | None, now: Sequence[str] | None) -> list[str]:
-    """The difference between the replayed files of a checkpoint and of this run, if any.
+    """Describes how this run's `replay=` files differ from the checkpoint's; [] if they do not.
 
     Args:
-        before, now: digests; None if responses are sampled. New files at the end are no change.
+        before, now: the digests of the files; None if responses are generated and not replayed.
+            Files added at the end do not count as a change.
     """
     if before is None and now is not None:
         return ["replay= was not set, now it is set"]

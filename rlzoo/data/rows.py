@@ -1,4 +1,4 @@
-"""Rows of a table as prompts, and the scan of all rows before any prompt is created."""
+"""Converts the rows of a table to prompts, and validates all rows before training uses them."""
 
 import json
 import logging
@@ -77,7 +77,8 @@ from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
 
-MISSING = ("NA", "N/A", "NaN", "nan", "NULL", r"\N", "None")  # that R, pandas and SQL write
+# R, pandas and SQL write these strings for a missing value.
+MISSING = ("NA", "N/A", "NaN", "nan", "NULL", r"\N", "None")
 TEXT_FIELDS = ("question", "options", "system", "solution", "tools", "template_arguments", "id")
 ANSWER_ROLE = re.compile(r"""["']role["']\s*:\s*["']assistant["']""")
 T = TypeVar("T")
@@ -85,18 +86,21 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class RowReader:
-    """Converts rows to prompts. Its methods raise an InvalidRow for a row that has none.
+    """Converts rows to prompts. Its methods raise an InvalidRow if a row cannot be converted.
 
     Args:
-        layout: of their table.
+        layout: the columns to read from the table's rows.
         needs_solution: whether a row without a worked solution is invalid.
-        needs_row: whether rows with the same question differ if another column does.
-        is_supervised: whether rows with the same question differ if their solutions do.
-        needs_answer: whether a row without a reference answer is invalid, if others have one.
-        image_folders: where the relative path of an image may begin.
-        fetch_images: whether an image is downloaded from its address.
-        searches_answers: whether answers have the limits of a text. Those that only reward
-            functions read may be larger, as the tests of a program are.
+        needs_row: whether rows with the same question are different prompts if any other column
+            differs.
+        is_supervised: whether rows with the same question are different prompts if their solutions
+            differ.
+        needs_answer: whether a row without a reference answer is invalid, in data that has an
+            answer column.
+        image_folders: the folders against which relative image paths are resolved.
+        fetch_images: whether images given as web addresses are downloaded.
+        searches_answers: whether the size limits for text apply to answers. Answers that only
+            reward functions read may be larger, such as the tests of a program.
     """
 
     layout: Layout
@@ -156,7 +160,10 @@ class RowReader:
     def split_row(
         self, row: Row, columns: Columns, system: str | None
     ) -> tuple[Row, Row, Turns | None, str, dict[str, Any]]:
-        """The fields of `rlzoo.data.vision.rows.ImageRow`, also for a row without images."""
+        """Reads a row's question and images, as the fields of `rlzoo.data.vision.rows.ImageRow`.
+
+        A row without images gives the same fields.
+        """
         read = partial(read_prompt_question, columns=columns, system=system)
         if not columns.image and not has_image_parts(get_cell(row, columns.chat)):
             return row, row, *read(row), {}
@@ -165,7 +172,10 @@ class RowReader:
         )
 
     def solution(self, row: Row, columns: Columns) -> tuple[str | None, Turns | None]:
-        """`Prompt.solution` and `Prompt.completion`."""
+        """Returns a row's worked solution as text, and as messages if text cannot express it.
+
+        These become `Prompt.solution` and `Prompt.completion`.
+        """
         name = columns.solution
         if name is None or not has_messages(get_cell(row, name)):
             return read_solution(row, columns), None
@@ -179,7 +189,7 @@ class RowReader:
         return text, None if messages == ({"role": "assistant", "content": text},) else messages
 
     def row_hash(self, row: Row, system: str | None, arguments: Row) -> int:
-        """What tells apart the prompts of rows with the same question; 0 if nothing does."""
+        """Hashes whatever distinguishes rows with the same question; 0 if nothing does."""
         if self.needs_row or REPEAT in row:
             return text_hash(json.dumps(plain_cells(row), default=str))
         if arguments:
@@ -189,13 +199,16 @@ class RowReader:
 
 @lru_cache(256)
 def text_columns(columns: Columns, with_answer: bool) -> list[str]:
-    """Lists the columns whose cells are tokenized or searched."""
+    """Lists the columns that are subject to the size limits for text.
+
+    Their cells are tokenized or searched.
+    """
     fields = (*TEXT_FIELDS, "tolerance", "answer") if with_answer else TEXT_FIELDS
     return [name for field, name in columns.names() if field in fields]
 
 
 def check_texts(row: Row, columns: Columns, with_answer: bool) -> None:
-    """Raises a LongRow if such a cell exceeds the limits of a text. Its images do not count."""
+    """Raises a LongRow if a text cell exceeds the size limits, not counting embedded images."""
     for name in text_columns(columns, with_answer):
         cell = get_cell(row, name)
         if isinstance(cell, str):
@@ -213,14 +226,14 @@ def text_size(value: str | bytes) -> int:
 
 
 def plain_cells(row: Row) -> Row:
-    """A new row with Python's numbers, and without the record of a curation."""
+    """Copies a row, with int and float for Decimal, and without the column of `rlzoo curate`."""
     cells: Row = to_number(row)
     cells.pop(RECORDED, None)
     return cells
 
 
 def read_template_arguments(row: Row, columns: Columns) -> dict[str, Any]:
-    """What a row passes to the chat template."""
+    """Returns the arguments, including tool schemas, that a row passes to the chat template."""
     arguments = {}
     if (name := columns.template_arguments) and is_filled(get_cell(row, name)):
         arguments = convert_cell(row, name, "template_arguments_column", read_arguments)
@@ -231,7 +244,7 @@ def read_template_arguments(row: Row, columns: Columns) -> dict[str, Any]:
 
 
 def read_system(row: Row, columns: Columns) -> str | None:
-    """The system prompt of a row, if it has one."""
+    """Returns the system prompt of a row, or None if it has none."""
     if columns.system is None:
         return None
     cell = get_cell(row, columns.system)
@@ -243,10 +256,10 @@ def read_system(row: Row, columns: Columns) -> str | None:
 def read_prompt_question(
     row: Row, columns: Columns, system: str | None
 ) -> tuple[Turns | None, str]:
-    """(turns, text) of the question; turns are None unless it is a chat.
+    """Returns the chat messages (None for plain text) and the text of a row's question.
 
     Args:
-        system: for a chat without a system message.
+        system: the system prompt to insert into a chat that has no system message.
     """
     names = columns.question
     if not names:
@@ -254,12 +267,14 @@ def read_prompt_question(
     turns = None
     text = ""
     *others, last = names
-    # As in data.question_column=[system,conversations]
+    # A system column joined to a chat column, as in data.question_column=[system,conversations],
+    # becomes the chat's system message.
     if len(others) == 1 and others[0].lower() in SYSTEMS and isinstance(get_cell(row, last), list):
         system = get_cell(row, others.pop())
     if not others:
         if columns.solution == f"{last}.-1" and is_answer(get_cell(row, f"{last}.-1")):
-            last += ".:-1"  # the messages before the answer
+            # The last message is the solution, so the question is the messages before it.
+            last += ".:-1"
         convert = partial(read_question, system=system)
         turns, text = convert_cell(row, last, "question_column", convert)
         if columns.is_raw and turns is None and isinstance(cell := get_cell(row, last), str):
@@ -298,14 +313,14 @@ def read_answer(row: Row, columns: Columns, is_required: bool) -> str:
 
 
 def has_messages(cell: Any) -> bool:
-    """Whether a solution is a message or a list of them, which may be written as text."""
+    """Returns whether a solution cell holds one or more chat messages, possibly as a string."""
     if isinstance(cell, str):
         return is_chat(cell) and bool(ANSWER_ROLE.search(cell))
     return isinstance(cell[0] if isinstance(cell, list) and cell else cell, dict)
 
 
 def read_completion(cell: Any) -> Turns:
-    """The messages of a solution."""
+    """Reads a solution cell as chat messages, which must begin with an assistant message."""
     if isinstance(cell, str):
         cell = parse_text(cell, "chat")
     messages = tuple(map(read_message, cell if isinstance(cell, list) else [cell]))
@@ -314,19 +329,22 @@ def read_completion(cell: Any) -> Turns:
     for answer in filter(is_answer, messages):
         if not message_text(answer):
             raise InvalidRow("has no text and no tool_calls")
-        to_text(message_text(answer))  # refuses what no tokenizer can read
+        # Called only for validation: it raises for text that no tokenizer can read.
+        to_text(message_text(answer))
     return messages
 
 
 def read_solution(row: Row, columns: Columns) -> str | None:
-    """The worked solution, if the row has one as text."""
+    """Returns a row's worked solution as text, or None if it has none."""
     value = None if columns.solution is None else get_cell(row, columns.solution)
     if isinstance(value, list) and value:
-        value = value[0]  # of alternative solutions
+        # A list holds alternative solutions; use the first.
+        value = value[0]
     try:
         text = to_text(value)
         if columns.solution == columns.answer and columns.answer_format == "hashes":
-            # GSM8K: without calculator notes, and with the answer in a box, as prompts ask for it
+            # For GSM8K, remove the calculator notes and put the answer in a box, as the prompts
+            # request.
             text = re.sub(r"<<.*?>>", "", text.rpartition("####")[0]).strip()
             return f"{text}\n\\boxed{{{hashes(value)}}}"
     except InvalidRow:
@@ -335,7 +353,7 @@ def read_solution(row: Row, columns: Columns) -> str | None:
 
 
 def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> T:
-    """The converted cell of the column that `data.{key}` names."""
+    """Applies `convert` to the cell in column `name`. Errors name the setting `data.{key}`."""
     value = get_cell(row, name)
     if value is None and not has_column(row, name):
         raise InvalidRow(
@@ -364,9 +382,9 @@ def read_tolerance(value: Any) -> str:
 
 
 class TableScan(NamedTuple):
-    """The valid rows of a table, each question once."""
+    """The valid rows of a table, without duplicates, and the hashes of their prompts."""
 
-    rows: Array  # [P] indices in the table
+    rows: Array  # [P] row indices in the table
     prompts: PromptIndex  # [P]
     has_images: bool = False
 
@@ -374,17 +392,20 @@ class TableScan(NamedTuple):
 def scan(
     table: Table, reader: RowReader, on_bad_row: str, drops_long_rows: bool = False
 ) -> TableScan:
-    """The valid rows, from the cache if the table is large. Logs columns and rows left out.
+    """Validates and hashes all rows, and logs the columns used and the rows left out.
+
+    The result for a large table is cached on disk.
 
     Args:
-        drops_long_rows: whether a row over a limit of size is left out, whatever `on_bad_row` is.
+        drops_long_rows: whether a row over a size limit is left out, regardless of `on_bad_row`.
 
     Raises:
-        UserError: no row is valid; or one is not, and `on_bad_row` is "error".
+        UserError: no row is valid, or some row is invalid and `on_bad_row` is "error".
     """
     path = table.name
     key: object = ("rows", PromptIndex._fields, table.stamp, len(table), reader)
-    while True:  # until the images are those that the scan has seen
+    # A cached scan is stale if the image files have changed. Retry with a new key until they match.
+    while True:
         arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
         image_paths = arrays.pop("image_paths").tobytes()
         stamp = stamp_of_files(image_paths)
@@ -427,7 +448,7 @@ def invalid_row_error(problem: str) -> UserError:
 
 
 def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
-    """Describes the rows over a limit of size; raises a UserError unless they may be left out."""
+    """Raises a UserError for oversized rows, or returns a log message if they may be dropped."""
     if not len(long_rows):
         return ""
     if not are_dropped:
@@ -439,7 +460,10 @@ def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
 
 
 def stamp_of_files(paths: bytes) -> str:
-    """Changes if a file does, or appears; each path ends in a null byte."""
+    """Hashes the size and modification time of files, to detect changed or new ones.
+
+    Each path in `paths` ends in a null byte.
+    """
     stamp = xxhash.xxh3_64()
     for path in paths.split(b"\0")[:-1]:
         with suppress(OSError):
@@ -449,24 +473,35 @@ def stamp_of_files(paths: bytes) -> str:
 
 
 def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
-    """The fields of a `TableScan`, and `problems` as three texts: the number of invalid rows, the
-    first of them, and the number of rows that repeat an earlier one. `image_paths` are the files on
-    which these depend, and `image_stamp` is their `stamp_of_files`. `unused_keys` are those of
-    all rows, and `long_rows` has a message for each row over a limit of size."""
+    """Scans all rows of a table, and returns the results as arrays that can be cached.
+
+    Besides the fields of a `TableScan`, the result has:
+
+    - `problems`: three messages, about the number of invalid rows, the first invalid row, and the
+      number of rows that repeat an earlier one.
+    - `image_paths`: the image files that the results depend on.
+    - `image_stamp`: the `stamp_of_files` of those files.
+    - `unused_keys`: the ignored keys in the cells of all rows.
+    - `long_rows`: a message for each row over a size limit.
+    """
     valid = [np.zeros(0, int)]
     parts = [index_prompts([])]
-    solutions: list[int] = []  # hashes, if they tell rows apart
+    # In supervised training, hashes of the solutions distinguish rows with the same question.
+    solutions: list[int] = []
     errors: list[tuple[int, str]] = []  # (row, message)
     long_rows: list[str] = []
     image_paths: list[str] = []
     has_images = False
     keys = set[tuple[str, str]]()
-    hide = None if len(table) >= LARGE else True  # None: hidden unless on a terminal
+    # Show a progress bar only for large tables. With `disable=None`, tqdm also requires a terminal.
+    hide = None if len(table) >= LARGE else True
     batches = zip(table.starts.tolist(), table.batches, strict=False)
-    pool = ThreadPoolExecutor(2)  # one parses JSON while the other holds Python's lock
+    # With two threads, one can parse JSON in Arrow while the other holds the GIL.
+    pool = ThreadPoolExecutor(2)
     indexed = pool.map(partial(index_columns, reader), table.batches)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
-        table.free_memory()  # of the batches before
+        # Release the pages of the previous batches.
+        table.free_memory()
         if index := next(indexed):
             valid.append(np.arange(start, start + len(batch)))
             parts.append(index)
@@ -474,7 +509,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
         prompts: dict[int, Prompt] = {}
         for i, row in enumerate(parse(batch), start):
             try:
-                if row is not None:  # an empty line
+                if row is not None:  # None is an empty line.
                     prompts[i] = checked_prompt(reader, row, image_paths)
                 if isinstance(row, dict):
                     keys.update(unused_keys(row, reader.layout.columns_of(row)))
@@ -482,7 +517,9 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
                 long_rows.append(f"{table.location(i)}: {problem}")
             except InvalidRow as problem:
                 errors.append((i, str(problem)))
-                image_paths += getattr(problem, "paths", ())  # of an `InvalidImage`
+                # An `InvalidImage` lists the files that caused it, so that fixing them invalidates
+                # the cache.
+                image_paths += getattr(problem, "paths", ())
         has_images |= any(prompt.images for prompt in prompts.values())
         valid.append(np.array([*prompts], int))
         parts.append(index_prompts([*prompts.values()]))
@@ -493,7 +530,8 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     added = np.array(solutions or 0, np.uint64)
     first, is_equal = find_repeats(table, reader, rows, index, added)
     is_new = first == np.arange(len(rows))
-    repeats = np.flatnonzero(~is_new & ~is_equal)  # of an id, or with another answer
+    # These rows are invalid: they repeat an id, or repeat a question with a different answer.
+    repeats = np.flatnonzero(~is_new & ~is_equal)
     conflicts = (index.questions[repeats] == index.questions[first[repeats]]).sum()
     skipped = describe_skipped(len(errors) + len(repeats), conflicts)
     if len(repeats):
@@ -527,7 +565,7 @@ def describe_skipped(num_rows: int, num_conflicts: int) -> str:
 
 
 def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Prompt:
-    """The prompt of a row, whose images are decoded once and added to `image_paths`."""
+    """Converts a row to a prompt, test-decodes its images, and adds them to `image_paths`."""
     prompt = reader.prompt(row)
     if prompt.images is not None:
         image_paths += [file.path for file in prompt.images.files]
@@ -536,7 +574,7 @@ def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Pr
 
 
 def solution_hash(prompt: Prompt) -> int:
-    """What tells apart the supervised examples of a question: solution, thoughts and calls."""
+    """Hashes the solution, reasoning and tool calls, which distinguish SFT examples."""
     extended = [turn for turn in prompt.turns or () if turn.keys() != {"role", "content"}]
     return text_hash(str([prompt.solution, prompt.completion, extended]))
 
@@ -544,18 +582,21 @@ def solution_hash(prompt: Prompt) -> int:
 def find_repeats(
     table: Table, reader: RowReader, rows: Array, index: PromptIndex, added: Array
 ) -> tuple[Array, Array]:
-    """[P] the first prompt with the same question or id, and whether a row only repeats question
-    and answer of an earlier one. With an environment it may be meant as another episode.
+    """Finds the prompts that repeat the question or the id of an earlier prompt.
+
+    Returns two [P] arrays: the index of the first prompt with the same question or id, and whether
+    a row merely duplicates an earlier question and answer. With an environment the second is always
+    False, since a duplicate may be meant as another episode.
 
     Args:
-        rows: [P] their indices in the table.
-        added: [P] or one; hashes that tell equal questions apart.
+        rows: [P] the prompts' row indices in the table.
+        added: [P] or a scalar; further hashes that distinguish prompts with the same question.
     """
     same_question, same_id = (first_occurrences(x ^ added) for x in (index.questions, index.ids))
     is_repeat = (same_question < np.arange(len(rows))) & (not reader.needs_row)
     is_equal = is_repeat & (index.answers == index.answers[same_question])
     others = np.flatnonzero(is_repeat & ~is_equal)
-    # A mixture may repeat a question thousands of times, so each other answer is read only once
+    # A mixture may repeat a question thousands of times, so compare each distinct answer only once.
     answers = index.answers[others] ^ same_question[others].astype(np.uint64)
     first = others[first_occurrences(answers)]
     distinct = np.unique(first)
@@ -568,12 +609,14 @@ def find_repeats(
 
 
 def answer_value(answer: str) -> Fraction | str:
-    """A number, or the text in a spelling that equal answers share."""
-    text = re.sub(r"(?<![\w)])\(([0-9.]+)\)", r"\1", tight(with_units(answer)))  # ((3)/(40))
+    """Normalizes an answer to a number or a canonical string, so that equal answers match."""
+    # Remove parentheses around single numbers, as in ((3)/(40)).
+    text = re.sub(r"(?<![\w)])\(([0-9.]+)\)", r"\1", tight(with_units(answer)))
     if re.fullmatch(r"[-+]?[0-9]{1,3}(,[0-9]{3})+(\.[0-9]+)?", text):
         text = text.replace(",", "")
     value = number(text)
-    is_word = re.fullmatch("[A-Z]?[a-z]+", text)  # Yes and yes, but not AB and ab
+    # Ignore the case of words (Yes and yes), but not of symbols (AB and ab).
+    is_word = re.fullmatch("[A-Z]?[a-z]+", text)
     return value if value is not None else text.lower() if is_word else text
 
 
@@ -583,10 +626,11 @@ def answer_hash(value: Any, answer_format: str, parser_version: int) -> int:
 
 
 def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex | None:
-    """The same as `index_prompts` for the rows of a batch, without creating prompts.
+    """Hashes the rows of a batch as `index_prompts` would, but faster: it creates no prompts.
 
     Returns:
-        None if a row is invalid, or needs more than a plain question and an answer.
+        None if this shortcut does not apply: a row is invalid, or has more than a plain question
+        and an answer.
     """
     columns, *others = reader.layout.variants
     question = columns.chat
@@ -617,10 +661,12 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
         }
         cells = rows[question].to_pylist()
         questions = [cell.strip() if type(cell) is str else to_text(cell) for cell in cells]
-        if any(text[0] == "[" and read_question(text)[0] for text in questions):  # a chat
+        # A question may be a chat that is serialized as a string, which needs the full row reader.
+        if any(text[0] == "[" and read_question(text)[0] for text in questions):
             return None
         texts = [*map(str.encode, questions)]
-    except (LookupError, TypeError, ValueError):  # InvalidRow and ArrowInvalid are ValueErrors
+    except (LookupError, TypeError, ValueError):
+        # This also catches InvalidRow and ArrowInvalid, which are ValueErrors.
         return None
     keys = np.array([*map(row_key, texts)], np.uint64)
     hashes = np.array([answer_hashes[value] for value in answers], np.uint64)
@@ -628,14 +674,14 @@ def index_columns(reader: RowReader, batch: pyarrow.RecordBatch) -> PromptIndex 
 
 
 def may_be_too_long(cells: pyarrow.Array) -> bool:
-    """Tells whether a cell of a column may exceed the size of a text."""
+    """Returns whether any cell of a column may exceed the size limit for text."""
     if cells.nbytes <= TEXT.size:
         return False
     return any(len(cell) > TEXT.size for cell in cells.to_pylist() if isinstance(cell, str | bytes))
 
 
 def describe_repeat(table: Table, reader: RowReader, row: int, original: int) -> str:
-    """The error for a row that repeats the id or the question of an earlier one."""
+    """Returns the error message for a row that repeats the id or question of an earlier row."""
     rows = [cells for cells in table.rows([row, original]) if isinstance(cells, dict)]
     repeat, first = map(reader.prompt, rows)
     subject = "" if repeat.id == first.id else "the question of "

@@ -1,4 +1,4 @@
-"""Saves the rows that a program passes as data, so that they are read like any file."""
+"""Saves in-memory data, such as a list or a Dataset, so that it can be read like any file."""
 
 import hashlib
 import json
@@ -22,21 +22,27 @@ from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
 
-REPEAT = "rlzoo_repeat"  # column that numbers equal rows, so that each is a prompt
-MAX_REPEATED = 16  # distinct rows; more of them are enough for training and validation
-# A column with deeper cells holds JSON, since Parquet's readers refuse deep schemas.
+# This added column numbers the rows, so that identical rows count as separate prompts.
+REPEAT = "rlzoo_repeat"
+# Repeats count as separate prompts only if the data has at most this many distinct rows. More are
+# enough for training and validation.
+MAX_REPEATED = 16
+# A column whose cells are nested deeper is stored as JSON, since Parquet readers refuse deep
+# schemas.
 ARROW_CELL = ROW._replace(depth=30)
 
 
 def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
-    """Writes rows as parquet, under a name that depends on their content.
+    """Writes rows to a Parquet file whose name depends on their content.
 
-    Equal rows are one prompt, as in a file. The exception is a few rows that are each repeated, as
-    in `["Say hello."] * 24`: these would be too few prompts to train and validate on, so every copy
-    counts, and a validation prompt can have the question of a training prompt.
+    Identical rows count as one prompt, as in any data file. The exception is data with a few rows
+    that are all repeated, such as `["Say hello."] * 24`. That would leave too few prompts to train
+    and validate on, so every copy counts, and a validation prompt can then have the same question
+    as a training prompt.
 
     Args:
-        may_repeat: whether equal rows are different prompts. A column `episode` numbers them.
+        may_repeat: whether identical rows are separate prompts. An added column `episode` then
+            numbers them.
     """
     table = to_table(rows)
     numbers = pyarrow.array(range(len(table)))
@@ -55,7 +61,8 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
     path = folder / f"data-{hashlib.sha256(content).hexdigest()[:12]}.parquet"
     warn_of_other_rows(path)
     folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:  # each rank has its own
+    # Each rank writes its own temporary file, and then renames it atomically.
+    with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
         file.write(content)
     os.chmod(file.name, 0o644)
     os.replace(file.name, path)
@@ -63,7 +70,8 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
 
 
 def to_table(rows: Any) -> pyarrow.Table:
-    datasets, pandas = map(sys.modules.get, ("datasets", "pandas"))  # loaded if rows are theirs
+    # Neither library is imported here: if `rows` is one of their objects, it is already loaded.
+    datasets, pandas = map(sys.modules.get, ("datasets", "pandas"))
     if datasets and isinstance(rows, datasets.Dataset):
         return table_of_dataset(rows)
     if pandas and isinstance(rows, pandas.DataFrame):
@@ -78,16 +86,16 @@ def to_table(rows: Any) -> pyarrow.Table:
 
 
 def table_of_dataset(dataset: Any) -> pyarrow.Table:
-    """The rows of a `datasets.Dataset`. Its transform is applied once to each."""
+    """Converts a `datasets.Dataset` to a table, and applies its transform once to each row."""
     if dataset.format["type"] != "custom":
         return dataset.with_format("arrow")[:]
-    # One at a time, since decoded images are much larger than their files
+    # Read one row at a time, since decoded images are much larger than their files.
     rows = (dataset[i] for i in range(len(dataset)))
     return table_of_list([vision("rows").storable(x) if has_image_objects(x) else x for x in rows])
 
 
 def table_of_frame(frame: Any) -> pyarrow.Table:
-    """The columns of a DataFrame, without its index."""
+    """Converts a DataFrame to a table, without its index."""
     columns = []
     for name, cells in frame.items():
         if cells.dtype == object:
@@ -98,7 +106,10 @@ def table_of_frame(frame: Any) -> pyarrow.Table:
 
 
 def table_of_list(items: Sequence[Any]) -> pyarrow.Table:
-    """A table with the keys of all rows as columns. A text or a chat is a row with a `prompt`."""
+    """Converts a list of rows to a table, with a column for every key that any row has.
+
+    A string or a chat becomes a row with the single column `prompt`.
+    """
     if not items:
         raise UserError("data= has no rows.")
     rows = [{"prompt": item} if isinstance(item, str | list) else item for item in items]
@@ -110,10 +121,10 @@ def table_of_list(items: Sequence[Any]) -> pyarrow.Table:
 
 
 def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
-    """Cells in a column from which they are read unchanged.
+    """Converts cells to an Arrow column from which they can be read back unchanged.
 
-    Arrow gives the objects of a column the same keys, order and types. Where that would change one,
-    the column holds JSON.
+    Arrow gives all dicts in a column the same keys, key order and types. If that would change any
+    dict, the column is stored as JSON.
     """
     nested = {i: cell for i, cell in enumerate(cells) if isinstance(cell, dict | list | tuple)}
     deep = [i for i, cell in nested.items() if find_excess(cell, ARROW_CELL)]
@@ -121,7 +132,8 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
         if excess := find_excess([cells[i]], ROW):
             raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
     if nested and has_text_keys(cells):
-        with suppress(TypeError):  # JSON has no dates, bytes or arrays
+        # JSON cannot hold dates, bytes or arrays. Such cells fall through to Arrow's own types.
+        with suppress(TypeError):
             texts = [None if cell is None else json.dumps(cell) for cell in cells]
             if deep or not survives_arrow(name, cells, texts):
                 return pyarrow.array(texts, pyarrow.json_(pyarrow.large_string()))
@@ -136,27 +148,29 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
 
 
 def has_image_objects(value: Any) -> bool:
-    """Whether a value has a PIL image or a path object, at any depth."""
+    """Returns whether a value contains a PIL image or a path object, at any depth."""
     if isinstance(value, dict | list | tuple):
         return any(map(has_image_objects, value.values() if isinstance(value, dict) else value))
-    pillow = sys.modules.get("PIL.Image")  # loaded if the value is one of its images
+    # Pillow is not imported here: if the value is a PIL image, it is already loaded.
+    pillow = sys.modules.get("PIL.Image")
     return isinstance(value, os.PathLike) or bool(pillow and isinstance(value, pillow.Image))
 
 
 def has_text_keys(value: Any) -> bool:
-    """Whether the keys of all objects in a value are texts; JSON would turn others into texts."""
+    """Returns whether all dict keys in a value are strings. JSON would convert any other key."""
     if isinstance(value, dict):
         return all(isinstance(key, str) and has_text_keys(cell) for key, cell in value.items())
     return all(map(has_text_keys, value)) if isinstance(value, list | tuple) else True
 
 
 def survives_arrow(name: str, cells: list[Any], texts: list[str | None]) -> bool:
-    """Whether cells have the same JSON texts when they are read from a column of Arrow's types."""
+    """Returns whether cells survive a round trip through Arrow's types, compared as JSON."""
     try:
         table = pyarrow.table({name: cells})
     except (pyarrow.ArrowException, OverflowError):
         return False
-    if "struct<>" in str(table[name].type):  # parquet has no objects without keys
+    # Parquet cannot store a dict without keys.
+    if "struct<>" in str(table[name].type):
         return False
     rows = (row for batch in table.to_batches(4096) for row in parse(batch))
     restored = (json.dumps(row[name]) if isinstance(row, dict) else None for row in rows)
@@ -164,7 +178,7 @@ def survives_arrow(name: str, cells: list[Any], texts: list[str | None]) -> bool
 
 
 def is_repeated(table: pyarrow.Table) -> bool:
-    """Whether a table has only a few distinct rows, each several times, as `rows * 24` has."""
+    """Returns whether a table has only a few distinct rows, each repeated, as in `rows * 24`."""
     counts = Counter[str]()
     for batch in table.to_batches(max_chunksize=256):
         counts.update(map(str, batch.to_pylist()))
@@ -174,7 +188,7 @@ def is_repeated(table: pyarrow.Table) -> bool:
 
 
 def warn_of_other_rows(path: Path) -> None:
-    """Names the rows that a run was trained on, if it has checkpoints and `path` is a new file."""
+    """Warns if a run with checkpoints gets different rows, and names the file of the old ones."""
     earlier = sorted(path.parent.glob("data-*.parquet"), key=os.path.getmtime)
     if earlier and not path.exists() and (path.parent.parent / "checkpoints").exists():
         log.warning(

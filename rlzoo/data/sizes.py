@@ -1,4 +1,4 @@
-"""Lengths and numbers of responses that fit the data and the model, where nobody sets them."""
+"""Fits the default batch sizes and length limits to the data and the model."""
 
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
@@ -11,20 +11,25 @@ from rlzoo.data.templates import PromptSource
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-STEPS = 8  # rollout steps in a pass over few prompts
-MAX_MEASURED = 2_048  # prompts whose tokens are counted
+# For small data, a rollout step shrinks so that a pass over the data has about this many steps.
+STEPS = 8
+# Prompts are tokenized to measure their length only if the data has at most this many.
+MAX_MEASURED = 2_048
 
 
 class DataSize(NamedTuple):
-    """What is known of the data before a run."""
+    """The size of the data, as measured before a run."""
 
-    prompts: int  # for training
-    validated: int | None = None  # prompts; None if there are many, here and below
-    longest: int | None = None  # tokens of a prompt
+    prompts: int  # the number of training prompts
+    # The number of validation prompts; None if the data is too large to measure.
+    validated: int | None = None
+    # The token count of the longest prompt within the limit; None if the data is too large to
+    # measure.
+    longest: int | None = None
 
 
 class Sizes(NamedTuple):
-    """The arguments of `RolloutDataModule` that may follow the data and the model."""
+    """The arguments of `RolloutDataModule` whose defaults adapt to the data and the model."""
 
     prompts_per_epoch: int
     responses_per_step: int
@@ -38,10 +43,10 @@ def measure_prompts(
     max_prompt_tokens: int,
     drop_overlap: bool,
 ) -> DataSize:
-    """The number of training prompts that are not too long, and the longest prompt.
+    """Counts the prompts within the length limit, and measures the longest of them.
 
     Args:
-        drop_overlap: whether training prompts that are validated on are left out.
+        drop_overlap: whether to leave out training prompts that are also in validation.
 
     Raises:
         UserError: all training prompts are too long.
@@ -58,14 +63,18 @@ def measure_prompts(
     lengths = [len(prompt.token_ids) for prompt in encoded]
     allowed = [length for length in lengths if length <= max_prompt_tokens]
     num_prompts = sum(length <= max_prompt_tokens for length in lengths[: len(train)])
-    if not num_prompts:  # the template's error says what makes them long
+    # No prompt fits. Encode again to raise the template's error, which says why they are so long.
+    if not num_prompts:
         with naming_row(source):
             source.template.encode(train, tokenizer, max_prompt_tokens, "drop")
     return DataSize(num_prompts, len(val), max(allowed, default=None))
 
 
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """The rollout steps that a sampler, or its class, sets budgets for at once; None: an epoch."""
+    """Returns for how many rollout steps a sampler sets budgets at once; None means an epoch.
+
+    `sampler` may be an instance or a class.
+    """
     return 1 if getattr(sampler, "per_step", False) else refresh_every
 
 
@@ -77,12 +86,12 @@ def fit_sizes(
     data: DataSize | None,
     steps_per_allocation: int | None,
 ) -> Sizes:
-    """Lowers sizes to what data and model allow.
+    """Lowers the sizes that the user has not set, so that they fit the data and the model.
 
     Args:
         automatic: the names of the sizes that may change.
-        context: tokens of the model's longest sequence; None if it has no limit.
-        data: None if it is unknown.
+        context: the model's context length in tokens; None if it has no limit.
+        data: the measured size of the data; None if it is unknown.
         steps_per_allocation: see `allocation_steps`.
     """
     if context is not None:
@@ -97,7 +106,7 @@ def fit_sizes(
 def fit_lengths(
     sizes: Sizes, automatic: Collection[str], context: int, longest_prompt: int | None
 ) -> Sizes:
-    """Maximum lengths of prompt and response that fit into the model's context together."""
+    """Lowers the prompt and response limits so that together they fit the model's context."""
     prompt = sizes.max_prompt_tokens
     response = sizes.max_response_tokens
     if longest_prompt is None:
@@ -116,14 +125,15 @@ def fit_steps(
     num_prompts: int,
     steps_per_allocation: int | None,
 ) -> Sizes:
-    """Prompts of an epoch and responses of a rollout step: the defaults, or what the data has.
+    """Lowers the prompts per epoch and the responses per rollout step to fit a small data set.
 
-    An epoch then has all prompts, but for a few if its responses do not fill all rollout steps, and
-    a step has complete groups.
+    An epoch then covers all prompts, except for a few that would not fill a whole rollout step.
+    Each step consists of complete groups.
 
     Args:
         group: responses per prompt.
-        steps_per_allocation: see `allocation_steps`. Together they must have whole groups.
+        steps_per_allocation: see `allocation_steps`. Together, that many steps must hold a whole
+            number of groups.
     """
     epoch = sizes.prompts_per_epoch
     step = sizes.responses_per_step
@@ -135,7 +145,7 @@ def fit_steps(
     if follows_data:
         epoch = min(epoch, num_prompts)
     if "responses_per_step" in automatic:
-        prompts = max(1, min(step // group, epoch // STEPS))  # of a step
+        prompts = max(1, min(step // group, epoch // STEPS))  # prompts per rollout step
         if not follows_data:
             prompts = max(n for n in range(1, prompts + 1) if epoch % n == 0)
         step = prompts * group

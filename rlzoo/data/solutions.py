@@ -1,4 +1,4 @@
-"""Whether a written solution shows its work, and the forms of its last line."""
+"""Detects solutions that only state the answer, and reformats a solution's last line."""
 
 import re
 
@@ -6,7 +6,7 @@ from rlzoo.data.messages import THOUGHT_KEYS
 from rlzoo.rewards.math.spelling import number
 from rlzoo.types import Prompt
 
-# The marks of the answer formats, and punctuation
+# Matches punctuation, and the markup that answer formats put around an answer.
 MARKUP = re.compile(
     r"</?\w+>|\\(?:boxed|fbox|text|left|right)|(?:the )?(?:final )?answer(?: is)?"
     r"|\\[()\[\]]|\.(?!\d)|\*\*|[\s$#:,(){}]"
@@ -15,7 +15,7 @@ BOXED_LINE = re.compile(r"(?<=\n)\\boxed\{(.*)\}\Z")
 
 
 def is_bare_answer(prompt: Prompt) -> bool:
-    """Whether the solution of a prompt only states the reference answer."""
+    """Returns whether a prompt's solution only states the reference answer, without any work."""
     messages = prompt.completion or ()
     if not prompt.answer or any(x.get(key) for x in messages for key in THOUGHT_KEYS):
         return False
@@ -30,6 +30,8 @@ def without_markup(text: str) -> str:
 
 
 def with_hashes(solution: str) -> str:
-    """A solution whose last line is `#### ANSWER` if it was a box, as `rlzoo.data.rows` writes the
-    solutions of GSM8K."""
+    """Rewrites a solution's boxed last line as `#### ANSWER`.
+
+    This undoes the box that `rlzoo.data.rows` puts into the solutions of GSM8K.
+    """
     return BOXED_LINE.sub(r"#### \1", solution)

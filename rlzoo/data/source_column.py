@@ -1,4 +1,4 @@
-"""The sources of one table, which a column names for each row."""
+"""Reads the column that names each row's data set (source), in a table that mixes several."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -22,12 +22,17 @@ from rlzoo.utils.values import leaves
 
 log = logging.getLogger(__name__)
 
-MAX_SOURCES = 64  # each has its own metrics
-UNKNOWN = "unknown"  # the source of a row that names none
+# The number of sources is limited, since each source gets its own metrics.
+MAX_SOURCES = 64
+# Rows with an empty source cell are assigned to this source.
+UNKNOWN = "unknown"
 
 
 def column_weights(weights: Any) -> dict[str, float] | None:
-    """The setting `data.weights` of a table, checked. A dot in a name has nested it."""
+    """Validates `data.weights` for a table with a source column, and returns a flat dict.
+
+    A source name with a dot arrives as nested mappings, which are flattened again.
+    """
     if weights is None:
         return None
     if not isinstance(weights, Mapping) or not weights:
@@ -39,11 +44,11 @@ def column_weights(weights: Any) -> dict[str, float] | None:
 
 
 def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex | None:
-    """The source of each row; None if the table has no such column.
+    """Returns the source of each row, or None if the table has no source column.
 
     Args:
-        setting: `data.source_column`.
-        is_required: whether the table must have a column that the setting names.
+        setting: the value of `data.source_column`.
+        is_required: whether it is an error if the table lacks the column that the setting names.
 
     Raises:
         UserError: a column that the setting names is missing or has too many values.
@@ -66,7 +71,7 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
 
 
 def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
-    """`data_source`, or a spreadsheet's spelling of it that the rows have instead."""
+    """Returns `data_source`, or a variant such as "Data Source" if the rows have that instead."""
     names = dict.fromkeys(name for row in rows for name in row)
     if SOURCE_COLUMN in names:
         return SOURCE_COLUMN
@@ -75,11 +80,12 @@ def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def scan_column(table: Table, column: str) -> dict[str, Array]:
-    """The fields of a `SourceIndex`; incomplete once there are too many names."""
+    """Reads the `names` and `codes` of a `SourceIndex`; stops early if there are too many names."""
     numbers: dict[str, int] = {}
     codes = [np.zeros(0, np.int16)]
     for batch in table.batches:
-        table.free_memory()  # of the batch before
+        # Release the pages of the previous batch.
+        table.free_memory()
         cells = [str(cell) if is_filled(cell) else UNKNOWN for cell in read_cells(batch, column)]
         names = {cell: " ".join(cell.split()) for cell in dict.fromkeys(cells)}
         by_cell = {cell: numbers.setdefault(name, len(numbers)) for cell, name in names.items()}
@@ -90,10 +96,11 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
 
 
 def read_cells(batch: pyarrow.RecordBatch, column: str) -> list[Any]:
-    """The cells of a column, without parsing whole rows where that is possible."""
+    """Returns the cells of one column, and avoids parsing whole rows where possible."""
     rows = batch
     if JSON in batch.schema.names and "." not in column:
-        with suppress(pyarrow.ArrowInvalid):  # a line is invalid, or a cell is no text
+        # If a line is invalid or a cell is not a string, fall back to parsing whole rows.
+        with suppress(pyarrow.ArrowInvalid):
             lines = json_buffer(batch)
             schema = pyarrow.schema({column: pyarrow.string()})
             rows = pyarrow.json.read_json(

@@ -1,4 +1,4 @@
-"""Data files as tables of rows, converted to Arrow streams and read on access."""
+"""Converts data files to cached Arrow streams, and reads their rows on access."""
 
 import json
 import lzma
@@ -31,24 +31,28 @@ from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
-SPARSE = ("tools", "tool_calls")  # columns and fields whose objects differ in their keys
-NUM_SAMPLED = 200  # rows of each file by which columns are detected
-# Column detection sees so many characters at each end of a huge text, and values of a huge list.
+# The dicts in these columns and fields differ in their keys, so Arrow's null padding is removed.
+SPARSE = ("tools", "tool_calls")
+# Columns are detected from this many rows at the start of each file.
+NUM_SAMPLED = 200
+# Column detection sees only this many characters at each end of a huge text, and this many values
+# at each end of a huge list.
 SAMPLE_CHARS = 4096
 SAMPLE_VALUES = 8
 
 
 class InvalidRow(ValueError):
-    """What is wrong with a row; the caller adds the file and the line."""
+    """Raised for a row that cannot be used. The caller adds the file and line to the message."""
 
 
 class LongRow(InvalidRow):
-    """A row is over a limit of size, so that `datamodule.on_too_long=drop` leaves it out too."""
+    """Raised for a row over a size limit, which `datamodule.on_too_long=drop` also leaves out."""
 
 
 Row = dict[str, Any]
-RawRow = Row | InvalidRow | None  # None for an empty line
-# A run samples its tables many times, so huge rows are kept by `Table.streams` and their index.
+RawRow = Row | InvalidRow | None  # None stands for an empty line.
+# Caches the shortened copies of huge rows, since a run samples its tables many times. The keys are
+# `Table.streams` and the row index.
 _shortened: dict[object, dict[int, Row]] = {}
 
 
@@ -57,7 +61,7 @@ def has_column(row: Row, name: str) -> bool:
 
 
 def column_names(rows: Iterable[Row]) -> list[str]:
-    """Names of columns and of the fields of objects in them, in order of appearance."""
+    """Returns the names of all columns and their dict fields (`a.b`), in order of appearance."""
     names: dict[str, None] = {}
     for row in rows:
         for name, cell in row.items():
@@ -68,18 +72,18 @@ def column_names(rows: Iterable[Row]) -> list[str]:
 
 class TableFile(NamedTuple):
     name: str
-    start: int  # index of its first row in the table
-    unit: str  # "line" or "row"
+    start: int  # the index of the file's first row in the table
+    unit: str  # the word for a row in messages: "line" or "row"
 
 
 class Table:
-    """The rows of files, read on access.
+    """The rows of one or more data files, memory-mapped and parsed on access.
 
     Args:
-        name: for messages.
-        streams: name of each file, and its rows as an Arrow stream.
-        stamp: changes when the files do.
-        sheets: the names of files whose last row is left out if it has totals.
+        name: the table's name in messages.
+        streams: for each file, its name and the path of the Arrow stream with its rows.
+        stamp: a cache key that changes whenever the files change.
+        sheets: the names of the files whose last row is left out if it holds column totals.
     """
 
     def __init__(
@@ -110,7 +114,7 @@ class Table:
                 batches = without_totals(batches, name)
             self.batches += batches
             sizes += map(len, batches)
-        self.starts = np.cumsum(sizes)  # [batches + 1]
+        self.starts = np.cumsum(sizes)  # [batches + 1] the first row of each batch, then the total
 
     def __len__(self) -> int:
         return int(self.starts[-1])
@@ -118,7 +122,8 @@ class Table:
     def rows(self, indices: Sequence[int] | slice) -> list[RawRow]:
         indices = range(len(self))[indices] if isinstance(indices, slice) else indices
         chosen = np.array(indices, int)
-        numbers = np.searchsorted(self.starts, chosen, side="right") - 1  # of their batches
+        # Find the batch that holds each row.
+        numbers = np.searchsorted(self.starts, chosen, side="right") - 1
         rows: dict[int, RawRow] = {}
         for number in np.unique(numbers):
             in_batch = chosen[numbers == number]
@@ -133,18 +138,18 @@ class Table:
         return [rows[index] for index in indices]
 
     def free_memory(self) -> None:
-        """Frees the memory of the pages that were read."""
+        """Releases the memory-mapped pages that have been read."""
         for pages in self.maps:
             pages.madvise(mmap.MADV_DONTNEED)
 
     def location(self, index: int) -> str:
-        """File and line of a row, for messages."""
+        """Returns the file and line of a row, for messages."""
         file = next(file for file in reversed(self.files) if file.start <= index)
         return f"{file.name}, {file.unit} {index - file.start + 1}"
 
 
 def dict_rows(table: Table, indices: Sequence[int]) -> list[Row]:
-    """Returns the valid rows as samples for detection, with only the ends of huge cells."""
+    """Returns the valid rows at `indices` for column detection, with huge cells shortened."""
     shortened = _shortened.setdefault(table.streams, {})
     unknown = [index for index in indices if index not in shortened]
     rows = dict(zip(unknown, table.rows(unknown), strict=True))
@@ -160,7 +165,7 @@ def shorten_cells(row: Row) -> Row:
 
 
 def shorten(cell: Any) -> Any:
-    """Returns a cell of the same form, with the ends of its texts and of its lists."""
+    """Shortens each string and list in a cell to its two ends, and keeps the cell's structure."""
     if isinstance(cell, dict):
         return {name: shorten(value) for name, value in islice(cell.items(), NUM_SAMPLED)}
     if not isinstance(cell, str | bytes | list):
@@ -171,7 +176,7 @@ def shorten(cell: Any) -> Any:
 
 
 def first_rows(table: Table) -> list[Row]:
-    """The first NUM_SAMPLED rows of each file."""
+    """Returns the first NUM_SAMPLED rows of each file."""
     samples = (range(len(table))[file.start : file.start + NUM_SAMPLED] for file in table.files)
     return dict_rows(table, sorted({index for sample in samples for index in sample}))
 
@@ -186,22 +191,24 @@ def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
         if is_converted(field):
             for row in rows:
                 row[field.name] = restore_cell(row[field.name], field.type, field.name in SPARSE)
-    # Spreadsheets end in rows without a cell: the same as empty lines.
+    # Spreadsheets may end in rows whose cells are all empty. Treat them like empty lines.
     return [row if any(cell is not None for cell in row.values()) else None for row in rows]
 
 
 def is_converted(field: pyarrow.Field) -> bool:
-    """Whether `restore_cell` may change a column, also inside its lists and objects."""
+    """Returns whether `restore_cell` may change a column's cells, including nested values."""
     has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
     return has_type or field.name in SPARSE
 
 
 def restore_cell(value: Any, type_: pyarrow.DataType, is_sparse: bool) -> Any:
-    """A cell as it was before Arrow stored it: JSON is parsed, and float32 numbers are not Python's
-    floats, which turn 0.1 into 0.1000000015.
+    """Restores a cell to what it was before Arrow stored it.
+
+    JSON is parsed. Float32 numbers stay float32, since a Python float would turn 0.1 into
+    0.1000000015.
 
     Args:
-        is_sparse: whether to drop the nulls with which Arrow gives all objects the same keys.
+        is_sparse: whether to drop the nulls that Arrow adds to give all dicts the same keys.
     """
     if value is None:
         return None
@@ -236,7 +243,7 @@ def open_table(
     skip_totals: bool = False,
     **options: Any,
 ) -> Table:
-    """The rows of files, or of a split of a folder or of a data set on the hub.
+    """Opens data files, or one split of a folder or hub data set, as a `Table`.
 
     Args:
         path, key, options: see `rlzoo.data.files.find_files`.
@@ -253,7 +260,9 @@ def open_table(
     for file in files:
         try:
             content = detect_content(file, file_format)
-            if content.kind == "csv":  # both versions share the cache of other files
+            # Only CSV reading depends on the parser version, so all versions share the cache of
+            # other files.
+            if content.kind == "csv":
                 content = content._replace(parser_version=parser_version)
                 sheets.append(str(file))
             write = partial(write_stream, file, content)
@@ -263,7 +272,9 @@ def open_table(
         except OverLimit as error:
             raise UserError(f"{file}, {error}. Correct the file.") from error
         except (EOFError, OSError, ValueError, lzma.LZMAError, zlib.error, BadZipFile) as error:
-            if isinstance(error, OSError) and error.errno in FULL:  # the disk of the cache
+            # The cache's disk is full. That is not the data file's fault, so do not report it as
+            # unreadable.
+            if isinstance(error, OSError) and error.errno in FULL:
                 raise
             raise unreadable(file, first_line(error)) from error
         streams.append((str(file), stream))
@@ -284,13 +295,13 @@ def unreadable(file: Path, reason: str) -> UserError:
 
 
 def file_stamps(files: Sequence[Path]) -> list[tuple[str, int, int]]:
-    """Path, size and time of modification of each file."""
+    """Returns the path, size and modification time of each file."""
     stats = ((file, file.stat()) for file in files)
     return [(str(file.absolute()), stat.st_size, stat.st_mtime_ns) for file, stat in stats]
 
 
 def write_stream(file: Path, content: Content, path: Path) -> None:
-    """Writes the rows of a file as an Arrow stream, with an empty row for each over the limits."""
+    """Writes a file's rows as an Arrow stream, and replaces each oversized row by an empty one."""
     with read_batches(file, content) as batches:
         names = batches.schema.names
         if twice := [name for name, count in Counter(names).items() if count > 1]:
@@ -299,13 +310,15 @@ def write_stream(file: Path, content: Content, path: Path) -> None:
         with pyarrow.ipc.new_stream(str(path), batches.schema) as sink:
             for part, excess in (pair for batch in batches for pair in screen(batch)):
                 num_rows += len(part)
-                if excess and content.kind == "csv":  # Its reader stops at most such rows too.
+                # In a CSV file an oversized row is always an error, since the CSV reader stops at
+                # most of them.
+                if excess and content.kind == "csv":
                     raise OverLimit.at(f"row {num_rows}", excess)
                 sink.write_batch(part, custom_metadata=to_metadata(excess))
 
 
 def json_object(pairs: list[tuple[str, Any]]) -> Row:
-    """An object; a key that occurs twice has an InvalidRow as its value."""
+    """Builds a dict from a JSON object's pairs. A duplicate key gets an InvalidRow as its value."""
     row = dict(pairs)
     if len(row) < len(pairs):
         count = Counter(name for name, _ in pairs)
@@ -313,14 +326,14 @@ def json_object(pairs: list[tuple[str, Any]]) -> Row:
     return row
 
 
-# Decimals keep the digits of the file.
+# Numbers are parsed as Decimal, so that they keep exactly the digits of the file.
 DECODER = json.JSONDecoder(
     parse_float=Decimal, parse_int=Decimal, parse_constant=Decimal, object_pairs_hook=json_object
 )
 
 
 def parse_json(line: str) -> RawRow:
-    """The object in a line of JSON."""
+    """Parses a line of JSON as a row. Returns None if it is empty, and an InvalidRow if invalid."""
     line = line.rstrip()
     if not line:
         return None

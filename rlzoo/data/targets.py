@@ -1,8 +1,9 @@
-"""The tokens that are trained of a written answer, in `algo=sft` (docs/sft.md) and in RL.
+"""Finds the tokens of a written solution that get a loss, in `algo=sft` (docs/sft.md) and in RL.
 
-A turn of the assistant is trained as the chat template writes the chat that ends with this turn:
-from the end of the generation prompt to the token that ends the turn. Turns share a sequence as
-long as the template only appends to what it has written.
+These tokens are called the target. For each assistant turn, the chat up to and including that turn
+is rendered with the chat template. The target runs from the end of the generation prompt to the
+token that ends the turn. Several turns share one sequence as long as the template only appends to
+its earlier text.
 """
 
 import re
@@ -29,16 +30,17 @@ EndOfTurn = Literal["template", "eos_token"]
 
 
 class TrainedText(NamedTuple):
-    """A rendered chat that ends with a target."""
+    """A rendered chat, with the spans that get a loss (targets). It ends with a target."""
 
     text: str
-    targets: list[tuple[int, int]]  # start and stop of each, in characters
+    targets: list[tuple[int, int]]  # (start, stop) of each target, in characters
 
 
 class TargetEncoder:
-    """Turns prompts with their solutions into tokens; see `SFTDataModule` for the settings.
+    """Tokenizes prompts together with their solutions; see `SFTDataModule` for the settings.
 
-    `end_of_turn="stop_token"` is the template's token if the model stops at it, else `eos_token`.
+    With `end_of_turn="stop_token"`, a turn ends with the template's token if the model stops at
+    that token, and otherwise with `eos_token`.
     """
 
     def __init__(
@@ -71,14 +73,17 @@ class TargetEncoder:
         self.special_tokens = [token.content for token in added if token.special]
 
     def encode(self, prompt: Prompt) -> list[BatchRow]:
-        """The sequences of an example; `generated` marks the targets of one that has several.
+        """Tokenizes an example into one or more training sequences.
+
+        If a sequence has several trained turns, its `generated` mask marks their tokens.
 
         Raises:
             UserError: the chat template cannot express the example.
         """
         messages = self.template.messages(prompt)
         first = len(messages)
-        if self.assistant_turns == "all":  # a greeting before the first question answers nothing
+        # Start at the first user message: an assistant greeting before it answers nothing.
+        if self.assistant_turns == "all":
             first = next((i for i, m in enumerate(messages) if m["role"] == "user"), first)
         messages += prompt.completion or [{"role": "assistant", "content": prompt.solution}]
         sequences: list[TrainedText] = []
@@ -95,10 +100,12 @@ class TargetEncoder:
         return [self.leading_row(sequence) or self.to_row(sequence) for sequence in sequences]
 
     def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
-        """Whether a message has a loss; warns of its `loss_keys` if they ask for something else.
+        """Returns whether a message gets a loss, taking keys such as `weight` into account.
+
+        Warns if one of these keys asks for something that has no effect.
 
         Args:
-            is_candidate: whether it would have one without these keys.
+            is_candidate: whether the message would get a loss if it had none of the `loss_keys`.
         """
         for key in sorted(message.keys() & {*LOSS_KEYS} - {*self.loss_keys}):
             self.warn(
@@ -125,14 +132,14 @@ class TargetEncoder:
         return is_candidate and all(weights.values())
 
     def render(self, prompt: Prompt, chat: list[Message]) -> str:
-        """A chat as text, with a generation prompt unless the assistant has the last turn."""
+        """Renders a chat, with a generation prompt unless the assistant has the last turn."""
         opens_turn = chat[-1]["role"] != "assistant"
         return self.template.render_chat(chat, prompt, self.tokenizer, self.options, opens_turn)
 
     # Where a target begins
 
     def split(self, prompt: Prompt, chat: list[Message]) -> tuple[str, str]:
-        """The text before the last turn of a chat, and the target of this turn."""
+        """Splits a rendered chat into the context and the trained text of its last turn."""
         content = chat[-1]["content"]
         opening = self.render(prompt, chat[:-1])
         text = self.render_whole(prompt, chat, opening)
@@ -148,16 +155,18 @@ class TargetEncoder:
         return text[:start], body + (self.eos if self.end_of_turn == "eos_token" else end)
 
     def render_whole(self, prompt: Prompt, chat: list[Message], opening: str) -> str:
-        """A chat as the template writes it, or else its last content after the prompt `opening`.
+        """Renders a chat, or else appends its last message verbatim to the prompt `opening`.
 
-        The latter keeps thoughts that the template would lose, and asks a question that is no chat
-        as reinforcement learning will.
+        Appending keeps reasoning that the template would drop. It also presents a plain-text
+        question exactly as reinforcement learning will.
         """
         content = chat[-1]["content"]
         is_chat = prompt.completion or (prompt.turns and not prompt.is_text)
         try:
             text = self.render(prompt, chat)
-        except UserError:  # Mistral's leaves out the system turn once an answer follows
+        except UserError:
+            # Mistral's template drops the system turn once an answer follows, which raises this
+            # error.
             if is_chat:
                 raise
             text = ""
@@ -177,7 +186,7 @@ class TargetEncoder:
         return opening + continue_prompt(opening, content) + ending
 
     def find_turn(self, prompt: Prompt, chat: list[Message], text: str) -> int:
-        """Where the last turn begins in a text that does not continue the generation prompt."""
+        """Finds where the last turn's content begins, if `text` does not extend the prompt."""
         marked = with_marker(chat, -2)
         opening = self.render(prompt, marked[:-1]).rpartition(MARKER)[2]
         turn = self.render(prompt, marked).rpartition(MARKER)[2]
@@ -200,8 +209,9 @@ class TargetEncoder:
     # Where a target ends
 
     def split_end(self, prompt: Prompt, chat: list[Message], turn: str) -> tuple[str, str]:
-        """A turn up to the token at which the policy is to stop, and this token."""
-        # Of end tokens in a row, generation stops at the first (Phi-3).
+        """Splits a turn into its body and the token at which the policy should stop."""
+        # If several end tokens follow each other (Phi-3), use the first, since generation stops
+        # there.
         if ends := [*re.finditer(rf"({self.end_pattern})(?:\s*(?:{self.end_pattern}))*", turn)]:
             return turn[: ends[-1].start()], ends[-1][1]
         stripped = turn.rstrip()
@@ -223,11 +233,15 @@ class TargetEncoder:
         return stripped.removesuffix(token), token if self.end_of_turn == "template" else self.eos
 
     def next_header(self, prompt: Prompt, chat: list[Message], turn: str) -> re.Match[str] | None:
-        """(white space, end token) with which the message after a turn begins, as in GLM."""
+        """Finds an end token that opens the message after `turn`, as in GLM's template.
+
+        The groups of the match are the white space before the token, and the token.
+        """
         role = "tool" if chat[-1].get("tool_calls") else "user"
         try:
             text = self.render(prompt, [*chat, {"role": role, "content": MARKER}])
-        except UserError:  # the template allows no further message
+        except UserError:
+            # The template does not allow another message after this turn.
             return None
         last_line = turn.rpartition("\n")[2]
         ends = [*re.finditer(rf"(\s*)({self.end_pattern})", text.partition(MARKER)[0])]
@@ -236,7 +250,10 @@ class TargetEncoder:
     # Tokens
 
     def leading_row(self, sequence: TrainedText) -> BatchRow | None:
-        """Returns a row that only shows which limit a huge sequence exceeds; None if it may fit."""
+        """Checks whether a huge sequence exceeds a limit, by tokenizing only its beginning.
+
+        Returns a stub row that shows which limit is exceeded, or None if the sequence may fit.
+        """
         start = sequence.targets[0][0]
         if ids := leading_tokens(sequence.text[:start], self.tokenizer, self.max_prompt_tokens):
             return BatchRow(ids, torch.zeros(0, dtype=torch.long))
@@ -257,33 +274,39 @@ class TargetEncoder:
         return row._replace(generated=is_target[first:])
 
     def tokenize(self, text: str, positions: Sequence[int]) -> tuple[list[int], list[int]]:
-        """The tokens of a text, and the number of whole tokens before each position."""
-        if self.is_plain:  # nothing separates prompt and solution, and no token may span both
+        """Returns a text's tokens, and the number of whole tokens before each of `positions`."""
+        # In plain text no special token separates prompt and solution. Tokenize them separately, so
+        # that no token spans both.
+        if self.is_plain:
             (token_ids,) = tokenize_plain([text[: positions[0]]], self.tokenizer)
             bounds = [len(token_ids)]
             for ids in tokenize([text[i:j] for i, j in pairwise(positions)], self.tokenizer):
                 token_ids += ids
                 bounds.append(len(token_ids))
             return token_ids, bounds
-        if not self.tokenizer.is_fast:  # it has no offsets
+        # A slow tokenizer gives no character offsets, so compare the tokens of each prefix.
+        if not self.tokenizer.is_fast:
             token_ids, *starts = tokenize([text, *(text[:i] for i in positions)], self.tokenizer)
             return token_ids, [len(commonprefix([token_ids, ids])) for ids in starts]
         encoding = self.tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)
-        # A special token may absorb the white space after it (Phi-3), which does not count.
+        # A special token may absorb the white space after it (Phi-3). Exclude that space from its
+        # span.
         ends = [i + (len(text[i:j].rstrip()) or j - i) for i, j in encoding["offset_mapping"]]
         return encoding["input_ids"], [bisect_right(ends, position) for position in positions]
 
 
 def with_marker(chat: list[Message], index: int) -> list[Message]:
-    """A chat with a marker as the content of one message."""
+    """Returns a copy of a chat in which the content of message `index` is replaced by MARKER."""
     marked = list(chat)
     marked[index] = chat[index] | {"content": MARKER}
     return marked
 
 
 def loses_thoughts(opening: str, text: str, content: str) -> bool:
-    """Whether a prompt opens `<think>`, but the chat lacks the thoughts of its last content there:
-    DeepSeek-R1's template removes them, and Qwen3.8's puts an empty thought before them."""
+    """Returns whether a template opens `<think>` but does not put the solution's reasoning there.
+
+    DeepSeek-R1's template removes the reasoning, and Qwen3.8's puts an empty block before it.
+    """
     opening = opening.rstrip()
     if not opening.endswith("<think>") or "</think>" not in content:
         return False
@@ -291,7 +314,11 @@ def loses_thoughts(opening: str, text: str, content: str) -> bool:
 
 
 def continue_prompt(opening: str, solution: str) -> str:
-    """A solution after its prompt. If that ends in `<think>`: without the tag, and with its end."""
+    """Adapts a solution so that it continues the rendered prompt `opening`.
+
+    If the prompt ends in `<think>`, the solution loses its own `<think>`, and gets a `</think>` if
+    it has none.
+    """
     if not opening.rstrip().endswith("<think>"):
         return solution
     solution = solution.lstrip().removeprefix("<think>").lstrip("\n")

@@ -1,4 +1,4 @@
-"""Questions rendered to the tokens that a policy reads, the same in training and evaluation."""
+"""Renders questions to the tokens that the policy reads, identically in training and evaluation."""
 
 from __future__ import annotations
 
@@ -55,12 +55,15 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, plain_value, unescape
 from rlzoo.utils.warn_once import WarnOnce
 
-if TYPE_CHECKING:  # the verifier's workers import prompts, but need no transformers
+# Not imported at run time: the verifier's workers import this module, but need no transformers.
+if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 log = logging.getLogger(__name__)
 
-RESERVED = {  # names that a chat template reads and data.template.arguments cannot set
+# transformers and Jinja supply these names to a chat template, so `data.template.arguments` cannot
+# set them.
+RESERVED = {
     "messages",
     "add_generation_prompt",
     "tools",
@@ -73,34 +76,41 @@ RESERVED = {  # names that a chat template reads and data.template.arguments can
     "joiner",
     "cycler",
 }
-DEFAULT_DATE = "2024-07-26"  # the one in Llama 3's own template
-PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")  # no argument in LaTeX, as in \boxed{answer}
-ANY_LENGTH = 2**31  # tokens
-NUM_PROBED = 64  # prompts by which the tokens of the template are counted
-BOUNDARY_TOKENS = 8  # that a question may have more of when the template is around it
+# This is the default date in Llama 3's chat template.
+DEFAULT_DATE = "2024-07-26"
+# Matches a placeholder such as {question}, but not a LaTeX argument, as in \boxed{answer}.
+PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")
+# A token limit so high that it never applies.
+ANY_LENGTH = 2**31
+# This many prompts are sampled to estimate how many tokens the template adds.
+NUM_PROBED = 64
+# A margin: a question may take up to this many more tokens inside the template than on its own.
+BOUNDARY_TOKENS = 8
 
 
 @checked
 class PromptTemplate:
-    """A system turn and a user turn, rendered with the tokenizer's own chat template.
+    """Builds a system turn and a user turn, and renders them with the tokenizer's chat template.
 
-    Without a chat template, as base models have none, the prompt is plain text. A prompt that is a
-    chat (`Prompt.turns`) is rendered without additions.
+    If the tokenizer has no chat template, as with base models, the prompt is plain text. A prompt
+    that is already a chat (`Prompt.turns`) gets no system text, prefix or suffix.
 
     Args:
         system: text of the system turn; None leaves it out (a chat template may add its own).
-        user_suffix, user_prefix: text right after and right before the question, with spaces.
-        only_with_answer: whether these three are left out of prompts that have neither a reference
-            answer nor a solution.
-        arguments: of the chat template, such as `enable_thinking: false`; `chat_template` is the
-            name of one of several templates.
-        chats_alone: whether a question that is no chat is an error.
+        user_suffix, user_prefix: text directly after and directly before the question. Include any
+            spaces that should separate them.
+        only_with_answer: whether to omit `system`, `user_prefix` and `user_suffix` from prompts
+            that have neither a reference answer nor a solution.
+        arguments: extra arguments for the chat template, such as `enable_thinking: false`. If the
+            tokenizer has several templates, `chat_template` selects one by name.
+        chats_alone: whether to accept only chats, so that a plain-text question is an error.
         apply_chat_template: whether to use the tokenizer's chat template; False: the prompt is
             plain text, and a chat is an error.
-        date: today's date for a chat template that asks for it, as YYYY-MM-DD; None: 2024-07-26.
-            The actual date would change the prompts of a run that is resumed another day.
-        max_image_pixels: a larger image is scaled down, for trainer and engines; None leaves that
-            to the model's processor.
+        date: the date, as YYYY-MM-DD, for a chat template that asks for today's date; None uses
+            2024-07-26. The actual date would change the prompts of a run that is resumed on another
+            day.
+        max_image_pixels: images with more pixels are scaled down, for both the trainer and the
+            engines; None leaves scaling to the model's processor.
     """
 
     max_image_pixels: int | None = None
@@ -126,7 +136,9 @@ class PromptTemplate:
         self.only_with_answer = only_with_answer
         self.arguments = dict(arguments or {})
         for name, value in self.arguments.items():
-            with suppress(TypeError):  # a chat template may take functions and objects
+            # A chat template may take functions and objects, which cannot be converted and stay as
+            # they are.
+            with suppress(TypeError):
                 self.arguments[name] = plain_value(value, lossless=True)
         self.date = date
         try:
@@ -137,7 +149,7 @@ class PromptTemplate:
             ) from None
         self._checked: PreTrainedTokenizerBase | None = None
         self.warn_once = WarnOnce(log)
-        self._seen_keys = set[str]()  # of messages
+        self._seen_keys = set[str]()  # message keys that `warn_of_unread_keys` has checked
         self.add_tools([])
         self.has_environment = False
 
@@ -150,9 +162,11 @@ class PromptTemplate:
         """Adds the tools of an environment to the prompts.
 
         Args:
-            schemas: of the tools that the chat template describes.
-            instructions: before the first message, if the chat template describes none.
-            observe: returns the `Prompt.observation` of a prompt.
+            schemas: the JSON schemas of the tools, which the chat template renders.
+            instructions: text that describes the tools if the chat template cannot. It goes at the
+                start of the first user message.
+            observe: returns the text that the environment appends to a prompt
+                (`Prompt.observation`).
         """
         self.tool_schemas = schemas
         self.tool_instructions = instructions
@@ -160,7 +174,7 @@ class PromptTemplate:
         self.has_environment = True
 
     def of_source(self, source: str | None) -> PromptTemplate:
-        """The template for the prompts of a source."""
+        """Returns the template for a source's prompts. Only a mixture has several templates."""
         return self
 
     def turns(self, prompt: Prompt) -> list[dict[str, str]]:
@@ -177,18 +191,20 @@ class PromptTemplate:
         max_prompt_tokens: int,
         on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
-        """The prompts with their `token_ids`, up to the start of the assistant's turn.
+        """Returns the prompts with `token_ids` set, up to the start of the assistant's turn.
 
         Args:
-            tokenizer: needs an EOS token.
-            on_too_long: `error` stops at a prompt over the limit, `drop` leaves it out and logs it.
-                `keep` returns it for the caller to leave out; of a huge one, only its first tokens.
+            tokenizer: must have an EOS token.
+            on_too_long: what to do with a prompt over the limit. `error` raises, and `drop` leaves
+                it out and logs that. `keep` returns it for the caller to leave out; a huge prompt
+                then has only its first tokens.
 
         Raises:
             UserError: the tokenizer cannot render the prompts, or none is within the limit.
         """
         if prompts and tokenizer is not self._checked:
-            from rlzoo.models.loading import check_tokenizer  # takes seconds
+            # Imported lazily, since the import takes seconds.
+            from rlzoo.models.loading import check_tokenizer
 
             check_tokenizer(tokenizer, tokenizer_name(tokenizer))
             self.check_rendering(prompts, tokenizer)
@@ -227,7 +243,10 @@ class PromptTemplate:
         options: Mapping[str, Any],
         max_prompt_tokens: int,
     ) -> Iterator[Prompt]:
-        """Renders and tokenizes prompts. A huge one over the limit gets its `LeadingTokens`."""
+        """Renders and tokenizes prompts. A huge prompt over the limit is tokenized only in part.
+
+        Its `token_ids` are then `LeadingTokens`.
+        """
         if self.observe is not None:
             prompts = [with_observation(prompt, self.observe(prompt)) for prompt in prompts]
         texts = [self.render(prompt, tokenizer, options) for prompt in prompts]
@@ -250,7 +269,9 @@ class PromptTemplate:
     def image_prompt(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> Any:
-        """The `rlzoo.data.vision.processor.ImagePrompt` that renders a prompt; None for text."""
+        """Returns the `rlzoo.data.vision.processor.ImagePrompt` of a prompt; None without
+        images.
+        """
         if prompt.images is None:
             return None
         if self.has_environment:
@@ -262,7 +283,7 @@ class PromptTemplate:
         return vision("processor").ImagePrompt(prompt, tokenizer, self.max_image_pixels, options)
 
     def length_hint(self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> str:
-        """What shortens a prompt that is too long, if it has images or describes tools."""
+        """Returns advice on shortening a long prompt that has images or tools, or else ""."""
         if prompt.images is not None:
             return f" {SMALLER_IMAGES}"
         description = self.tool_instructions or "".join(map(json.dumps, self.tool_schemas))
@@ -275,7 +296,7 @@ class PromptTemplate:
         )
 
     def options(self, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-        """The arguments of the chat template besides the turns.
+        """Returns the keyword arguments for `apply_chat_template`, other than the messages.
 
         Raises:
             UserError: there are several templates and none is chosen, or an argument has no effect.
@@ -319,7 +340,7 @@ class PromptTemplate:
         options: Mapping[str, Any],
         add_generation_prompt: bool = True,
     ) -> str:
-        """The prompt as text with special tokens.
+        """Renders a prompt as text, including the chat template's special tokens.
 
         Raises:
             UserError: the chat template fails, or leaves a turn out.
@@ -328,7 +349,7 @@ class PromptTemplate:
         return self.render_chat(messages, prompt, tokenizer, options, add_generation_prompt)
 
     def messages(self, prompt: Prompt) -> list[Message]:
-        """The chat of a prompt, with all that the template and the environment add to it."""
+        """Returns a prompt's messages, with the additions of this template and the environment."""
         if self.chats_alone and prompt.turns is None:
             raise UserError(
                 f"Prompt {prompt.id!r} is no chat, and data.template.chats_alone=true. Set"
@@ -356,7 +377,7 @@ class PromptTemplate:
         options: Mapping[str, Any],
         add_generation_prompt: bool,
     ) -> str:
-        """Messages that begin with those of a prompt as text, with the arguments of its row.
+        """Renders `messages`, which start with the prompt's, using its row's template arguments.
 
         Raises:
             UserError: the chat template fails, or leaves out a part of the messages or of the row.
@@ -389,8 +410,11 @@ class PromptTemplate:
         return text if image_prompt is None else str(image_prompt.expand(text, messages))
 
     def adapt_calls(self, messages: list[Message], apply: Render) -> list[Message]:
-        """Messages with objects as the arguments of their calls, if they have JSON text that the
-        chat template would refuse, drop, or quote a second time."""
+        """Parses tool call arguments from JSON strings to dicts, if the chat template needs it.
+
+        That is the case if the template would reject the strings, drop them, or quote them a second
+        time.
+        """
         arguments = text_arguments(messages)
         if not arguments:
             return messages
@@ -411,7 +435,7 @@ class PromptTemplate:
         options: Mapping[str, Any],
         apply: Render,
     ) -> None:
-        """Names each key of messages that has no effect, once."""
+        """Warns once about each message key that the chat template ignores."""
         for key in sorted({key for x in messages for key in further_keys(x)} - self._seen_keys):
             self._seen_keys.add(key)
             source = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
@@ -425,10 +449,10 @@ class PromptTemplate:
     def options_for(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """The result of `options`, in which the arguments of a prompt's row replace the run's.
+        """Returns `options`, overridden by the chat template arguments in a prompt's row.
 
         Raises:
-            UserError: the chat template does not read one of them.
+            UserError: the chat template does not read one of the row's arguments.
         """
         arguments = dict(prompt.template_arguments)
         if self.has_environment and arguments.pop("tools", None):
@@ -453,7 +477,7 @@ class PromptTemplate:
     def check_rendering(
         self, prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizerBase
     ) -> None:
-        """Warns if the chat template has probably a fault, or if additions are not used."""
+        """Warns if the chat template looks faulty, or if a template setting has no effect."""
         if (self.system is not None or self.user_prefix or self.user_suffix) and any(
             prompt.turns for prompt in prompts
         ):
@@ -482,7 +506,9 @@ class PromptTemplate:
             if key == "chat_template" or has_effect(key, turns, tokenizer, options):
                 continue
             others = {other: options[other] for other in options if other != key}
-            with contextlib.suppress(UserError):  # the argument is required
+            # If rendering fails without the argument, the template requires it, so no warning is
+            # needed.
+            with contextlib.suppress(UserError):
                 if text == self.render(prompts[0], tokenizer, others):
                     log.warning(
                         f"data.template.arguments.{key}={value!r} has no effect on the prompts. See"
@@ -491,7 +517,10 @@ class PromptTemplate:
         self.check_end(prompts[0], tokenizer, options)
 
     def warn_of_placeholders(self, prompt: Prompt) -> None:
-        """Warns if a text of the template names the question or a column in braces."""
+        """Warns if the system text, prefix or suffix has a placeholder such as {question}.
+
+        Placeholders are not filled in, so the policy would read them literally.
+        """
         for setting in ("system", "user_prefix", "user_suffix"):
             for name in PLACEHOLDER.findall(getattr(self, setting) or ""):
                 if name == "question" or name in prompt.row:
@@ -504,15 +533,17 @@ class PromptTemplate:
     def check_end(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> None:
-        """Warns if the chat template ends an answer with a token that does not end a response."""
+        """Warns if the chat template ends an answer with a token that does not stop generation."""
         from rlzoo.models.loading import limits_of
         from rlzoo.models.tokenizer import generation_eos_ids
 
         turns = [*(prompt.turns or self.turns(prompt)), {"role": "assistant", "content": EXAMPLE}]
-        tokens = []  # that follow the answer, at the end of a chat and before the next message
+        # Collects the token after an answer, both at the end of a chat and before another message.
+        tokens = []
         for more in ([], [{"role": "user", "content": "Why?"}]):
             chat = dataclasses.replace(prompt, turns=(*turns, *more))
-            with contextlib.suppress(UserError):  # it allows no such chat
+            # The template may reject one of these chats.
+            with contextlib.suppress(UserError):
                 text = self.render(chat, tokenizer, options, add_generation_prompt=False)
                 _, answer, rest = text.rpartition(EXAMPLE)
                 (ids,) = tokenize([rest.strip() if answer else ""], tokenizer)
@@ -520,7 +551,9 @@ class PromptTemplate:
         eos = tokenizer.eos_token_id
         limits = limits_of(tokenizer)
         ends = {*generation_eos_ids(limits.path)} if limits.vocabulary else set[int]()
-        if eos not in ends:  # the files contradict each other
+        # If generation_config.json does not list the tokenizer's EOS token, trust only the
+        # tokenizer.
+        if eos not in ends:
             ends = {eos}
         if tokens and ends.isdisjoint(tokens):
             log.warning(
@@ -532,21 +565,21 @@ class PromptTemplate:
 
 
 class PromptSource(Protocol):
-    """What `data=` chooses: where prompts come from, and how they are rendered."""
+    """The interface of what `data=` selects: it loads prompts and has a template for them."""
 
     template: PromptTemplate
 
     def load(self, split: str) -> Sequence[Prompt]:
-        """The prompts of "train", "val" or "test", not yet rendered; may be `LazyPrompts`."""
+        """Returns the unrendered prompts of "train", "val" or "test", possibly as `LazyPrompts`."""
 
 
 def has_answers(prompts: Sequence[Prompt]) -> bool:
-    """Whether the first prompts have questions, not chats, with a reference answer or solution."""
+    """Returns whether any of the first prompts is a plain question with an answer or solution."""
     return any(p.turns is None and (p.answer or p.solution) for p in prompts[:NUM_PROBED])
 
 
 def with_observation(prompt: Prompt, observation: str | None) -> Prompt:
-    """Raises a UserError if the policy would read nothing of a row."""
+    """Adds an environment's observation to a prompt; raises a UserError if both are empty."""
     if not (prompt.question or observation):
         raise UserError(
             f"Prompt {prompt.id!r} has no question, and reset of the environment returns no text."
@@ -599,7 +632,10 @@ def encode_split(
     max_prompt_tokens: int,
     on_too_long: Literal["error", "drop"],
 ) -> LazyPrompts:
-    """The prompts of a split with their tokens. Lazy ones may be over the limit of length."""
+    """Loads and tokenizes the prompts of a split.
+
+    A large training split is tokenized lazily, and may still contain prompts over the length limit.
+    """
     apply_on_too_long(source, on_too_long)
     prompts = source.load(split)
     template = source.template
@@ -613,10 +649,11 @@ def encode_split(
 
 
 def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizerBase) -> int:
-    """Returns the most tokens that the template has added to one of some encoded prompts."""
+    """Returns the largest number of tokens that the template added to any of these prompts."""
     whole = [prompt for prompt in prompts if not isinstance(prompt.token_ids, LeadingTokens)]
     if not whole:
-        return ANY_LENGTH  # Then all prompts are measured.
+        # Without an estimate, this huge bound makes the caller measure every prompt.
+        return ANY_LENGTH
     questions = tokenize([prompt.question for prompt in whole], tokenizer)
     return max(len(p.token_ids) - len(ids) for p, ids in zip(whole, questions, strict=True))
 
@@ -628,11 +665,11 @@ def encode_lazily(
     max_prompt_tokens: int,
     on_too_long: Literal["error", "drop"],
 ) -> LazyPrompts:
-    """The prompts with their tokens, rendered on access.
+    """Returns prompts that are rendered and tokenized on access.
 
     Args:
-        on_too_long: `error` measures all prompts that may be too long now; with `drop` the caller
-            drops them on access.
+        on_too_long: with `error`, all prompts that might be too long are measured immediately. With
+            `drop`, the caller drops long prompts when it accesses them.
     """
 
     def create(indices: Array) -> list[Prompt]:
@@ -640,7 +677,8 @@ def encode_lazily(
 
     first = create(np.arange(min(NUM_PROBED, len(prompts))))
     added = count_added_tokens(first, tokenizer)
-    max_tokens = prompts.hashes.max_tokens + added + BOUNDARY_TOKENS  # a token has a byte or more
+    # The size in bytes bounds the number of tokens, since every token has at least one byte.
+    max_tokens = prompts.hashes.max_tokens + added + BOUNDARY_TOKENS
     candidates = np.flatnonzero(max_tokens > max_prompt_tokens)
 
     def measure() -> dict[str, Array]:

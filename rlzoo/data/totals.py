@@ -1,4 +1,4 @@
-"""The row of totals with which a spreadsheet may end, and which is no question."""
+"""Detects and removes the row of totals at the end of a spreadsheet, which is not a question."""
 
 import logging
 import re
@@ -9,12 +9,13 @@ import pyarrow
 
 log = logging.getLogger(__name__)
 
-LABEL = re.compile(r"[^\W\d]+( [^\W\d]+)?:?")  # one or two words in any language: "Grand total:"
+# Matches a label of one or two words in any language, such as "Grand total:".
+LABEL = re.compile(r"[^\W\d]+( [^\W\d]+)?:?")
 NUMBER = re.compile(r"[+-]?[0-9]+(,[0-9]{3})*(\.[0-9]+)?")
 
 
 def without_totals(batches: Sequence[pyarrow.RecordBatch], name: str) -> list[pyarrow.RecordBatch]:
-    """The batches of a CSV file, which end before its last filled row if that has totals."""
+    """Returns a CSV file's batches without the last non-empty row, if that row holds totals."""
     if not batches:
         return []
     table = pyarrow.Table.from_batches(batches)
@@ -35,9 +36,10 @@ def without_totals(batches: Sequence[pyarrow.RecordBatch], name: str) -> list[py
 
 
 def is_total(cells: dict[str, str], above: pyarrow.Table) -> bool:
-    """Whether the filled cells of a row are a label and the sums of their columns.
+    """Returns whether a row consists of one label and the sums of the columns above it.
 
-    A list of words keeps its last one: the texts above the label must not all look like it.
+    It does not count if all cells above the label look like labels too, so that a list of words
+    keeps its last entry.
     """
     labels = [column for column, cell in cells.items() if not NUMBER.fullmatch(cell)]
     sums = [column for column in cells if column not in labels]

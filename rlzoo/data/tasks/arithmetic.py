@@ -1,8 +1,9 @@
-"""A seeded arithmetic task: generated problems, written solutions, and a corpus of mixed habits.
+"""A seeded arithmetic task: generated problems, written solutions, and a corpus with errors.
 
 A problem depends only on its seed. Its solution passes each computation through `Work.step`, which
-can introduce errors. So the same code writes correct solutions and the corpus of the tiny policy,
-which resembles a base model's: careful chains, chains with errors, and answers without a chain.
+can introduce errors. So the same code writes correct solutions and the tiny policy's training
+corpus. That corpus resembles a base model's: it has correct step-by-step solutions, solutions with
+errors, and answers without any steps.
 """
 
 import hashlib
@@ -27,7 +28,7 @@ LEVELS: tuple[Level, ...] = (1, 2, 3, 4, 5)
 
 @dataclass
 class Work:
-    """The steps of a solution as text; `slip` may change the result of a step."""
+    """Records the steps of a solution as text. `slip` may replace a step's result by an error."""
 
     slip: Callable[[int], int] = lambda value: value
     lines: list[str] = field(default_factory=list)
@@ -41,10 +42,10 @@ class Work:
 @dataclass(frozen=True)
 class Problem:
     question: str
-    solve: Callable[[Work], int]  # writes its steps, returns the answer
+    solve: Callable[[Work], int]  # records its steps in the `Work`, and returns the answer
 
 
-# Families
+# Problem families
 
 
 def _chain(work: Work, terms: list[int]) -> int:
@@ -55,7 +56,7 @@ def _chain(work: Work, terms: list[int]) -> int:
 
 
 def _times(work: Work, a: int, b: int) -> int:
-    """a * b for one-digit b; longer a is multiplied digit by digit and summed."""
+    """Computes a * b for a one-digit b. A longer a is multiplied digit by digit, then summed."""
     if a < 10:
         return work.step(f"{a}*{b}", a * b)
     digits = [int(d) * 10**i for i, d in enumerate(reversed(str(a)))]
@@ -64,7 +65,7 @@ def _times(work: Work, a: int, b: int) -> int:
 
 
 def sums(rng: random.Random, level: int) -> Problem:
-    """Sums and differences of 2 to 9 terms; the running total stays at zero or above."""
+    """Generates a sum or difference of 2 to 9 terms whose running total is never negative."""
     count = rng.choice([(2,), (3,), (4, 5), (6, 7), (8, 9)][level - 1])
     largest = 20 + 6 * level
     terms = [rng.randint(1, largest)]
@@ -83,7 +84,7 @@ def sums(rng: random.Random, level: int) -> Problem:
 
 
 def products(rng: random.Random, level: int) -> Problem:
-    """Products: two one-digit factors, then longer ones, then three and four factors."""
+    """Generates a product. Higher levels have longer factors, and then three or four factors."""
     d = partial(rng.randint, 2, 9)
     factors = [
         lambda: [d(), d()],
@@ -108,7 +109,7 @@ def products(rng: random.Random, level: int) -> Problem:
 
 
 def order_of_operations(rng: random.Random, level: int) -> Problem:
-    """Products before sums: one to three products among one to three single terms."""
+    """Generates a sum of one to three products and one to three single terms, in random order."""
     num_products = (1, 1, 2, 2, 3)[level - 1]
     num_terms = (1, 2, 1, 2, 3)[level - 1]
     parts = [[rng.randint(2, 9), rng.randint(2, 9)] for _ in range(num_products)]
@@ -124,7 +125,7 @@ def order_of_operations(rng: random.Random, level: int) -> Problem:
 
 
 def remainders(rng: random.Random, level: int) -> Problem:
-    """Remainder of a 2- to 6-digit number by a one-digit one, by long division."""
+    """Generates the remainder of a 2- to 6-digit number by one digit, solved by long division."""
     divisor = rng.randint(3, 9)
     number = rng.randint(10**level, 10 ** (level + 1) - 1)
 
@@ -143,7 +144,7 @@ def remainders(rng: random.Random, level: int) -> Problem:
 
 
 def equations(rng: random.Random, level: int) -> Problem:
-    """One unknown: x + a = b, ax = b, ax + b = c, and ax + b = cx + d."""
+    """Generates a linear equation: x + a = b, ax = b, ax + b = c, or ax + b = cx + d, by level."""
     x = rng.randint(2, 12)
     a = rng.randint(3, 9)
     b = rng.randint(1, 20 + 8 * level)
@@ -157,7 +158,7 @@ def equations(rng: random.Random, level: int) -> Problem:
 
 
 def _unknown_on_one_side(x: int, a: int, b: int) -> Problem:
-    """ax + b = c, where b may be negative."""
+    """Builds the problem ax + b = c, where b may be negative."""
     c = a * x + b
 
     def solve(work: Work) -> int:
@@ -168,7 +169,7 @@ def _unknown_on_one_side(x: int, a: int, b: int) -> Problem:
 
 
 def _unknown_on_both_sides(x: int, a: int, b: int, c: int) -> Problem:
-    """ax + b = cx + d."""
+    """Builds the problem ax + b = cx + d."""
     d = (a - c) * x + b
 
     def solve(work: Work) -> int:
@@ -180,7 +181,10 @@ def _unknown_on_both_sides(x: int, a: int, b: int, c: int) -> Problem:
 
 
 def long_sums(rng: random.Random, level: int) -> Problem:
-    """Sums of 2 to 6 terms of three digits: far harder for the tiny policy, which saw none."""
+    """Generates a sum of 2 to 6 three-digit terms.
+
+    These are far harder for the tiny policy, which was not trained on any.
+    """
     terms = [rng.randint(100, 999) for _ in range(1 + level)]
     return Problem(f"What is {' + '.join(map(str, terms))}?", lambda work: _chain(work, terms))
 
@@ -206,7 +210,7 @@ def write(lines: list[str], answer: int) -> str:
 def problems(
     split: str, seed: int, families: Sequence[Family], levels: Sequence[Level]
 ) -> Iterator[tuple[Family, Level, Problem]]:
-    """Distinct problems of a split, alternately of each family and level, until none is left."""
+    """Yields a split's distinct problems, cycling through families and levels until all run out."""
     questions = set[str]()
     cells = [(family, level) for level in levels for family in families]
     streams = {cell: new_problems(split, seed, *cell, questions) for cell in cells}
@@ -223,7 +227,7 @@ def problems(
 def new_problems(
     split: str, seed: int, family: Family, level: Level, questions: Container[str]
 ) -> Iterator[Problem]:
-    """Problems of a split whose questions are not among `questions`, which grow meanwhile."""
+    """Yields problems of a split that are not in `questions`, a set that the caller extends."""
     repeats = 0
     for number in itertools.count(1):
         problem = FAMILIES[family](random.Random(f"{seed}/{family}/{level}/{number}"), level)
@@ -256,11 +260,11 @@ class ArithmeticPrompts:
     """The prompt source behind `data=arithmetic`.
 
     Args:
-        num_train, num_val, num_test: prompts per split.
-        seed: of the problems; the same seed gives the same prompts anywhere.
-        families: names from FAMILIES.
+        num_train, num_val, num_test: the number of prompts in each split.
+        seed: the random seed of the problems; the same seed gives the same prompts on any machine.
+        families: the kinds of problems to generate, as keys of FAMILIES.
         levels: difficulties from 1 to 5.
-        template: how a question becomes tokens; the bare question by default.
+        template: the prompt template; by default, nothing is added to the question.
     """
 
     def __init__(
@@ -280,7 +284,7 @@ class ArithmeticPrompts:
         self.template = template or PromptTemplate()
 
     def load(self, split: str) -> list[Prompt]:
-        """The prompts of one split, alternately of each family and level.
+        """Returns the prompts of one split, cycling through the families and levels.
 
         Raises:
             UserError: no such split, or fewer distinct problems than were asked for.
@@ -308,23 +312,26 @@ class ArithmeticCorpus:
     """Solutions with errors and shortcuts, for supervised training.
 
     With difficulty d = (level - 1) / 4, a solution is
-      - hasty, with probability `hasty[0] + (hasty[1] - hasty[0]) * d`: no chain, and a guess,
-        which is off by a little with probability
-        `guess_off[0] + (guess_off[1] - guess_off[0]) * d`;
-      - else slipping, with probability `sloppy`: each step is off with probability
-        `slip_rate[0] + (slip_rate[1] - slip_rate[0]) * d` and the chain goes on from there;
-      - else careful.
+      - hasty, with probability `hasty[0] + (hasty[1] - hasty[0]) * d`: it has no steps, only a
+        guess, which is slightly wrong with probability `guess_off[0] + (guess_off[1] -
+        guess_off[0]) * d`;
+      - otherwise sloppy, with probability `sloppy`: each step is wrong with probability
+        `slip_rate[0] + (slip_rate[1] - slip_rate[0]) * d`, and later steps use the wrong result;
+      - otherwise correct.
     """
 
     num_examples: AtLeast1 = 200_000
-    seed: Seed = 1  # of problems and habits
-    hasty: tuple[Share, Share] = (0.1, 0.5)  # at level 1 and at level 5, here and below
+    seed: Seed = 1  # seeds both the problems and the errors
+    # `hasty`, `guess_off` and `slip_rate` each give a probability at level 1 and at level 5.
+    hasty: tuple[Share, Share] = (0.1, 0.5)
     guess_off: tuple[Share, Share] = (0.3, 0.95)
     sloppy: Share = 0.8
     slip_rate: tuple[Share, Share] = (0.15, 0.35)
-    families: tuple[Family, ...] = USUAL  # one that is listed twice is sampled twice as often
+    # A family that is listed twice is sampled twice as often.
+    families: tuple[Family, ...] = USUAL
 
-    def __post_init__(self) -> None:  # from lists of a configuration
+    # A configuration file gives lists, which are converted to tuples here.
+    def __post_init__(self) -> None:
         for name in ("hasty", "guess_off", "slip_rate", "families"):
             setattr(self, name, tuple(getattr(self, name)))
 
@@ -332,7 +339,7 @@ class ArithmeticCorpus:
         return self.num_examples
 
     def __getitem__(self, index: int) -> tuple[str, str]:
-        """One (question, solution) of the train split; the same index gives the same pair."""
+        """Returns a (question, solution) pair of the train split, determined by `index`."""
         rng = random.Random(f"{self.seed}/corpus/{index}")
         while True:
             level = rng.choice(LEVELS)
@@ -357,7 +364,7 @@ class ArithmeticCorpus:
 
 
 def off_by_a_little(value: int, rng: random.Random, probability: float) -> int:
-    """`value`, or with the given probability a near miss of it on the same side of zero."""
+    """Returns `value`, or with the given probability a nearby wrong value of the same sign."""
     if rng.random() >= probability:
         return value
     misses = [value + d for d in (-10, -2, -1, 1, 2, 10)]

@@ -13,18 +13,19 @@ FUNCTIONS = Path(__file__).with_name("functions.jsonl")
 
 @checked
 class CodePrompts:
-    """The prompt source behind `data=code`: 40 functions for training, and 10 for validation, which
-    are the test split too.
+    """The prompt source behind `data=code`.
+
+    It has 40 functions for training and 10 for validation. The same 10 are the test split.
 
     Args:
-        template: how a question becomes tokens; the bare question by default.
+        template: the prompt template; by default, nothing is added to the question.
     """
 
     def __init__(self, template: PromptTemplate | None = None) -> None:
         self.template = template or PromptTemplate()
 
     def load(self, split: str) -> list[Prompt]:
-        """Raises a UserError for an unknown split."""
+        """Returns the prompts of one split, and raises a UserError for an unknown split."""
         if split not in ("train", "val", "test"):
             raise UserError(f"data has no split {split!r}; there are train, val and test.")
         prompts = []

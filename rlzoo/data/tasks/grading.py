@@ -1,7 +1,8 @@
-"""Questions of reasoning-gym's tasks, and its scores of answers to them (docs/tasks.md).
+"""Generates reasoning-gym questions, and scores answers to them (docs/tasks.md).
 
-Both come from worker processes, which import this module: some generators depend on the hash seed
-of their process, the import takes seconds, and scorers evaluate answers, which may take all time.
+Both happen in worker processes, which import this module. There are three reasons: some generators
+depend on their process's hash seed, importing reasoning-gym takes seconds, and scorers evaluate
+answers as code, which may never finish.
 """
 
 import ast
@@ -29,17 +30,21 @@ from rlzoo.rewards.math.spelling import unwrap_text
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import Prompt
 
-ENTRY = "reasoning_gym"  # key in `Prompt.row` of what a scorer needs
-ANY_ANSWER = "any correct answer"  # reference answer of tasks without one
-GENERATION_SECONDS = 3600.0  # processor time for one request
+# The key in `Prompt.row` that holds the data that the task's scorer needs.
+ENTRY = "reasoning_gym"
+# The placeholder reference answer for tasks that provide none.
+ANY_ANSWER = "any correct answer"
+# The CPU time limit for generating the questions of one request.
+GENERATION_SECONDS = 3600.0
 
 
 class Request(NamedTuple):
-    """Questions to generate: item i of a set is made from `seed + i`."""
+    """A request for `size` questions of a task. Item i is generated from `seed + i`."""
 
     task: str
     settings: Mapping[str, Any]
-    level: int | None  # of the task's curriculum; None: the defaults of the task
+    # The level in the task's curriculum; None uses the task's default settings.
+    level: int | None
     seed: int
     size: int
 
@@ -59,7 +64,7 @@ class TaskPool(WorkerPool):
         )
 
     def generate(self, requests: Sequence[Request]) -> list[list[dict[str, Any]]]:
-        """The entries of each request: question, answer and metadata.
+        """Returns the generated entries (question, answer and metadata) for each request.
 
         Raises:
             UserError: a task or one of its settings does not exist.
@@ -70,7 +75,9 @@ class TaskPool(WorkerPool):
         ):
             entries = "generation took too much time or memory" if report is None else report
             if isinstance(entries, bytes):
-                entries = pickle.loads(entries)  # this process has seen no response of a model
+                # Unpickling is safe, since the worker that generated the entries has seen no model
+                # response.
+                entries = pickle.loads(entries)
             if isinstance(entries, str):
                 raise UserError(f"data.tasks: {request.task}: {entries}")
             results.append(entries)
@@ -82,7 +89,10 @@ class TaskPool(WorkerPool):
         texts: Sequence[str],
         on_progress: Callable[[int], None] = lambda done: None,
     ) -> tuple[list[float], list[str | None]]:
-        """The score of each response in [0, 1], NaN if a limit was reached; and its answer."""
+        """Returns each response's score in [0, 1], and the answer that was read from it.
+
+        The score is NaN if the scorer hit its time or memory limit.
+        """
         tasks = []
         answers = list(map(read_answers, texts))
         for prompt, readings in zip(prompts, answers, strict=True):
@@ -94,8 +104,11 @@ class TaskPool(WorkerPool):
 
 
 def read_answers(text: str) -> tuple[str, ...]:
-    """The possible readings of a response's answer: its last box, else its last `<answer>` element,
-    else the answer that it states in words."""
+    """Extracts the candidate answers from a response.
+
+    They come from its last box, else from its last `<answer>` element, else from a sentence that
+    states the answer.
+    """
     text = without_thoughts(text)
     tag = last_tag(text)
     if boxes := final_answers(text if tag is None else tag):
@@ -110,9 +123,13 @@ def read_answers(text: str) -> tuple[str, ...]:
 
 
 def start() -> str | None:
-    """See `rlzoo.rewards.pool.WorkerPool`."""
+    """Imports reasoning-gym in a new worker, and returns an error message if that fails.
+
+    See `rlzoo.rewards.pool.WorkerPool`.
+    """
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # SyntaxWarnings of cellpylib
+        # Importing cellpylib, a dependency of reasoning-gym, emits SyntaxWarnings.
+        warnings.simplefilter("ignore")
         try:
             import_optional("reasoning_gym", "tasks", "data=reasoning_gym")
         except UserError as error:
@@ -127,8 +144,9 @@ def grade(action: str, *arguments: Any) -> bytes:
 def generate(
     task: str, settings: Mapping[str, Any], level: int | None, seed: int, size: int
 ) -> bytes:
-    """The pickled entries of a set, or a message."""
-    random.seed(seed)  # some tasks, such as list_functions, use the worker's global generator
+    """Generates the entries of a data set, and returns them, or an error message, pickled."""
+    # Some tasks, such as list_functions, use Python's global random generator.
+    random.seed(seed)
     try:
         dataset = create_dataset(task, settings, level, seed, size)
         return pickle.dumps([dataset[i] for i in range(size)])
@@ -139,7 +157,7 @@ def generate(
 def create_dataset(
     task: str, settings: Mapping[str, Any], level: int | None, seed: int = 0, size: int = 1
 ) -> Any:
-    """A set of reasoning-gym.
+    """Creates a reasoning-gym data set for a task, with its settings and curriculum level.
 
     Raises:
         UserError: the task, its curriculum or a setting does not exist.
@@ -168,7 +186,7 @@ def create_dataset(
 
 
 def score(item: Mapping[str, Any], entry: dict[str, Any], answers: Sequence[str]) -> bytes:
-    """The best score of several readings of an answer, as text."""
+    """Scores each candidate answer, and returns the best score as ASCII bytes."""
     scorer, evaluates = load_scorer(item["task"], json.dumps(item["settings"]), item["level"])
     scores = [0.0]
     for answer in answers:
@@ -180,15 +198,16 @@ def score(item: Mapping[str, Any], entry: dict[str, Any], answers: Sequence[str]
                 scores.append(1.0)
             elif not contains(answer, entry["answer"]):
                 scores.append(value)
-        except Exception:  # scorers raise on answers that they cannot read
+        except Exception:
+            # A scorer may raise any exception for an answer that it cannot parse.
             continue
     return repr(max(scores)).encode()
 
 
 def contains(answer: str, reference_answer: str | None) -> bool:
-    """Whether an answer has the reference answer in it.
+    """Returns whether an answer contains the reference answer as a substring, ignoring commas.
 
-    Most tasks give such answers a partial score, from which a policy learns to write long answers.
+    Most tasks give such answers partial credit, which would teach a policy to write long answers.
     """
     if reference_answer is None:
         return False
@@ -197,15 +216,17 @@ def contains(answer: str, reference_answer: str | None) -> bool:
 
 @lru_cache
 def load_scorer(task: str, settings: str, level: int | None) -> tuple[Any, bool]:
-    """A set that scores answers, and whether its module may evaluate them as Python."""
-    limit = signal.setitimer(signal.ITIMER_PROF, 0)  # some sets take a second to load
+    """Returns a data set that scores answers, and whether it may evaluate them as Python."""
+    # Pause the CPU time limit, since some data sets take a second to load.
+    limit = signal.setitimer(signal.ITIMER_PROF, 0)
     dataset = create_dataset(task, json.loads(settings), level)
     source = inspect.getsource(sys.modules[type(dataset).__module__])
     signal.setitimer(signal.ITIMER_PROF, *limit)
     return dataset, "eval(" in source or "parse_expr(" in source
 
 
-FUNCTIONS = {  # that an answer may call
+# An answer that is evaluated as Python may call only these functions.
+FUNCTIONS = {
     "sin",
     "cos",
     "tan",
@@ -247,7 +268,7 @@ SAFE_NODES = (
 
 
 def has_code_in_string(nodes: Sequence[ast.AST]) -> bool:
-    """Whether the strings of an expression may hold or build a call, which sympy would evaluate."""
+    """Returns whether an expression's strings may contain or build a call that sympy would run."""
     values = [node.value for node in nodes if isinstance(node, ast.Constant)]
     strings = [str(value) for value in values if isinstance(value, str | bytes)]
     computes = any(isinstance(node, ast.Call | ast.BinOp) for node in nodes)
@@ -255,11 +276,13 @@ def has_code_in_string(nodes: Sequence[ast.AST]) -> bool:
 
 
 def is_safe(answer: str) -> bool:
-    """Whether Python and sympy may evaluate an answer: it calls mathematical functions at most."""
+    """Returns whether an answer is safe to evaluate: it may call only mathematical functions."""
     try:
         nodes = list(ast.walk(ast.parse(answer.strip(), mode="eval")))
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        return not {*answer} & CODE_SIGNS  # nothing is called without a bracket or a string
+        # The answer is not valid Python. It is safe without parentheses and quotes, since a call
+        # needs one.
+        return not {*answer} & CODE_SIGNS
     if has_code_in_string(nodes):
         return False
     return all(

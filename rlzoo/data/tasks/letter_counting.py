@@ -35,7 +35,7 @@ class Problem:
 
     @classmethod
     def draw(cls, rng: random.Random, length: int) -> "Problem":
-        """A problem whose count is uniform from 1 to `length`."""
+        """Samples a problem in which the letter's count is uniform from 1 to `length`."""
         letter = rng.choice(string.ascii_lowercase)
         count = rng.randint(1, length)
         others = string.ascii_lowercase.replace(letter, "")
@@ -80,13 +80,13 @@ class Problem:
 class LetterCountingPrompts:
     """The prompt source behind `data=letter_counting`.
 
-    No question is in two splits, and none is twice in one.
+    No question appears in two splits, or twice in one split.
 
     Args:
-        num_train, num_val, num_test: prompts per split.
-        seed: of the problems; the same seed gives the same prompts anywhere.
-        min_letters, max_letters: the length of a word is uniform between them.
-        template: how a question becomes tokens; the bare question by default.
+        num_train, num_val, num_test: the number of prompts in each split.
+        seed: the random seed of the problems; the same seed gives the same prompts on any machine.
+        min_letters, max_letters: the length of each word is sampled uniformly from this range.
+        template: the prompt template; by default, nothing is added to the question.
         chain_of_thought: whether a solution compares the letters; otherwise it is the count alone.
     """
 
@@ -114,7 +114,7 @@ class LetterCountingPrompts:
         self.chain_of_thought = chain_of_thought
 
     def load(self, split: str) -> list[Prompt]:
-        """The prompts of one split.
+        """Returns the prompts of one split.
 
         Raises:
             UserError: no such split, or fewer distinct problems than were asked for.

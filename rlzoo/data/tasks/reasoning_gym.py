@@ -18,12 +18,13 @@ from rlzoo.utils.values import AtLeast0, Text, plain_value
 
 log = logging.getLogger(__name__)
 
-# Item i of a set is made from `seed + i`, so sets whose seeds are near each other share items. Each
-# split has 2**30 seeds of its own, and each value of `data.seed` has 2**20 of them. numpy's seeds
-# are below 2**32.
+# reasoning-gym generates item i from `seed + i`, so data sets with nearby seeds share items. Each
+# split therefore gets its own range of 2**30 seeds, and each value of `data.seed` gets 2**20 of
+# them. numpy requires seeds below 2**32.
 FIRST_SEEDS = {"test": 2**31, "val": 2**30, "train": 0}
 SEEDS_PER_SET = 2**20
-MAX_SIZE = 256  # questions of a request, so that workers share a slow task
+# A request has at most this many questions, so that several workers can share a slow task.
+MAX_SIZE = 256
 
 USUAL = (
     "basic_arithmetic",
@@ -36,21 +37,23 @@ USUAL = (
     "time_intervals",
 )
 Count = Annotated[int, Ge(1), Le(SEEDS_PER_SET // 2)]
-Cell = tuple[str, int | None]  # task and level
+Cell = tuple[str, int | None]  # (task name, level)
 
 
 @checked
 class ReasoningGymPrompts:
     """The prompt source behind `data=reasoning_gym`.
 
-    No question is in two splits, and none is twice in one.
+    No question appears in two splits, or twice in one split.
 
     Args:
-        tasks: names of tasks, or a mapping from each name to settings of the task; None: `USUAL`.
-        num_train, num_val, num_test: prompts of each split, in equal shares of tasks and levels.
-        seed: of the questions; the same seed gives the same prompts anywhere.
-        levels: difficulties, from 0; None: the defaults of each task.
-        template: how a question becomes tokens; the bare question by default.
+        tasks: a list of task names, or a mapping from each name to the task's settings; None uses
+            the tasks in `USUAL`.
+        num_train, num_val, num_test: the number of prompts in each split, divided equally among
+            tasks and levels.
+        seed: the random seed of the questions; the same seed gives the same prompts on any machine.
+        levels: difficulty levels, starting at 0; None uses each task's default settings.
+        template: the prompt template; by default, nothing is added to the question.
     """
 
     def __init__(
@@ -63,7 +66,9 @@ class ReasoningGymPrompts:
         levels: Sequence[AtLeast0] | None = None,
         template: PromptTemplate | None = None,
     ) -> None:
-        with suppress(TypeError):  # the settings of a task may hold objects
+        # A task's settings may hold objects that cannot be converted to plain values; keep those as
+        # they are.
+        with suppress(TypeError):
             tasks = plain_value(tasks, lossless=True)
         tasks = USUAL if tasks is None else tasks
         named = tasks if isinstance(tasks, Mapping) else dict.fromkeys(tasks)
@@ -77,7 +82,7 @@ class ReasoningGymPrompts:
         self._prompts: dict[str, list[Prompt]] = {}
 
     def load(self, split: str) -> list[Prompt]:
-        """The prompts of one split, tasks and levels in turn.
+        """Returns the prompts of one split, cycling through the tasks and levels.
 
         Raises:
             UserError: no such split, task or setting, or fewer questions than were asked for.
@@ -88,12 +93,14 @@ class ReasoningGymPrompts:
         missing = [s for s in splits[: splits.index(split) + 1] if s not in self._prompts]
         if missing:
             with TaskPool(workers_for(1)) as pool:
-                for name in missing:  # training prompts last: they leave out all others
+                # Generate the training split last, so that it excludes all test and validation
+                # questions.
+                for name in missing:
                     self._prompts[name] = self.generate(pool, name)
         return self._prompts[split]
 
     def generate(self, pool: TaskPool, split: str) -> list[Prompt]:
-        """New prompts that are in no split generated so far."""
+        """Generates a split's prompts, excluding the questions of all earlier splits."""
         questions = {prompt.question for prompts in self._prompts.values() for prompt in prompts}
         cells: list[Cell] = [(task, level) for level in self.levels for task in self.tasks]
         count = self.counts[split]

@@ -1,6 +1,6 @@
 """Generated pictures in which a model that takes images counts circles (docs/vision.md).
 
-All prompts have the same question, so only the picture tells the answer.
+All prompts have the same question, so the answer depends only on the picture.
 """
 
 import random
@@ -17,16 +17,18 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, Seed
 
 QUESTION = "Count the circles. Answer with a single number."
-PIXELS = 256  # of each side
-GRID = 3  # cells on each side; a cell has at most one circle
+PIXELS = 256  # the width and height of a picture
+# A picture is a GRID x GRID array of cells, each with at most one circle.
+GRID = 3
 MAX_CIRCLES = 4
 COLORS = ("red", "green", "blue", "orange")
-RADII = (18, 28)  # pixels
-JITTER = 10  # pixels by which a circle may be off the center of its cell
+RADII = (18, 28)  # the smallest and largest radius, in pixels
+# A circle may be up to this many pixels off the center of its cell, along each axis.
+JITTER = 10
 
 
 def draw_circles(rng: random.Random, count: int) -> Image.Image:
-    """Circles that do not touch, on white."""
+    """Returns a white image with `count` circles that do not touch each other."""
     image = Image.new("RGB", (PIXELS, PIXELS), "white")
     canvas = ImageDraw.Draw(image)
     side = PIXELS // GRID
@@ -39,12 +41,12 @@ def draw_circles(rng: random.Random, count: int) -> Image.Image:
 
 @checked
 class ShapePrompts:
-    """The prompt source behind `data=shapes`. Each count from 1 to 4 has an equal share.
+    """The prompt source behind `data=shapes`. Counts from 1 to 4 are equally frequent.
 
     Args:
-        num_train, num_val, num_test: prompts per split.
-        seed: of the pictures.
-        template: how a question becomes tokens; the model's chat template by default.
+        num_train, num_val, num_test: the number of prompts in each split.
+        seed: the random seed of the pictures.
+        template: the prompt template; by default, only the model's chat template is applied.
     """
 
     def __init__(
@@ -60,11 +62,12 @@ class ShapePrompts:
         self.template = template or PromptTemplate()
 
     def load(self, split: str) -> list[Prompt]:
-        """The prompts of one split; a UserError if there is no such split."""
+        """Returns the prompts of one split, and raises a UserError for an unknown split."""
         if split not in self.counts:
             raise UserError(f"data has no split {split!r}; there are {list(self.counts)}.")
         prompts = (self.prompt(split, index) for index in range(self.counts[split]))
-        return [*{prompt.id: prompt for prompt in prompts}.values()]  # pictures may repeat
+        # Remove duplicates, since the same picture may be generated twice.
+        return [*{prompt.id: prompt for prompt in prompts}.values()]
 
     def prompt(self, split: str, index: int) -> Prompt:
         count = 1 + index % MAX_CIRCLES

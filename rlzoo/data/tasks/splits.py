@@ -5,18 +5,20 @@ from collections.abc import Callable, Iterator
 
 from rlzoo.types import Prompt
 
-SPLITS = {"train": range(0, 80), "val": range(80, 90), "test": range(90, 100)}  # hash buckets
-MAX_REPEATS = 500  # repeated questions in a row, after which a generator has no new ones
+# A question's hash puts it into one of 100 buckets. Each split owns a range of them.
+SPLITS = {"train": range(0, 80), "val": range(80, 90), "test": range(90, 100)}
+# A generator counts as exhausted after this many consecutive repeated questions.
+MAX_REPEATS = 500
 
 
 def split_of(question: str) -> str:
-    """The split a question belongs to, by its hash: the same text can never be in two."""
+    """Assigns a question to a split by its hash, so that it can never be in two splits."""
     bucket = int.from_bytes(hashlib.blake2b(question.encode(), digest_size=4).digest(), "big") % 100
     return next(name for name, buckets in SPLITS.items() if bucket in buckets)
 
 
 def distinct_prompts(generate: Callable[[], Prompt], split: str) -> Iterator[Prompt]:
-    """The prompts of a random generator that belong to a split, each once, until none is left."""
+    """Yields the distinct generated prompts that belong to a split, until no new ones appear."""
     row_keys = set[int]()
     repeats = 0
     while repeats <= MAX_REPEATS:

@@ -20,7 +20,8 @@ from rlzoo.utils.values import AtLeast1, Seed
 
 Level = Literal[1, 2, 3, 4]
 EXAMPLE = "14 + 7 = 21\n"
-TERMS = {  # of each level; no sum has more than three digits
+# For each level, the range of each term. No sum has more than three digits.
+TERMS = {
     1: (range(10, 1000), range(1)),
     2: (range(10, 70), range(2, 30)),
     3: (range(100, 500), range(100, 500)),
@@ -43,13 +44,14 @@ def random_sum(rng: random.Random, level: Level) -> Prompt:
 class SumPrompts:
     """The prompt source behind `data=sums`.
 
-    No question is in two splits, and none is twice in one.
+    No question appears in two splits, or twice in one split.
 
     Args:
-        num_train, num_val, num_test: prompts per split.
-        seed: of the problems; the same seed gives the same prompts anywhere.
-        levels: keys of `TERMS`, in equal shares as long as each has new questions.
-        template: how a question becomes tokens; plain text by default.
+        num_train, num_val, num_test: the number of prompts in each split.
+        seed: the random seed of the problems; the same seed gives the same prompts on any machine.
+        levels: difficulty levels, as keys of `TERMS`. Each gets an equal share until it runs out of
+            new questions.
+        template: the prompt template; by default, plain text without a chat template.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class SumPrompts:
         self.template = template or PromptTemplate(apply_chat_template=False)
 
     def load(self, split: str) -> list[Prompt]:
-        """The prompts of one split, alternately of each level.
+        """Returns the prompts of one split, cycling through the levels.
 
         Raises:
             UserError: no such split, or fewer distinct sums than were asked for.

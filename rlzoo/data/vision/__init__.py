@@ -1,5 +1,7 @@
-"""Images in prompts (docs/vision.md). The core calls these modules through
-`rlzoo.types.images.vision`, and only for a prompt that has images.
+"""Support for images in prompts (docs/vision.md).
+
+The core imports these modules through `rlzoo.types.images.vision`, and only for a prompt that has
+images.
 
 Begin with `rows.py`.
 """

@@ -1,7 +1,8 @@
-"""Prompts with images for vLLM, and for transformers' `generate`.
+"""Prepares prompts with images for vLLM and for transformers' `generate`.
 
-vLLM takes a prompt with one placeholder for each image and expands it itself; it would expand the
-trainer's tokens a second time. So its tokens are compared with the trainer's.
+vLLM expects one placeholder token per image, and expands it to the image's tokens itself. Given the
+trainer's tokens, it would expand them a second time. So vLLM gets the unexpanded prompt, and its
+expansion is checked against the trainer's tokens.
 """
 
 import json
@@ -27,14 +28,17 @@ def images_of(request: Request) -> Images:
 
 
 def unexpanded_ids(request: Request) -> list[int]:
-    """The tokens of a request with one placeholder for each image. A response may follow."""
+    """Returns a request's tokens with one placeholder per image, and any response so far."""
     images = images_of(request)
     prompt_length = len(images.unexpanded_ids) + images.num_added_tokens
     return [*images.unexpanded_ids, *request.token_ids[prompt_length:]]
 
 
 def image_ids(images: Images) -> list[str]:
-    """By which vLLM caches each image. It trusts them, so they follow from the content."""
+    """Returns the ids under which vLLM caches the images.
+
+    vLLM trusts these ids, so they are derived from each image's content.
+    """
     return [f"{file.digest}-{images.max_pixels}" for file in images.files]
 
 
@@ -43,7 +47,7 @@ def processor_options(images: Images) -> dict[str, Any]:
 
 
 def render_for_vllm(llm: Any, request: Request) -> Any:
-    """The input of a request for the engine of a vllm.LLM."""
+    """Converts a request with images to the input format of a vllm.LLM's engine."""
     images = images_of(request)
     prompt = {
         "prompt_token_ids": unexpanded_ids(request),
@@ -57,7 +61,7 @@ def render_for_vllm(llm: Any, request: Request) -> Any:
 
 
 def server_fields(request: Request) -> dict[str, Any]:
-    """What the body of a request to a vLLM server has of a prompt with images."""
+    """Returns the fields for a prompt with images in the body of a request to a vLLM server."""
     images = images_of(request)
     parts = [
         {"type": "image_url", "url": data_url(to_bytes(image)), "uuid": name}
@@ -67,7 +71,10 @@ def server_fields(request: Request) -> dict[str, Any]:
 
 
 def check_server_tokens(request: Request, token_ids: Sequence[int]) -> None:
-    """`check_same_tokens` for a server, whose processor takes no arguments from a request."""
+    """Checks a vLLM server's expanded tokens against the trainer's, with advice for servers.
+
+    A server's processor takes no arguments from a request, so they must be set at its start.
+    """
     fix = "Start the server with the same model, and without arguments for its processor."
     if options := processor_options(images_of(request)):
         fix = f"Add to the command of the server: --mm-processor-kwargs '{json.dumps(options)}'"
@@ -75,7 +82,7 @@ def check_server_tokens(request: Request, token_ids: Sequence[int]) -> None:
 
 
 def check_same_tokens(request: Request, token_ids: Sequence[int], fix: str) -> None:
-    """Raises a UserError unless vLLM has expanded a prompt to the tokens of the trainer."""
+    """Raises a UserError unless vLLM expanded a prompt to the same tokens as the trainer."""
     if tuple(token_ids) != request.token_ids:
         raise UserError(
             f"vLLM makes {len(token_ids)} tokens of the prompt with the image"
@@ -87,7 +94,7 @@ def check_same_tokens(request: Request, token_ids: Sequence[int], fix: str) -> N
 def generate_arguments(
     model: PreTrainedModel, requests: Sequence[Request], input_ids: Tensor
 ) -> dict[str, Tensor]:
-    """What transformers' `generate` takes of the images of requests, whose tokens are [B, S]."""
+    """Returns the image arguments of transformers' `generate` for `input_ids` of shape [B, S]."""
     images = [request.images for request in requests if request.images is not None]
     pictures = [picture for each in images for picture in each.open()]
     inputs = processor_of(images[0].model).tensors(pictures, images[0].max_pixels)

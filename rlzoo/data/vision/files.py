@@ -1,7 +1,7 @@
-"""Image files: finds them for the cells of a data set, checks them, and decodes them.
+"""Finds, checks and decodes the image files that the cells of a data set refer to.
 
-An image that a data set holds itself gets a file in the cache, named by its content. So a prompt
-holds paths and no pixels, whatever the format of its data.
+An image that is embedded in the data set is written to a cache file, named by a hash of its
+content. So a prompt always holds paths and never pixels, whatever the format of its data.
 """
 
 import base64
@@ -32,15 +32,22 @@ from rlzoo.utils.warn_once import WarnOnce
 
 warn_once = WarnOnce(logging.getLogger(__name__))
 
-FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF")  # Pillow runs programs for others
-MAX_PIXELS = 64_000_000  # of an image in the data
-MAX_BYTES = 256 * 2**20  # of its file
-MAX_ASPECT_RATIO = 200  # Qwen's processors refuse more
+# Only these formats are opened, since Pillow runs external programs to decode some others.
+FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF")
+# An image in the data may have at most this many pixels.
+MAX_PIXELS = 64_000_000
+# An image file may have at most this many bytes.
+MAX_BYTES = 256 * 2**20
+# Qwen's processors reject images with a more extreme aspect ratio.
+MAX_ASPECT_RATIO = 200
 FETCH_SECONDS = 30
 PREVIEW_PIXELS = 384**2
 PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
-PNG_TEXTS = (b"tEXt", b"zTXt", b"iTXt")  # types of chunks
-UPRIGHT = {  # by the orientation in EXIF; from 5 on, width and height change places
+# The types of the PNG chunks that hold text metadata.
+PNG_TEXTS = (b"tEXt", b"zTXt", b"iTXt")
+# Maps an EXIF orientation to the transform that makes the image upright. Orientations 5 to 8 swap
+# width and height.
+UPRIGHT = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -52,10 +59,10 @@ UPRIGHT = {  # by the orientation in EXIF; from 5 on, width and height change pl
 
 
 class InvalidImage(InvalidRow):
-    """What is wrong with an image.
+    """Raised for an image that is missing, cannot be decoded or exceeds a limit.
 
     Attributes:
-        paths: the files on which that depends, or where one is missing.
+        paths: the files that caused the error, or the paths at which a missing file was looked for.
     """
 
     def __init__(self, problem: str, *paths: str | Path) -> None:
@@ -67,14 +74,17 @@ class InvalidImage(InvalidRow):
 
 
 def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) -> ImageFile:
-    """The file of a path, bytes, base64, a URL, a PIL image, or an object with one of them.
+    """Resolves a cell to an image file.
+
+    The cell may be a path, bytes, base64, a URL, a PIL image, or a dict that holds one of these.
 
     Args:
-        folders: where a relative path may begin; else at the working directory.
-        may_fetch: whether a web address is downloaded.
+        folders: the folders against which a relative path is resolved, before the working
+            directory.
+        may_fetch: whether an image may be downloaded from a web address.
 
     Raises:
-        InvalidImage: there is no such image, or it is over a limit. Its pixels are not read.
+        InvalidImage: the image does not exist or exceeds a limit. Its pixels are not decoded here.
     """
     while isinstance(cell, Mapping) and (key := next(filter(cell.get, CELL_KEYS), None)):
         cell = cell[key]
@@ -96,7 +106,7 @@ def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) 
 
 
 def locate(name: str, folders: Sequence[str]) -> Path:
-    """The one file that a path names."""
+    """Resolves an image path to a file, and raises if it is missing or ambiguous."""
     name = os.path.expanduser(name.strip())
     candidates = [*dict.fromkeys(os.path.abspath(os.path.join(x, name)) for x in folders)]
     matches = [*filter(os.path.isfile, candidates)]
@@ -127,7 +137,7 @@ def read_file(path: Path) -> bytes:
 
 
 def read_base64(text: str) -> bytes:
-    """The bytes of a data URL, or of one without its header."""
+    """Decodes a base64 data URL, or bare base64 text, to bytes."""
     header, _, content = text.rpartition(",")
     with suppress(ValueError):
         if not header or header.endswith(";base64"):
@@ -136,7 +146,7 @@ def read_base64(text: str) -> bytes:
 
 
 def fetch(url: str, may_fetch: bool) -> Path:
-    """The file in the cache with what a web address gave the first time."""
+    """Downloads a URL into the cache, unless it is there already, and returns the cached file."""
     if not may_fetch:
         raise InvalidImage(
             f"has the address {url:.200} as an image. Download it, or let rlzoo do so with"
@@ -164,12 +174,13 @@ def download(url: str, path: Path) -> None:
 
 
 def store(content: bytes) -> ImageFile:
-    """The file in the cache with some bytes."""
+    """Writes an embedded image to the cache, named by its digest, and returns that file."""
     file = describe(content, None)
     path = cache_folder() / "images" / file.digest[:2] / file.digest
     if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as new:  # each rank has one
+        # Each rank writes its own temporary file, and then renames it atomically.
+        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as new:
             new.write(content)
         os.chmod(new.name, 0o644)
         os.replace(new.name, path)
@@ -177,7 +188,10 @@ def store(content: bytes) -> ImageFile:
 
 
 def describe(content: bytes, path: Path | None) -> ImageFile:
-    """Digest and size of an image, from its header; `path` is None for one inside the data."""
+    """Returns an image's digest and size, and checks the size against the limits.
+
+    The size is read from the header. `path` is None for an image that is embedded in the data.
+    """
     with opened(content, path) as image:
         is_sideways = orientation(image) >= 5
         width, height = reversed(image.size) if is_sideways else image.size
@@ -194,7 +208,7 @@ def describe(content: bytes, path: Path | None) -> ImageFile:
 
 @contextmanager
 def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
-    """Context with an image; errors of decoding it become an InvalidImage."""
+    """Opens an image with Pillow, and turns any decoding error into an InvalidImage."""
     Image.init()
     formats = [name for name in FORMATS if name in Image.OPEN]
     if content.startswith(PNG_SIGNATURE):
@@ -203,7 +217,8 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
         with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
             image = Image.open(io.BytesIO(content), formats=formats)
         yield image
-    except Exception as error:  # a decoder may raise anything
+    except Exception as error:
+        # Image decoders may raise any kind of exception.
         reason = first_line(error)
         if isinstance(error, UnidentifiedImageError):
             reason = f"it is none of {', '.join(formats)}"
@@ -213,24 +228,31 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
 
 
 def needed_chunks(png: bytes) -> Iterator[memoryview]:
-    """The parts of a PNG file without its texts, and without a color profile over Pillow's limit.
-    Pillow refuses the whole image if one of these is large."""
+    """Yields the chunks of a PNG file, except for text chunks and an oversized color profile.
+
+    Pillow would reject the whole image if one of those exceeded its size limit.
+    """
     view = memoryview(png)
     start = len(PNG_SIGNATURE)
     yield view[:start]
     while start < len(png):
         size = int.from_bytes(view[start : start + 4])
         kind = png[start + 4 : start + 8]
-        chunk = view[start : start + size + 12]  # with size, type and checksum
+        # 12 bytes hold the chunk's size, type and checksum.
+        chunk = view[start : start + size + 12]
         if kind not in PNG_TEXTS and not (kind == b"iCCP" and is_large_profile(chunk[8:-4])):
             yield chunk
-        if kind == b"IEND" or not kind.isalpha():  # the end, or a damaged file
+        # Stop at the last chunk, or at an invalid chunk type, which means that the file is damaged.
+        if kind == b"IEND" or not kind.isalpha():
             return
         start += len(chunk)
 
 
 def is_large_profile(content: memoryview) -> bool:
-    """Whether Pillow would refuse the content of a chunk iCCP: a name, a method, and a profile."""
+    """Returns whether the color profile in an iCCP chunk exceeds Pillow's size limit.
+
+    The chunk holds a name, a compression method, and the compressed profile.
+    """
     stream = zlib.decompressobj()
     with suppress(zlib.error):
         stream.decompress(bytes(content).partition(b"\0")[2][1:], PngImagePlugin.MAX_TEXT_CHUNK)
@@ -238,10 +260,11 @@ def is_large_profile(content: memoryview) -> bool:
 
 
 def check_pixels(file: ImageFile) -> None:
-    """Raises an InvalidImage if a file is cut short or damaged behind its header."""
+    """Decodes a file, and raises an InvalidImage if its pixel data is truncated or damaged."""
     path = Path(file.path)
     with opened(read_file(path), path) as image:
-        image.draft(None, (1, 1))  # JPEG then decodes to an eighth of the size
+        # This makes a JPEG decode at an eighth of its size, which is faster.
+        image.draft(None, (1, 1))
         image.load()
 
 
@@ -249,13 +272,14 @@ def check_pixels(file: ImageFile) -> None:
 
 
 def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
-    """An image in RGB as a viewer shows it: upright, in sRGB, on white, and its first frame.
+    """Decodes an image to RGB as a viewer shows it: upright, in sRGB, on a white background.
 
-    Trainer, engines, rewards and the report all get their pixels here. Damaged EXIF data and
-    damaged color profiles are ignored, and so is a PNG's profile over Pillow's limit of 1 MiB.
+    Only the first frame is used. The trainer, engines, rewards and the report all get their pixels
+    from this function. Damaged EXIF data and damaged color profiles are ignored, and so is a PNG's
+    profile over Pillow's limit of 1 MiB.
 
     Raises:
-        UserError: the file is gone, or is not the one that the data had at the start.
+        UserError: the file is missing, or has changed since the data was read.
     """
     path = Path(file.path)
     try:
@@ -272,7 +296,10 @@ def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
 
 
 def warn_of_further_frames(image: Image.Image, path: Path) -> None:
-    """Warns once for each format. The further frames of a camera's JPEG (MPO) are only previews."""
+    """Warns, once per format, that only the first frame of a multi-frame image is used.
+
+    A camera's JPEG (MPO) gets no warning, since its further frames are only previews.
+    """
     num_frames = getattr(image, "n_frames", 1)
     if num_frames > 1 and image.format != "MPO":
         warn_once(
@@ -284,30 +311,36 @@ def warn_of_further_frames(image: Image.Image, path: Path) -> None:
 
 
 def scaled_size(file: ImageFile, max_pixels: int | None) -> tuple[int, int]:
-    """Width and height of the result of `decode`."""
+    """Returns the width and height to which `decode` scales an image to fit `max_pixels`."""
     if max_pixels is None or file.width * file.height <= max_pixels:
         return file.width, file.height
     short, long = sorted((file.width, file.height))
     new_short = max(1, math.isqrt(max_pixels * short // long))
     new_long = math.isqrt(max_pixels * long // short)
-    new_long = min(new_long, MAX_ASPECT_RATIO * new_short, max_pixels)  # rounding makes it thinner
+    # Rounding the short side makes the image thinner, so cap the long side to stay within the
+    # limits.
+    new_long = min(new_long, MAX_ASPECT_RATIO * new_short, max_pixels)
     return (new_long, new_short) if file.width > file.height else (new_short, new_long)
 
 
 def as_shown(image: Image.Image) -> Image.Image:
-    """A new image as a viewer shows this one, without metadata that a processor would apply."""
+    """Returns an upright RGB copy of an image, without metadata that a processor would apply."""
     turn = UPRIGHT.get(orientation(image))
     image = to_rgb(image)
     return image if turn is None else image.transpose(turn)
 
 
 def orientation(image: Image.Image) -> int:
-    """That of EXIF; 1 is upright. Pillow turns a TIFF itself, and would decode a whole PNG to look
-    for EXIF behind its pixels, where viewers ignore it."""
+    """Returns an image's EXIF orientation, where 1 means upright.
+
+    Pillow rotates a TIFF itself. EXIF is read from `info`, since Pillow would otherwise decode a
+    whole PNG to look for EXIF after the pixels, where viewers ignore it.
+    """
     if image.format == "TIFF":
         return 1
     value: Any = None
-    with suppress(Exception):  # viewers ignore damaged EXIF, for which Pillow may raise anything
+    # Ignore damaged EXIF data, as viewers do. Pillow may raise any kind of exception for it.
+    with suppress(Exception):
         exif = Image.Exif()
         exif.load(image.info.get("exif") or b"")
         value = exif.get(ExifTags.Base.Orientation)
@@ -315,9 +348,10 @@ def orientation(image: Image.Image) -> int:
 
 
 def to_rgb(image: Image.Image) -> Image.Image:
-    """A new image of 8 bits in sRGB, with white where it is transparent."""
+    """Converts an image to 8-bit sRGB, with a white background behind transparent pixels."""
     profile = image.info.get("icc_profile")
-    if image.mode.startswith(("I", "F")):  # `convert` would clip these at 255
+    # Rescale integer and float images by hand, since `convert` would clip their values at 255.
+    if image.mode.startswith(("I", "F")):
         values = np.nan_to_num(np.asarray(image, np.float32)).clip(0)
         largest = 2**16 - 1 if image.mode.startswith("I;16") else max(1.0, float(values.max()))
         image = Image.fromarray((values * (255 / largest)).round().astype(np.uint8))
@@ -327,7 +361,8 @@ def to_rgb(image: Image.Image) -> Image.Image:
         alpha = image.getchannel("A")
     colors = image if image.mode in ("L", "CMYK") else image.convert("RGB")
     if profile:
-        with suppress(ImageCms.PyCMSError):  # viewers ignore a damaged profile too
+        # Ignore a damaged color profile, as viewers do.
+        with suppress(ImageCms.PyCMSError):
             srgb = ImageCms.createProfile("sRGB")
             converted = ImageCms.profileToProfile(
                 colors, io.BytesIO(profile), srgb, outputMode="RGB"
@@ -342,7 +377,7 @@ def to_rgb(image: Image.Image) -> Image.Image:
 
 
 def to_bytes(image: Image.Image) -> bytes:
-    """A PNG file that `decode` reads as a viewer would show the image."""
+    """Encodes an image as PNG, upright and in sRGB, as a viewer would show it."""
     buffer = io.BytesIO()
     as_shown(image).save(buffer, "PNG", compress_level=1)
     return buffer.getvalue()
@@ -353,7 +388,7 @@ def data_url(content: bytes, kind: str = "png") -> str:
 
 
 def preview(file: ImageFile) -> str | None:
-    """A small copy as a data URL, for a web page; None if the file is gone or has changed."""
+    """Returns a thumbnail as a data URL for a web page; None if the file is missing or changed."""
     buffer = io.BytesIO()
     with suppress(UserError):
         decode(file, PREVIEW_PIXELS).save(buffer, "JPEG", quality=75)

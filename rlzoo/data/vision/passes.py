@@ -1,8 +1,8 @@
-"""A forward pass over rows with images, for the trainer and for engine=transformers.
+"""A forward pass over sequences with images, for the trainer and for engine=transformers.
 
-The model gets token ids and the tower's features, and merges them itself. What differs between
-families is read from the model: Qwen's rotary positions have three axes, and in Gemma the tokens of
-an image attend to each other.
+The model gets token ids and the vision tower's features, and merges them itself. Differences
+between model families are read from the model: Qwen's rotary positions have three axes, and in
+Gemma the tokens of an image all attend to each other.
 """
 
 from collections.abc import Sequence
@@ -23,15 +23,15 @@ from rlzoo.types.images import Images
 
 @dataclass(frozen=True)
 class ImagePass:
-    """The backbone of a model for certain tokens, whose images it adds to the arguments.
+    """Wraps a model's backbone for one batch, and adds the batch's images to the forward call.
 
     Attributes:
-        features: of the images in the pass, in their order.
-        rows: the row of each of them before packing.
-        is_image: [B, S] bool, the tokens that their features replace.
-        offsets: [3, B, S] by which rotary positions differ from the count of tokens; None if the
-            family only counts.
-        shifts: [B] the same for all tokens that follow a row.
+        features: the vision features of the batch's images, in order.
+        rows: the batch row of each image, before packing.
+        is_image: [B, S] bool, marks the tokens whose embeddings are replaced by image features.
+        offsets: [3, B, S] each token's rotary position minus its index in the sequence; None for
+            models whose positions are just that index.
+        shifts: [B] the offset that applies to all tokens appended to each row.
     """
 
     model: PreTrainedModel
@@ -43,9 +43,10 @@ class ImagePass:
 
     @classmethod
     def of(cls, model: PreTrainedModel, input_ids: Tensor, images: Sequence[Images | None]) -> Self:
-        """For [B, S] tokens, padded on either side, and the images of each row.
+        """Builds the pass from [B, S] tokens, padded on either side, and each row's images.
 
-        The first placeholders of a row are its images. Any further ones were sampled.
+        The first placeholder tokens of a row belong to its images. Any later ones were sampled by
+        the policy, and are ordinary tokens.
         """
         tower = tower_of(model)
         by_prompt = {x: tower.features(x) for x in dict.fromkeys(filter(None, images))}
@@ -68,8 +69,11 @@ class ImagePass:
         return cls(model, features, rows, is_image, *rotary_offsets(model, is_image, by_row))
 
     def packed(self, indices: Tensor) -> Self:
-        """For one row with the tokens at [N] indices of the flattened rows. A prompt that is
-        computed in another row has none of its tokens among them."""
+        """Returns this pass for one packed row, made of the flattened tokens at [N] `indices`.
+
+        If a row's prompt is shared with another row and computed there, none of its tokens is in
+        `indices`, so its images are dropped.
+        """
         is_image = self.is_image.flatten()[indices]
         computed = {*(indices[is_image] // self.is_image.shape[1]).unique().tolist()}
         features = [x for x, row in zip(self.features, self.rows, strict=True) if row in computed]
@@ -77,7 +81,7 @@ class ImagePass:
         return replace(self, features=features, is_image=is_image[None], offsets=offsets)
 
     def __call__(self, **arguments: Any) -> Any:
-        """The backbone's output; `input_ids` are the tokens of this pass."""
+        """Runs the backbone. `input_ids` must be the tokens that this pass was built for."""
         config = self.model.config
         input_ids = arguments["input_ids"]
         arguments[ENCODED] = {"image": join_features(self.features, input_ids.device)}
@@ -89,8 +93,9 @@ class ImagePass:
             assert "cu_seq_lens_q" not in arguments, "packed attention has no such mask"
             arguments[token_types_name(self.model)] = self.is_image.long()
 
-        # A model takes each placeholder for an image. So it gets padding in place of a sampled
-        # one, which its embedding then reads as it does a placeholder in a pass without images.
+        # The model would treat a placeholder token that the policy sampled as an image. So it gets
+        # a pad token there instead. A hook restores the placeholder at the embedding layer, which
+        # then embeds it as in a pass without images.
         is_sampled = (input_ids == config.image_token_id) & ~self.is_image
 
         def restore(_: nn.Module, inputs: tuple[Tensor]) -> Tensor:
@@ -106,12 +111,12 @@ class ImagePass:
 
 
 def token_types_name(model: PreTrainedModel) -> str:
-    """The argument that tells a model which tokens are images."""
+    """Returns the name of the argument that tells a model which tokens belong to images."""
     return "token_type_ids" if model.config.model_type == "gemma3" else "mm_token_type_ids"
 
 
 def join_features(features: Sequence[Features], device: torch.device) -> Any:
-    """The features of several images, as the tower would return them for all at once."""
+    """Combines the features of several images, as if the vision tower had encoded them together."""
     first = features[0]
     pieces = [piece.to(device) for x in features for piece in x.pieces]
     fields: dict[str, Any] = {
@@ -126,9 +131,10 @@ def join_features(features: Sequence[Features], device: torch.device) -> Any:
 def rotary_offsets(
     model: PreTrainedModel, is_image: Tensor, by_row: Sequence[Sequence[Features]]
 ) -> tuple[Tensor, Tensor]:
-    """`ImagePass.offsets` and `ImagePass.shifts`, from the model's own rule.
+    """Computes `ImagePass.offsets` and `ImagePass.shifts` with the model's `get_rope_index`.
 
-    That rule goes through tokens in Python, so it gets a row only up to the end of its last image.
+    That method loops over tokens in Python, so it gets each row only up to the end of its last
+    image.
     """
     backbone: Any = backbone_of(model)
     offsets = torch.zeros(3, *is_image.shape, dtype=torch.long)
@@ -138,7 +144,8 @@ def rotary_offsets(
             continue
         end = int(types.nonzero()[-1]) + 1
         positions, shift = backbone.get_rope_index(
-            input_ids=types[None, :end],  # it reads only their shape
+            # `get_rope_index` reads only the shape of `input_ids`, so the token types can stand in.
+            input_ids=types[None, :end],
             mm_token_type_ids=types[None, :end],
             image_grid_thw=torch.cat([x.grid for x in features if x.grid is not None]),
         )

@@ -1,4 +1,4 @@
-"""The processor of a model: the tokens that stand for an image, and the inputs of its tower."""
+"""Wraps a model's processor, which yields an image's placeholder tokens and its pixel inputs."""
 
 import functools
 import math
@@ -21,11 +21,12 @@ from rlzoo.models.tokenizer import read_tokenizer
 from rlzoo.types import Prompt
 from rlzoo.types.images import IMAGE, ImageFile, Images
 
-MAX_SIZES = 2**12  # of images, whose tokens are remembered
+# The placeholder text is cached for at most this many distinct image sizes.
+MAX_SIZES = 2**12
 
 
 class Processor:
-    """The processor of a model directory or hub model, without its parts for video and audio."""
+    """A model's transformers processor, loaded without its video and audio parts."""
 
     def __init__(self, model: str) -> None:
         self.model = model
@@ -43,12 +44,15 @@ class Processor:
                 f"The model {model} has no processor for images ({one_line(error):.300}). Save that"
                 " of the original model to its directory, with save_pretrained of AutoProcessor."
             ) from error
-        self.placeholder: str = self.wrapped.image_token  # that a chat template writes
+        # A chat template writes this token once for each image.
+        self.placeholder: str = self.wrapped.image_token
         self.expansion = functools.lru_cache(MAX_SIZES)(self.find_expansion)
 
     def options(self, max_pixels: int | None) -> dict[str, Any]:
-        """Arguments of the processor with which it keeps to a limit. Those that cut an image into
-        tiles would first enlarge it."""
+        """Returns the processor arguments that keep images within `max_pixels`.
+
+        A processor that cuts an image into tiles would otherwise enlarge it first.
+        """
         settings = self.wrapped.image_processor
         tile = getattr(settings, "max_image_size", None)
         if max_pixels is None or tile is None:
@@ -59,25 +63,25 @@ class Processor:
     def __call__(
         self, images: Sequence[Image.Image], max_pixels: int | None, **options: Any
     ) -> Mapping[str, Any]:
-        """The processor's result for a text of nothing but these images."""
+        """Runs the processor on these images, with a text that holds only their placeholders."""
         options |= self.options(max_pixels) | {"add_special_tokens": False}
         text = self.placeholder * len(images)
         result: Mapping[str, Any] = self.wrapped(text=[text], images=[[*images]], **options)
         return result
 
     def tensors(self, images: Sequence[Image.Image], max_pixels: int | None) -> dict[str, Tensor]:
-        """`input_ids` of some images, their `pixel_values`, and whatever else the tower takes."""
+        """Returns the images' `input_ids`, `pixel_values` and other inputs of the vision tower."""
         return dict(self(images, max_pixels, return_tensors="pt"))
 
     def find_expansion(self, size: tuple[int, int], max_pixels: int | None) -> str:
-        """The text that replaces the placeholder of an image, which depends on its size alone."""
+        """Returns the text that an image's placeholder expands to, given only the image's size."""
         blank = Image.new("RGB", size, "white")
         result = self([blank], max_pixels, return_text_replacement_offsets=True)
         ((replacement,),) = result["text_replacement_offsets"]
         return str(replacement["replacement"])
 
     def expansion_of(self, file: ImageFile, max_pixels: int | None) -> str:
-        """Raises a UserError if the processor refuses an image of this size."""
+        """Returns an image's expanded placeholder; raises a UserError if its size is rejected."""
         try:
             return self.expansion(scaled_size(file, max_pixels), max_pixels)
         except ValueError as error:
@@ -93,7 +97,7 @@ def processor_of(model: str) -> Processor:
 
 
 def load_processor(directory: str, model_type: str) -> Any:
-    """`AutoProcessor.from_pretrained` without the parts for video, which need torchvision."""
+    """Loads a processor like `AutoProcessor`, but without the video parts that need torchvision."""
     settings, _ = transformers.ProcessorMixin.get_processor_dict(directory)
     defaults = processing_auto.PROCESSOR_MAPPING_NAMES  # type: ignore[attr-defined]
     name = settings.get("processor_class") or defaults[model_type]
@@ -106,21 +110,22 @@ def load_processor(directory: str, model_type: str) -> Any:
     names = family.get_attributes()
     parts = {
         "image_processor": AutoImageProcessor.from_pretrained(directory, trust_remote_code=False),
-        "tokenizer": read_tokenizer(directory),  # its own, since a processor adds tokens to it
+        # Load a separate tokenizer, since the processor adds tokens to the one that it gets.
+        "tokenizer": read_tokenizer(directory),
     }
     kind: Any = type(name, (family,), {"check_argument_for_proper_class": check_part})
     return kind.from_args_and_dict([parts.get(name) for name in names], settings)
 
 
 class ImagePrompt:
-    """Renders a prompt with images for the model of a tokenizer.
+    """Renders a prompt with images, using the processor of the tokenizer's model.
 
     Args:
-        max_pixels: of an image.
-        options: of the chat template.
+        max_pixels: images with more pixels are scaled down.
+        options: the arguments of the chat template.
 
     Attributes:
-        images: of the prompt, for this model and this limit.
+        images: the prompt's images, bound to this model and to `max_pixels`.
     """
 
     def __init__(
@@ -144,8 +149,10 @@ class ImagePrompt:
         self.processor = processor_of(limits.path)
 
     def messages(self, chat: Sequence[Message]) -> list[Message]:
-        """A chat with images as its template takes them. Without marks they come before the first
-        text of the user."""
+        """Converts the `<image>` tags in a chat to the form that the chat template expects.
+
+        If the chat has no tags, all images go at the start of the first user message.
+        """
         chat = [*chat]
         users = [i for i, message in enumerate(chat) if message["role"] == "user"]
         if users and not any(map(self.has_marks, chat)):
@@ -156,13 +163,16 @@ class ImagePrompt:
         return chat
 
     def has_marks(self, message: Message) -> bool:
-        """Whether a message has places for images. Plain text may have gone through the chat
-        template before, and then has the model's placeholder."""
+        """Returns whether a message is from the user and has a placeholder for an image.
+
+        Plain text may have been rendered by the chat template already, and then has the model's own
+        placeholder instead of `<image>`.
+        """
         marks = (IMAGE, self.processor.placeholder) if self.is_plain else (IMAGE,)
         return message["role"] == "user" and any(mark in message["content"] for mark in marks)
 
     def content(self, text: str) -> str | list[dict[str, str]]:
-        """The content of a message whose text has marks."""
+        """Splits text at `<image>` into text and image parts, or inserts plain placeholders."""
         if self.is_plain or IMAGE not in text:
             return text.replace(IMAGE, self.processor.placeholder)
         parts = []
@@ -175,15 +185,17 @@ class ImagePrompt:
         return [self.processor.expansion_of(x, self.images.max_pixels) for x in self.images.files]
 
     def num_in_answers(self, chat: Sequence[Message]) -> int:
-        """Placeholders in the answers behind a chat's last image. They are ordinary tokens, like
-        those that the policy samples."""
+        """Counts the placeholder tokens in assistant messages after a chat's last image.
+
+        These are ordinary tokens, like placeholders that the policy samples.
+        """
         first = next((i for i, x in enumerate(chat) if x["role"] == "user"), len(chat))
         last = max((i for i, x in enumerate(chat) if self.has_marks(x)), default=first)
         answers = [x["content"] for x in chat[last:] if x["role"] == "assistant"]
         return sum(str(answer).count(self.processor.placeholder) for answer in answers)
 
     def expand(self, text: str, chat: Sequence[Message]) -> str:
-        """The rendered text of a chat with all tokens of each image in place of its placeholder."""
+        """Replaces each image's placeholder in a rendered chat with all tokens of that image."""
         placeholder = self.processor.placeholder
         num_images = len(self.images.files)
         count = text.count(placeholder)
@@ -198,7 +210,7 @@ class ImagePrompt:
         return first + "".join(map(str.__add__, self.expansions(), pieces))
 
     def encoded(self, text: str, num_tokens: int) -> Images:
-        """`Prompt.images` for a result of `expand`, which has so many tokens."""
+        """Returns `Prompt.images` for a text from `expand` that is `num_tokens` tokens long."""
         pieces = []
         for expansion in self.expansions():
             before, _, text = text.partition(expansion)

@@ -1,4 +1,4 @@
-"""Takes the images out of a row of data, and gives them to its prompt."""
+"""Extracts the images from a data row, and attaches them to the row's prompt."""
 
 import base64
 import os
@@ -37,18 +37,20 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import IMAGE, ImageFile, Images
 
-REFERENCE = re.compile("<(bytes|base64) of image [0-9a-f]{32}>")  # with an `ImageFile.digest`
+# Matches the short text that replaces an embedded image in a row. It has the `ImageFile.digest`.
+REFERENCE = re.compile("<(bytes|base64) of image [0-9a-f]{32}>")
 
 
 def with_images(prompt: Prompt, images: Sequence[Any]) -> Prompt:
-    """A prompt with images, for a custom source of prompts.
+    """Returns a copy of a prompt with images attached, for use in a custom prompt source.
 
     Args:
-        prompt: its text has `<image>` for each image, or for none: they then come before it.
+        prompt: its question has one `<image>` tag for each image. If it has no tags, the images
+            come before the text.
         images: paths, bytes, data URLs or PIL images.
 
     Raises:
-        UserError: an image cannot be read, or the text marks another number of them.
+        UserError: an image cannot be read, or the number of `<image>` tags does not match.
     """
     try:
         fields = prompt_fields(prompt.question, [find_image(image) for image in images])
@@ -58,10 +60,10 @@ def with_images(prompt: Prompt, images: Sequence[Any]) -> Prompt:
 
 
 def prompt_fields(question: str, files: Sequence[ImageFile]) -> dict[str, Any]:
-    """`Prompt.images` and `Prompt.media_hash`; none without images.
+    """Returns the `images` and `media_hash` fields of a `Prompt`; {} if there are no images.
 
     Raises:
-        InvalidRow: the question marks places for images, but not one for each.
+        InvalidRow: the question has `<image>` tags, but not exactly one for each image.
     """
     num_marks = question.count(IMAGE)
     if num_marks not in (0, len(files)):
@@ -73,10 +75,12 @@ def prompt_fields(question: str, files: Sequence[ImageFile]) -> dict[str, Any]:
 
 
 def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
-    """A text, or a chat with `<image>` in place of its images; and these with some further ones.
+    """Replaces the image parts of a chat by `<image>` tags, and returns it with its images.
+
+    `question` may also be plain text. The returned files include those of `images`.
 
     Raises:
-        InvalidRow: an image cannot be read, or the chat has places for another number.
+        InvalidRow: an image cannot be read, or the number of `<image>` tags does not match.
     """
     columns = Columns(("question",), None, "plain", None, None, image="images")
     row, in_messages = without_images({"question": question, "images": images}, columns)
@@ -84,13 +88,13 @@ def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
 
 
 class ImageRow(NamedTuple):
-    """The row of a prompt with images, in parts."""
+    """A data row with images, split into the pieces from which its prompt is built."""
 
-    texts: Row  # see `without_images`
-    stored: Row  # see `with_references`
+    texts: Row  # the row without its images; see `without_images`
+    stored: Row  # the row with references for embedded images; see `with_references`
     turns: Turns | None
     question: str
-    fields: dict[str, Any]  # see `prompt_fields`
+    fields: dict[str, Any]  # the prompt's `images` and `media_hash`; see `prompt_fields`
 
 
 def read_row(
@@ -103,11 +107,11 @@ def read_row(
     """Reads the question of a row and finds its images.
 
     Args:
-        read_question: returns turns and text of a row without images.
+        read_question: returns the chat messages and the text of a row whose images were removed.
         folders, may_fetch: see `find_image`.
 
     Raises:
-        InvalidRow: an image cannot be read, or the text has another number of them.
+        InvalidRow: an image cannot be read, or the number of `<image>` tags does not match.
     """
     texts, in_messages = without_images(row, columns)
     turns, question, listed = listed_images(row, columns, *read_question(texts))
@@ -118,13 +122,14 @@ def read_row(
 
 
 def without_images(row: Row, columns: Columns) -> tuple[Row, list[Any]]:
-    """A row without its images, whose messages have `<image>` in their place.
+    """Removes a row's image columns, and replaces the image parts of its chat by `<image>` tags.
 
     Returns:
-        The row, and for each mark of a chat its image, or None if the message does not have it.
+        The new row, and one entry per tag in the chat: its image, or None if the message does not
+        contain the image itself.
 
     Raises:
-        InvalidRow: an answer has an image.
+        InvalidRow: an assistant message has an image.
     """
     is_listed = any(image_cells(get_cell(row, name)) for name in columns.images)
     for name in columns.images:
@@ -144,10 +149,10 @@ def without_images(row: Row, columns: Columns) -> tuple[Row, list[Any]]:
 def listed_images(
     row: Row, columns: Columns, turns: Turns | None, question: str
 ) -> tuple[Turns | None, str, list[Any]]:
-    """The images in the columns of a row, in their order, after its turns and its question.
+    """Returns a row's chat messages, its question, and the images in its image columns, in order.
 
-    Of a list of columns, a text may name some: `<image 1>` for `image_1`. It then gets only their
-    images, and has `<image>` in the place of each.
+    With a list of image columns, the text may refer to some by name, such as `<image 1>` for
+    `image_1`. Only those images are then used, and each reference becomes `<image>`.
 
     Raises:
         InvalidRow: the text names a column that is empty.
@@ -169,13 +174,15 @@ def listed_images(
 
 
 def in_order(in_messages: Sequence[Any], listed: Sequence[Any]) -> list[Any]:
-    """All images of a prompt. Each listed one stands for a mark that has no image itself.
+    """Merges the images inside messages with those from image columns, in prompt order.
+
+    Each image from a column fills the next `<image>` tag that has no image yet.
 
     Args:
         in_messages, listed: see `without_images` and `listed_images`.
 
     Raises:
-        InvalidRow: the messages have places for another number.
+        InvalidRow: the number of tags without an image differs from the number of `listed` images.
     """
     if not any(in_messages):
         return [*listed]
@@ -189,18 +196,21 @@ def in_order(in_messages: Sequence[Any], listed: Sequence[Any]) -> list[Any]:
 
 
 def with_references(row: Row, files: Mapping[str | bytes, ImageFile]) -> Row:
-    """A row with a short reference in the place of each image that it holds itself, so that a
-    prompt has no pixels. `with_contents` puts them back.
+    """Replaces each embedded image in a row by a short reference, so that prompts hold no pixels.
+
+    `with_contents` restores the images.
 
     Args:
-        files: by the `image_value` that each was found for.
+        files: maps the `image_value` of each image cell to its file.
     """
     references = {x: reference(x, file) for x, file in files.items() if is_embedded(x)}
 
     def convert(cell: Any) -> Any:
         if isinstance(cell, bytes):
             return references.get(cell, cell)
-        for content, short in references.items():  # a chat or a list may be written as text
+        # Replace substrings, since the image may be inside a chat or list that is serialized as a
+        # string.
+        for content, short in references.items():
             cell = cell.replace(content, short) if isinstance(content, str) else cell
         return cell
 
@@ -208,7 +218,7 @@ def with_references(row: Row, files: Mapping[str | bytes, ImageFile]) -> Row:
 
 
 def reference(content: str | bytes, file: ImageFile) -> str:
-    """What stands for an embedded image; see REFERENCE."""
+    """Returns the short text that replaces an embedded image in a row; see REFERENCE."""
     if isinstance(content, bytes):
         return f"<bytes of image {file.digest}>"
     header, comma, _ = content.rpartition(",")
@@ -216,7 +226,7 @@ def reference(content: str | bytes, file: ImageFile) -> str:
 
 
 def with_contents(row: Mapping[str, Any], images: Images) -> Row:
-    """The row of a prompt as the data has it: the inverse of `with_references`."""
+    """Restores the embedded images in a prompt's row. This is the inverse of `with_references`."""
 
     def convert(cell: Any) -> Any:
         has_reference = isinstance(cell, str) and REFERENCE.search(cell)
@@ -225,9 +235,10 @@ def with_contents(row: Mapping[str, Any], images: Images) -> Row:
     return {name: map_texts(convert, cell) for name, cell in row.items()}
 
 
-@lru_cache(maxsize=16)  # so that the responses to a prompt share one copy
+# Cached, so that all responses to a prompt share one copy of its images.
+@lru_cache(maxsize=16)
 def resolve_references(text: str, files: tuple[ImageFile, ...]) -> str | bytes:
-    """A text with the contents of the files that it refers to, or the bytes that it stands for."""
+    """Replaces the image references in a string by the files' contents, as base64 or bytes."""
     for file in files:
         if text == reference(b"", file):
             return Path(file.path).read_bytes()
@@ -237,7 +248,7 @@ def resolve_references(text: str, files: tuple[ImageFile, ...]) -> str | bytes:
 
 
 def map_texts(convert: Callable[[Any], Any], cell: Any) -> Any:
-    """A cell whose texts and bytes are converted, also in its lists and objects."""
+    """Applies `convert` to every string and bytes value in a cell, including nested ones."""
     if isinstance(cell, dict):
         return {key: map_texts(convert, value) for key, value in cell.items()}
     if isinstance(cell, list):
@@ -246,7 +257,7 @@ def map_texts(convert: Callable[[Any], Any], cell: Any) -> Any:
 
 
 def with_cell(row: Row, name: str, cell: Any) -> Row:
-    """A row with another value in a column, which may be the field of an object."""
+    """Returns a copy of a row with a new value in column `name`, which may be a dotted path."""
     outer, _, inner = name.partition(".")
     if name not in row and isinstance(row.get(outer), dict):
         return row | {outer: with_cell(row[outer], inner, cell)}
@@ -254,7 +265,7 @@ def with_cell(row: Row, name: str, cell: Any) -> Row:
 
 
 def without_cell(row: Row, name: str) -> Row:
-    """A row without a column, which may be the field of an object."""
+    """Returns a copy of a row without column `name`, which may be a dotted path."""
     outer, _, inner = name.partition(".")
     if name not in row and isinstance(row.get(outer), dict):
         return row | {outer: without_cell(row[outer], inner)}
@@ -262,13 +273,16 @@ def without_cell(row: Row, name: str) -> Row:
 
 
 def with_marks(message: Any, cells: list[Any]) -> Any:
-    """A message with `<image>` in place of its image parts. In an answer, `<image>` is text.
+    """Replaces the image parts of a message by `<image>` tags.
+
+    In an assistant message, `<image>` is ordinary text and not a tag.
 
     Args:
-        cells: gets an entry for each mark: its image, or None if the message does not have it.
+        cells: a list that gets one entry per tag: its image, or None if the message does not
+            contain the image itself.
 
     Raises:
-        InvalidRow: an answer has an image part.
+        InvalidRow: an assistant message has an image part.
     """
     if not isinstance(message, dict):
         return message
@@ -276,7 +290,7 @@ def with_marks(message: Any, cells: list[Any]) -> Any:
         if has_image_parts([message]):
             raise misplaced_image("assistant")
         return message
-    key = "content" if "content" in message else "value"  # the latter of ShareGPT
+    key = "content" if "content" in message else "value"  # ShareGPT calls the content `value`.
     content = message.get(key)
     if not isinstance(content, list):
         cells += [None] * str(content).count(IMAGE)
@@ -297,7 +311,7 @@ def misplaced_image(role: str) -> InvalidRow:
 
 
 def check_images(prompt: Prompt) -> None:
-    """Raises an InvalidRow unless a prompt's images can be decoded, and only users have them."""
+    """Raises an InvalidRow if an image cannot be decoded, or is not in a user message."""
     assert prompt.images is not None
     for message in prompt.turns or ():
         if message["role"] != "user" and IMAGE in message["content"]:
@@ -307,7 +321,7 @@ def check_images(prompt: Prompt) -> None:
 
 
 def storable(cell: Any) -> Any:
-    """A cell of a program's rows with data URLs in place of PIL images, and paths as text."""
+    """Makes an in-memory cell storable: PIL images become data URLs, and paths become strings."""
     if isinstance(cell, Image.Image):
         return data_url(to_bytes(cell))
     if isinstance(cell, os.PathLike):

@@ -1,8 +1,8 @@
-"""The frozen vision tower and projector of a run, and the cache of what they compute.
+"""The frozen vision tower and projector of a run, with a cache of their image features.
 
-The tower is a module of its own that no strategy shards, so a rank can encode an image while the
-others do not. It takes one image a call: the features of an image then depend on nothing else, and
-neither does a run on what its cache holds.
+The tower is a separate module that no strategy shards, so one rank can encode an image while the
+others do not. It encodes one image per call. An image's features therefore depend on no other
+image, and a run's results do not depend on what is cached.
 """
 
 import inspect
@@ -28,18 +28,23 @@ from rlzoo.models.quantization import plain_config
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import ImageFile, Images
 
-CACHE_SHARE = 1 / 32  # of the machine's memory, for the cache of one process
+# Each process's feature cache may use this fraction of the machine's memory.
+CACHE_SHARE = 1 / 32
 MAX_CACHE_BYTES = 16 * 2**30
-ENCODED = "mm_encoder_outputs"  # the argument by which a model takes features in place of pixels
+# The argument through which a model accepts precomputed image features instead of pixels.
+ENCODED = "mm_encoder_outputs"
 
 
 class Features(NamedTuple):
-    """What the language model reads of one image, in host memory."""
+    """The vision tower's output for one image, which the language model reads. It is on the CPU."""
 
-    embeddings: Tensor | tuple[Tensor, ...]  # `pooler_output`, as the family has it; [..., D]
-    layers: tuple[Tensor, ...]  # [n, D] each, which Qwen3-VL adds after its first layers
-    grid: Tensor | None  # [1, 3] patches in time, height and width, for Qwen's rotary positions
-    output_class: type  # of the tower's result
+    # The tower's `pooler_output`, [..., D]. Its structure depends on the model family.
+    embeddings: Tensor | tuple[Tensor, ...]
+    # The DeepStack features, [n, D] each, which Qwen3-VL adds after its first layers.
+    layers: tuple[Tensor, ...]
+    # [1, 3] the number of patches along time, height and width, for Qwen's rotary positions.
+    grid: Tensor | None
+    output_class: type  # the class of the tower's output object
 
     @property
     def pieces(self) -> tuple[Tensor, ...]:
@@ -55,14 +60,16 @@ class Features(NamedTuple):
 
 
 class Tower:
-    """Encodes images with the weights that a model has. Collective if they are sharded; otherwise
-    it shares their memory.
+    """Encodes images with a model's vision weights, and caches the features.
+
+    If the weights are sharded, all ranks must construct it together. Otherwise it shares the memory
+    of the model's weights.
 
     Attributes:
         module: the model's backbone without its language model.
-        precision: context of its passes.
-        max_bytes: of the cache, which drops the features that were used longest ago.
-        num_passes: images that it has encoded.
+        precision: returns the context manager, such as autocast, in which forward passes run.
+        max_bytes: the size limit of the cache, which evicts the least recently used features.
+        num_passes: the number of images encoded so far.
     """
 
     def __init__(self, model: PreTrainedModel) -> None:
@@ -79,7 +86,7 @@ class Tower:
         self.cache: OrderedDict[tuple[str, int | None], Features] = OrderedDict()
 
     def features(self, images: Images) -> list[Features]:
-        """Of each image of a prompt."""
+        """Returns the features of each of a prompt's images, from the cache if possible."""
         features = []
         for file in images.files:
             key = file.digest, images.max_pixels
@@ -93,7 +100,7 @@ class Tower:
         return features
 
     def encode(self, file: ImageFile, images: Images) -> Features:
-        """Raises a UserError if the processor makes another number of tokens than the tower."""
+        """Encodes one image; raises a UserError if processor and tower disagree on its tokens."""
         pixels = decode(file, images.max_pixels)
         inputs = processor_of(images.model).tensors([pixels], images.max_pixels)
         output = self.run(inputs)
@@ -114,7 +121,7 @@ class Tower:
         return features
 
     def run(self, inputs: dict[str, Tensor]) -> Any:
-        """One pass, whatever the caller's autocast and mode of gradients are."""
+        """Runs the tower once without gradients, ignoring the caller's autocast and grad mode."""
         self.num_passes += 1
         weight = next(self.module.parameters())
         encode = self.module.get_image_features
@@ -128,7 +135,7 @@ class Tower:
                 return encode(**arguments, return_dict=True)
 
     def has_weights_of(self, other: "Tower") -> bool:
-        """Whether another tower has the same weights, in their dtype."""
+        """Returns whether `other` has the same weights, compared in the dtype of `other`."""
         own, others = (stored_weights(tower.module) for tower in (self, other))
         return own.keys() == others.keys() and all(
             torch.equal(own[name].to(weight), weight) for name, weight in others.items()
@@ -136,7 +143,7 @@ class Tower:
 
 
 def tower_of(model: PreTrainedModel) -> Tower:
-    """The tower that encodes a model's images; at the first call one is made of its weights."""
+    """Returns the `Tower` that encodes a model's images, and builds it on the first call."""
     if not reads_images(model):
         raise UserError(
             f"A prompt has images, but {type(model).__name__} was loaded for text alone, as for"
@@ -150,7 +157,7 @@ def tower_of(model: PreTrainedModel) -> Tower:
 
 @torch.inference_mode(False)
 def unsharded_tower(model: PreTrainedModel) -> Any:
-    """A model's backbone with full weights, and without its language model and audio."""
+    """Returns a model's backbone with unsharded weights, minus its language and audio models."""
     backbone: Any = backbone_of(model)
     attention = "sdpa" if backbone._supports_sdpa else "eager"
     with torch.device("meta"), without_partitioning():
