@@ -1,4 +1,4 @@
-"""Responses of a trained model to questions, with transformers' `generate` and the run's tools."""
+"""Answers questions with a trained model, using transformers' `generate` and the run's tools."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -31,14 +31,14 @@ def answer_questions(
     questions: Sequence[Any],
     options: Mapping[str, Any],
 ) -> list[str]:
-    """The response to each question or chat; with tools, the final answer.
+    """Returns the response to each question or chat; with tools, only the final answer.
 
     Args:
-        run: has the prompt template and the environment.
-        path: of the model.
-        options: of transformers' `generate`; `max_new_tokens` limits a response with all its turns.
-            `stop` or `stop_strings` replace the stop strings of the run. `images` are added to
-            each question.
+        run: the run's settings, which supply the prompt template and the environment.
+        path: the model's directory.
+        options: arguments for transformers' `generate`. `max_new_tokens` limits a response across
+            all its turns. `stop` or `stop_strings` replace the run's stop strings, and `images` are
+            added to each question.
 
     Raises:
         UserError: the environment failed.
@@ -56,7 +56,9 @@ def answer_questions(
     images = options.pop("images", None) or []
     prompts = [to_prompt(str(i), question, images) for i, question in enumerate(questions)]
     if any(prompt.images for prompt in prompts):
-        tokenizer = load_tokenizer(path)  # which knows its model, and so the processor
+        # Reload with `load_tokenizer`, which records the model's path so that its processor can be
+        # found.
+        tokenizer = load_tokenizer(path)
     prompts = template.encode(prompts, tokenizer, ANY_LENGTH)
     requests = [
         Request(p.token_ids, (0,), media_hash=p.media_hash, images=p.images) for p in prompts
@@ -108,10 +110,10 @@ def run_episodes(
     params: SamplingParams,
     respond: Callable[[Sequence[Request]], list[Response]],
 ) -> list[str]:
-    """The final answer of an episode for each prompt.
+    """Runs one episode for each prompt, and returns the final answers.
 
     Raises:
-        UserError: the environment failed, or the agent did not end.
+        UserError: the environment failed, or the agent was aborted before it answered.
     """
     with environment.begin(prompts, requests, params, lambda *_: None) as episodes:
         requests = episodes.requests
@@ -129,17 +131,19 @@ def run_episodes(
     for episode in (record.episode for record in records):
         if episode.failed is not None:
             raise UserError(f"environment: {episode.failed}.")
-        if episode.is_aborted and episode.sequences is not None:  # a game has its last answer
+        # An aborted agent has no answer. An aborted game (no `sequences`) still has its last
+        # answer.
+        if episode.is_aborted and episode.sequences is not None:
             reason = episode.error or f"it has reached environment.{episode.limit}"
             raise UserError(f"The agent has no answer: {reason}")
     return [record.messages[-1]["content"] or "" for record in records]
 
 
 def to_prompt(name: str, question: Any, images: Any = ()) -> Prompt:
-    """The prompt of a text, or of a chat that is read like one of the data.
+    """Converts a question or chat to a `Prompt`. A chat is parsed as in training data.
 
     Args:
-        images: one or several, beside those in the messages.
+        images: one or more images to add to those that the messages contain.
     """
     question = [*question] if isinstance(question, tuple) else question
     if images or has_image_parts(question):
@@ -166,17 +170,21 @@ def to_prompt(name: str, question: Any, images: Any = ()) -> Prompt:
 
 
 def run_template(run: StoredRun) -> PromptTemplate:
-    """The template of a run, which takes single questions even if the run had only chats."""
+    """Rebuilds a run's prompt template, and lets it accept plain questions as well as chats."""
     node = dict(run.component("data.template") or {})
     node.pop("chats_alone", None)
-    node.pop("sources", None)  # the templates of a mixture
+    # Drop the per-source templates of a mixture, and use only the main template.
+    node.pop("sources", None)
     template: PromptTemplate = build({"_target_": PromptTemplate} | node)
     return template
 
 
 class StopAtString(StoppingCriteria):
-    """Ends the rows of `generate` whose last tokens have a stop string. transformers' own
-    criterion also finds a string that begins in the prompt."""
+    """Stops each row of `generate` once its generated tokens contain a stop string.
+
+    transformers' own criterion is not used, since it also matches a string that begins in the
+    prompt.
+    """
 
     def __init__(self, stop: StopStrings, prompt_width: int) -> None:
         self.stop = stop
@@ -189,8 +197,10 @@ class StopAtString(StoppingCriteria):
 
 @contextmanager
 def plain_sampling(model: Any) -> Iterator[None]:
-    """Ignores generation_config.json, whose penalties and suppressed tokens `generate` would apply.
-    Training and evaluation do not read it either."""
+    """Makes `generate` ignore the penalties and suppressed tokens of generation_config.json.
+
+    Training and evaluation do not apply them either.
+    """
     config = model.generation_config
     model.generation_config = GenerationConfig()
     try:
@@ -200,7 +210,7 @@ def plain_sampling(model: Any) -> Iterator[None]:
 
 
 def cut(ids: torch.Tensor, stop_ids: Sequence[int], max_tokens: int | None) -> Response:
-    """A row of `generate` without its padding, and within its limit."""
+    """Cuts a row of `generate`'s output after its first stop token, or at `max_tokens`."""
     ids = ids[:max_tokens]
     ends = torch.isin(ids, torch.tensor(stop_ids)).nonzero()[:1, 0].tolist()
     ids = ids[: ends[0] + 1] if ends else ids

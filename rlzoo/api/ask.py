@@ -16,7 +16,7 @@ def main() -> None:
         "--image", action="append", metavar="FILE", help="a picture for each question; repeatable"
     )
     arguments = parse_with_untrusted(parser, sys.argv[1:])
-    # Imported after the arguments are checked, since they take seconds.
+    # Imported only after the arguments are checked, since these imports take seconds.
     with large_imports():
         from transformers.utils.logging import disable_progress_bar
 

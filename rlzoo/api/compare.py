@@ -1,4 +1,4 @@
-"""`rlzoo.compare`: the table of `rlzoo study` and `rlzoo report` as a DataFrame."""
+"""`rlzoo.compare`, which returns the table of `rlzoo study` and `rlzoo report` as a DataFrame."""
 
 from __future__ import annotations
 
@@ -22,16 +22,17 @@ def compare(
     against: Cost | None = None,
     final_validations: int | None = None,
 ) -> pd.DataFrame:
-    """Compares runs and evaluations. A study brings its own names and choices.
+    """Compares runs and evaluations. A study supplies its own variant names and options.
 
         rlzoo.compare("outputs/study")
         rlzoo.compare({"GRPO": [a0, a1, a2], "Ours": [b0, b1, b2]}, reference="GRPO")
 
     Args:
-        runs: runs, evaluations, folders with some, or a study; by name, those of each variant.
+        runs: runs, evaluations, folders that contain them, or a study. A dict maps the name of each
+            variant to its runs.
         reference: the variant with which the others are compared; default: the first.
-        against: the cost; default: responses.
-        final_validations: number of last validations whose mean is the final score; default: 1.
+        against: the unit in which cost is measured; default: responses.
+        final_validations: the final score is the mean of this many last validations; default: 1.
 
     Returns:
         A row for each variant, with accuracies in percent (docs/report.md). A number that cannot
@@ -39,12 +40,14 @@ def compare(
         `_high` are the ends of a 95% interval. A study's `table.csv` has the same columns:
 
         - `variant` (in a grid, a column for each axis), `reference`, `seeds`.
-        - The scores: `final` of the validation, whose metric `final_metric` names, and
-          `SUITE/avg_at_K`, `SUITE/pass_at_K` or `SUITE/reward` of each benchmark.
-        - Each score with `_min` and `_max` over seeds, with `_difference` to the reference, the
-          number of `_pairs`, and the p-value without (`_p`) and with Holm's correction (`_p_holm`).
+        - The scores: `final` is the final validation score, and `final_metric` names its metric.
+          Each benchmark has `SUITE/avg_at_K`, `SUITE/pass_at_K` or `SUITE/reward`.
+        - For each score, columns with these suffixes: `_min` and `_max` over seeds, `_difference`
+          to the reference, the number of `_pairs`, and the p-value without (`_p`) and with Holm's
+          correction (`_p_holm`).
         - `against`, the kind of cost, and `cost`, its mean at the last validation.
-        - `target`, `reached` (runs that reach it), `cost_to_target`, `cost_ratio` (times fewer) and
+        - `target` (the score to reach), `reached` (the runs that reach it), `cost_to_target`,
+          `cost_ratio` (the reference's cost to the target divided by this variant's) and
           `equal_cost_difference`.
         - `first` and `best` validation score, and `final_pass`, the last pass@k.
         - `entropy` and `kl_to_start` of the final policy, in nats per token, on responses to

@@ -56,14 +56,15 @@ if TYPE_CHECKING:
     from rlzoo.samplers import Sampler
     from rlzoo.types.kwargs import TrainKwargs
 
-INPUTS = "inputs"  # folder of a run with the data and the model that a program passed to `train`
+# The folder, within a run directory, that stores the in-memory data and model passed to `train`.
+INPUTS = "inputs"
 _in_use = threading.Lock()
 
 log = logging.getLogger(__name__)
 
 
-# Editors complete the names of the first overload. The second takes dotted names, and the arguments
-# of a user's classes.
+# The first overload lets editors complete the names of settings. The second accepts dotted names,
+# and the arguments of a user's classes.
 @overload
 def train(*overrides: str, **settings: Unpack[TrainKwargs]) -> TrainedRun: ...
 @overload
@@ -82,34 +83,39 @@ def train(
     callbacks: Sequence[Callback] = (),
     **settings: Any,
 ) -> TrainedRun:
-    """Trains a model with reinforcement learning, like `rlzoo run`, which has the same defaults:
-    GRPO, the sampler "auto", the model "tiny", the data "arithmetic" and the reward "math".
+    """Trains a model with reinforcement learning, like `rlzoo run`.
+
+    The defaults are the same too: GRPO, the sampler "auto", the model "tiny", the data "arithmetic"
+    and the reward "math".
 
     Args:
         overrides: settings as on the command line, such as "experiment=open_rs/exp3".
-        algo: a name of conf/algo, or a class.
-        sampler: a name of conf/sampler, a class or an instance.
-        model: a name of conf/model, a directory, a name on the Hugging Face hub, an earlier run, or
-            a loaded model, which is saved to the run directory. A peft model is saved with its
-            adapters merged, and trains new ones of the same shape.
-        tokenizer: of the model; None loads the one that belongs to it.
-        data: a name of conf/data, a file, a name on the hub, a `datasets.Dataset`, a DataFrame, a
-            list of dicts, or a list of prompts as text. Rows are saved to the run directory.
-            Columns are detected by their names; set `question_column` and `answer_column` if that
-            fails. Answers may be missing if the reward is a function without a parameter `answer`
-            or `ground_truth`. A list or dict of data sets, or of `rlzoo.Source`, is a mixture.
-        reward: a name of conf/reward, a function, the name of a classifier or reward model, or a
-            list of these, whose rewards are added up. A function has the signature of rlzoo, TRL or
-            verl. By default what an environment's `get_reward` returns, if it has one.
+        algo: the name of a config in conf/algo, or a class.
+        sampler: the name of a config in conf/sampler, a class or an instance.
+        model: the name of a config in conf/model, a directory, a name on the Hugging Face hub, an
+            earlier run, or a loaded model, which is saved to the run directory. A peft model is
+            saved with its adapters merged, and trains new adapters of the same shape.
+        tokenizer: the model's tokenizer; None loads the one that comes with the model.
+        data: the name of a config in conf/data, a file, a name on the hub, a `datasets.Dataset`, a
+            DataFrame, a list of dicts, or a list of prompts as text. In-memory rows are saved to
+            the run directory. Columns are detected by their names; set `question_column` and
+            `answer_column` if that fails. Answers may be missing if the reward is a function
+            without a parameter `answer` or `ground_truth`. A list or dict of data sets, or of
+            `rlzoo.Source`, is a mixture.
+        reward: the name of a config in conf/reward, a function, the name of a classifier or reward
+            model, or a list of these, whose rewards are added up. A function may have the signature
+            of rlzoo, TRL or verl. If the environment has a `get_reward` method, that is the
+            default.
         tools: functions that the model can call while it answers.
-        environment: a name of conf/environment, or a class whose public methods are tools, as TRL's
-            trainers take it; or a class with Gymnasium's `reset` and `step`, for text.
+        environment: the name of a config in conf/environment; a class whose public methods are
+            tools, as in TRL's trainers; or a text environment class with Gymnasium's `reset` and
+            `step`.
         agent: a function `agent(client, **row)` that calls the model with a client of the `openai`
             package, and returns the final answer as text or the reward as a number.
         callbacks: further Lightning callbacks. `on_boundary(run, algo)` is called after each
             rollout step.
         settings: any setting of the command line: `lr=1e-6`, `max_responses=20_000`,
-            `engine="vllm"`. A name may leave out the group if it is unique.
+            `engine="vllm"`. A name that is unique needs no group prefix.
 
     Returns:
         The run, with its metrics, model and report.
@@ -117,7 +123,8 @@ def train(
     Raises:
         UserError: a setting is invalid, or the run cannot continue.
         KeyboardInterrupt: the run was interrupted. It resumes with `run_dir=..., ckpt_path="last"`.
-        SystemExit: it received SIGTERM, and has saved too.
+        SystemExit: the run received SIGTERM. It has saved a checkpoint, and resumes in the same
+            way.
     """
     if not _in_use.acquire(blocking=False):
         raise UserError(
@@ -127,7 +134,7 @@ def train(
         )
     try:
         with local.owned_by({}) as objects:
-            # An earlier `TrainedRun` stands for the directory of its policy.
+            # If `model` is an earlier `TrainedRun`, use the directory of its trained policy.
             model = getattr(model, "policy_path", model)
             reward = choose_reward(reward, environment, settings)
             chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
@@ -140,7 +147,8 @@ def train(
                     check_questions(cfg)
                 add_inputs(cfg, model, tokenizer, data)
                 check_start(cfg)
-                import torch  # only now, because it takes seconds
+                # Imported only after the settings are checked, since the import takes seconds.
+                import torch
                 from torch import distributed
 
                 if torch.cuda.is_available():
@@ -150,16 +158,19 @@ def train(
                     check_settings(cfg)
                 fit(cfg)
                 if distributed.is_initialized():
-                    distributed.barrier()  # until rank 0 has written everything
+                    # Wait until rank 0 has written all results.
+                    distributed.barrier()
                 return trained_run(cfg, objects)
     except UserError as error:
         if settings.get("debug"):
             raise
-        # Its frames hold the models, and a notebook keeps the last error.
+        # Drop the chained exception: its stack frames hold the models, and a notebook keeps the
+        # last error alive.
         error.__context__ = None
         if isinstance(error, UnknownKeys):
             error = UserError(explain(error))
-        # Without the frames of rlzoo and Lightning, so that the message is easy to find.
+        # Raise without the stack frames of rlzoo and Lightning, so that the message is easy to
+        # find.
         raise error.with_traceback(None) from None
     finally:
         _in_use.release()
@@ -170,8 +181,9 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
     """Opens the directory of a run that `rlzoo.train` or `rlzoo run` started.
 
     Args:
-        untrusted: for a stranger's run. No class or function outside rlzoo that it names is called,
-            and no code of its model runs (docs/trust.md).
+        untrusted: set this for a run from someone you do not trust. No class or function outside
+            rlzoo that its settings name is called, and no custom code of its model runs
+            (docs/trust.md).
     """
     from rlzoo.api.trained_run import TrainedRun
 
@@ -179,7 +191,10 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
 
 
 def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
-    """The result of `train`, which keeps the program's objects that its methods need."""
+    """Returns the `TrainedRun` for `train`, with the caller's objects that it needs later.
+
+    These are objects such as tools and rewards, which generation and evaluation use.
+    """
     run = load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""))
     nodes = [cfg.algo, cfg.get("sampler"), *cfg.callbacks.values()]
     for_training = {node.get("_target_") for node in nodes if node}
@@ -190,7 +205,7 @@ def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
 def component_choices(
     algo: Any, sampler: Any, model: Any, data: Any, reward: Any
 ) -> dict[str, Any]:
-    """The settings for those of these arguments that are given."""
+    """Converts the component arguments of `train` to settings, and skips those that are None."""
     arguments = {
         algorithm_choice: algo,
         sampler_choice: sampler,
@@ -206,7 +221,7 @@ def component_choices(
 
 
 def trainer_choice(has_gpu: bool) -> dict[str, Any]:
-    """GPUs if there are any, and the processes that torchrun or srun started."""
+    """Returns the trainer settings: GPUs if available, and the ranks of torchrun or srun."""
     if srun_ranks() and has_gpu and not under_torchrun():
         return {"trainer": "slurm"}
     choice: dict[str, Any] = {"trainer": "gpu" if has_gpu else "cpu"}
@@ -217,7 +232,7 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
 
 
 def check_questions(cfg: DictConfig) -> None:
-    """Raises a UserError if a game would be played with the sums that are the default data."""
+    """Raises a UserError if an environment class would run on the default arithmetic data."""
     target = OmegaConf.select(cfg, "environment.target")
     if is_agent_node(cfg.get("environment")):
         return
@@ -230,7 +245,7 @@ def check_questions(cfg: DictConfig) -> None:
 
 
 def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
-    """Saves a loaded model and rows to the run directory, where the configuration can name them."""
+    """Saves an in-memory model, tokenizer and data in the run directory, and points `cfg` there."""
     folder = Path(str(cfg.run_dir)) / INPUTS
     if not isinstance(model, str | os.PathLike | None):
         add_model(cfg, model, tokenizer, folder)
@@ -244,23 +259,28 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
         tokenizer.save_pretrained(reserve(folder.parent, f"{folder.name}/tokenizer"))
         cfg.tokenizer = str(folder / "tokenizer")
     if is_rows(data):
-        may_repeat = cfg.data.get("environment") is not None  # `reset` makes them different
+        # With an environment, identical rows are separate prompts, since `reset` can vary the
+        # episode.
+        may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(data, folder, may_repeat))
     expand_sources(cfg, mixed_sources(data), folder)
 
 
 def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: Path) -> None:
-    """Saves a loaded model, and sets `model` to its copy, its quantization and its adapters."""
+    """Saves a loaded model, and sets the path, quantization and LoRA settings in `cfg.model`."""
     from rlzoo.models.loaded import check_all_quantized, check_merge, check_trainable
     from rlzoo.models.lora.from_peft import adapter_settings, has_adapters, unwrap
     from rlzoo.models.quantization import quantization_of
 
     model = cast("PreTrainedModel", unwrap(given))
-    if has_adapters(model):  # its copy has them merged
+    # The saved copy has the adapters merged in, so new adapters with the same settings are
+    # configured.
+    if has_adapters(model):
         check_merge(model)
         if cfg.model.get("lora") is None:
             cfg.model.lora = adapter_settings(model)
-    if quantization := quantization_of(model):  # its copy is dequantized
+    # The saved copy is dequantized, so the run must be told to quantize it again.
+    if quantization := quantization_of(model):
         check_all_quantized(model)
         cfg.model.quantization = cfg.model.get("quantization") or quantization
     elif cfg.model.get("lora") is None:
@@ -272,8 +292,10 @@ def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: P
 def save_model(
     model: PreTrainedModel, tokenizer: Any, folder: Path, trust_remote_code: bool = False
 ) -> Path:
-    """Saves a loaded model, its tokenizer, its template and the names of its frozen weights;
-    returns the directory."""
+    """Saves a loaded model in `folder`, and returns the model's directory.
+
+    Its tokenizer, its prompt template and the names of its frozen weights are saved too.
+    """
     from transformers import AutoTokenizer
 
     from rlzoo.models.loaded import write_merged
@@ -302,7 +324,9 @@ def save_model(
                 f"model= has other weights than {path}, which the run in this run_dir began with"
                 " and keeps using. To train the given model, choose a new run_dir."
             )
-        return path  # of a run that is resumed, or refused because it has ended
+        # The run already has checkpoints, so keep its model. It will resume, or be refused as
+        # finished.
+        return path
     reserve(folder.parent, f"{folder.name}/{path.name}")
     with staged(path, [path]) as (new,):
         if has_adapters(model):
@@ -321,7 +345,7 @@ def save_model(
 
 
 def fit(cfg: DictConfig) -> None:
-    """Trains, and turns the end of an interrupted or failed run into an exception with a hint."""
+    """Trains, and raises an exception with advice if the run is interrupted or fails."""
     from rlzoo import run
     from rlzoo.callbacks.preemption import Preempted, received
     from rlzoo.cli.trial import try_run
@@ -340,10 +364,11 @@ def fit(cfg: DictConfig) -> None:
                 f" --nproc-per-node {cfg.trainer.devices} PROGRAM. Each process runs all of it."
             )
         check_processes(cfg.trainer, sweep=False, run_dir=str(cfg.run_dir))
-        received.clear()  # by an earlier run
+        # Forget the signals that an earlier run in this process received.
+        received.clear()
         try:
             try_run(cfg, Syntax.PYTHON) if cfg.trial else train_checked(cfg)
-            # In the last step the run is complete, but the program is to stop too.
+            # A signal during the last step lets the run complete, but the program must still stop.
             stopped_by = next((signal.Signals(number).name for number in received), None)
         except (KeyboardInterrupt, SystemExit) as error:
             if not run.is_interrupt(error):
@@ -355,7 +380,9 @@ def fit(cfg: DictConfig) -> None:
             if message := run.explain(error, cfg):
                 raise UserError(message) from error
             raise
-        if stopped_by:  # not raised above, where it would hold the run's memory as its context
+        # Raised outside the `except` block, since a chained exception would keep the run's memory
+        # alive.
+        if stopped_by:
             hint = f'rlzoo.train(..., run_dir="{cfg.run_dir}", ckpt_path="last")'
             if stopped_by == "SIGINT":
                 raise KeyboardInterrupt(f"The run was interrupted. {hint} continues it.")
@@ -366,7 +393,7 @@ def fit(cfg: DictConfig) -> None:
 
 @contextmanager
 def messages_shown() -> Iterator[None]:
-    """Prints what rlzoo logs, unless the program has set up logging."""
+    """Prints rlzoo's log messages to stdout, unless the program has set up logging itself."""
     if logging.getLogger().handlers or not is_first():
         yield
         return
@@ -383,7 +410,10 @@ def messages_shown() -> Iterator[None]:
 
 
 def report_local_objects(cfg: DictConfig) -> None:
-    """Names the objects of this program that `rlzoo run --config` cannot load."""
+    """Logs which objects are defined in the calling script, out of reach of `rlzoo run`.
+
+    They must move to a module before `rlzoo run --config` can repeat the run.
+    """
     targets = {str(value) for key, value in leaves(cfg) if key.endswith("_target_")}
     if names := sorted(filter(None, map(local.name_in_program, targets))):
         log.info(

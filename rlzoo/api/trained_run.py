@@ -1,4 +1,4 @@
-"""`TrainedRun`: the results of a run directory."""
+"""`TrainedRun`, which gives access to the results in a run directory."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class TrainedRun:
     """A run directory: metrics, the trained model, evaluation and report.
 
     Args:
-        run_dir: of a run that `rlzoo.train` or `rlzoo run` started.
+        run_dir: the directory of a run that `rlzoo.train` or `rlzoo run` started.
         untrusted: see `rlzoo.load`.
 
     Raises:
@@ -39,13 +39,14 @@ class TrainedRun:
     def __init__(self, run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> None:
         self.path = Path(run_dir).expanduser()
         self.untrusted = untrusted
-        # The tools and rewards of the program, if `rlzoo.train` has returned this object
+        # If `rlzoo.train` returned this object, these are the tools and rewards that its caller
+        # defined.
         self._local_objects: local.Entries = {}
         if not (self.path / "config.yaml").is_file():
             raise UserError(f"{self.path} is no run directory: it has no config.yaml.")
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leaves out the objects of the program, such as lambdas, which pickle refuses."""
+        """Leaves out the caller's objects, such as lambdas, which cannot be pickled."""
         return vars(self) | {"_local_objects": {}}
 
     def __repr__(self) -> str:
@@ -63,12 +64,12 @@ class TrainedRun:
 
     @property
     def metrics(self) -> pd.DataFrame:
-        """`metrics.csv`: a row for each rollout step."""
+        """The contents of `metrics.csv`, with one row per rollout step."""
         return pd.read_csv(self.path / "metrics.csv")
 
     @property
     def rollouts(self) -> pd.DataFrame:
-        """The files of the rollout steps in `rollouts/`: a row for each response."""
+        """The saved rollouts of all steps in `rollouts/`, with one row per response."""
         from rlzoo.rewards.incentives.files import step_files
 
         files = step_files(self.path).values()
@@ -80,7 +81,7 @@ class TrainedRun:
 
     @property
     def summary(self) -> dict[str, Any]:
-        """`summary.json`: costs, and the first, last and best validation scores."""
+        """The contents of `summary.json`: costs, and first, last and best validation scores."""
         summary: dict[str, Any] = json.loads((self.path / "summary.json").read_text())
         return summary
 
@@ -126,13 +127,13 @@ class TrainedRun:
     @overload
     def generate(self, questions: Sequence[str | Chat], **options: Any) -> list[str]: ...
     def generate(self, questions: str | Sequence[Any], **options: Any) -> str | list[str]:
-        """The model's response to a question or a chat, or to each of several.
+        """Returns the model's response to a question or chat, or a list for several of them.
 
-        Questions get the prompt template and the tools of the run. With tools, the result is the
-        final answer. Responses are greedy and have at most `datamodule.max_response_tokens` tokens,
-        unless `options` of transformers' `generate` say otherwise. Of generation_config.json, only
-        the end tokens and stop strings are read; `stop=` replaces the stop strings of the run.
-        `images=`, a list of paths or PIL images, adds them to each question.
+        Questions get the run's prompt template and tools. With tools, the result is the final
+        answer. Decoding is greedy and limited to `datamodule.max_response_tokens` tokens, unless
+        `options`, which go to transformers' `generate`, say otherwise. Only the end tokens and stop
+        strings of generation_config.json are used; `stop=` replaces the run's stop strings.
+        `images=`, a list of paths or PIL images, adds these images to each question.
         """
         from rlzoo.api.answering import answer_questions
 
@@ -152,12 +153,15 @@ class TrainedRun:
         """Evaluates the model, like `rlzoo evaluate`.
 
         Args:
-            suites: names of conf/eval, such as "gsm8k"; and at most one data set as `rlzoo.train`
-                takes it: a file, a name on the hub, a `Dataset`, a DataFrame, or a list of rows.
-            settings: of conf/evaluate.yaml, such as `k=4`, `temperature=1.0`, `engine="vllm"`.
+            suites: benchmarks from conf/eval, such as "gsm8k", and at most one data set in a form
+                that `rlzoo.train` takes: a file, a name on the hub, a `Dataset`, a DataFrame, or a
+                list of rows.
+            settings: any setting of conf/evaluate.yaml, such as `k=4`, `temperature=1.0`,
+                `engine="vllm"`.
 
         Returns:
-            A row for each suite: questions, avg@k in [0, 1] with its 95% interval, pass@k, length.
+            One row per suite, with the number of questions, avg@k in [0, 1] with its 95% interval,
+            pass@k and the response length.
         """
         from rlzoo.cli.evaluate import configuration, evaluate
         from rlzoo.config.config_file import text
@@ -176,19 +180,19 @@ class TrainedRun:
         return pd.DataFrame.from_dict(rows, orient="index")
 
     def report(self) -> Report:
-        """Writes the report of the run; a notebook displays it."""
+        """Writes the run's HTML report, and returns an object that a notebook displays."""
         from rlzoo.evaluation.report import html
 
         return Report(html.write([self.path], self.path / "report.html"))
 
     def push_to_hub(self, name: str, *, private: bool = False, token: str | None = None) -> str:
-        """Uploads the trained model to the Hugging Face hub, with a card and the settings.
+        """Uploads the trained model, its model card and settings to the Hugging Face hub.
 
         Args:
-            name: OWNER/NAME, which is created if it does not exist.
+            name: the repository, as OWNER/NAME. It is created if it does not exist.
 
         Returns:
-            The address of the commit.
+            The URL of the commit.
         """
         from rlzoo.export import write_card
 
@@ -199,7 +203,10 @@ class TrainedRun:
 
 
 def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
-    """The settings for the suites of `TrainedRun.evaluate`. Rows are saved in the folder."""
+    """Converts the suites of `TrainedRun.evaluate` to settings.
+
+    Data that is passed as in-memory rows is saved in `folder`.
+    """
     from rlzoo.config.choices import is_data_name, is_rows, mixed_sources, option_names
     from rlzoo.data.saved_rows import save_rows
 
@@ -219,7 +226,7 @@ def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
 
 
 def flat_estimates(metrics: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The metrics of a suite, with an interval as two further columns."""
+    """Yields a suite's metrics as (column, value), with `_low` and `_high` for each interval."""
     for name, value in metrics.items():
         if isinstance(value, Mapping) and "value" in value:
             yield name, value["value"]
@@ -229,14 +236,14 @@ def flat_estimates(metrics: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 class Report(NamedTuple):
-    """A report page."""
+    """The HTML report of a run, which a notebook displays inline."""
 
-    path: Path  # of the HTML file
+    path: Path  # the HTML file
 
     def __repr__(self) -> str:
         return str(self.path)
 
     def _repr_html_(self) -> str:
-        """For notebooks: the page in a frame, since it brings its own styles."""
+        """Returns the page for a notebook, inside an iframe so that its styles stay separate."""
         page = escape(self.path.read_text(encoding="utf-8"), quote=True)
         return f'<iframe srcdoc="{page}" width="100%" height="800" style="border: 0"></iframe>'

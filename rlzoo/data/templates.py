@@ -269,8 +269,9 @@ class PromptTemplate:
     def image_prompt(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> Any:
-        """Returns the `rlzoo.data.vision.processor.ImagePrompt` of a prompt; None without
-        images.
+        """Returns the object that renders a prompt with images, or None for a text prompt.
+
+        It is a `rlzoo.data.vision.processor.ImagePrompt`.
         """
         if prompt.images is None:
             return None

@@ -1,4 +1,4 @@
-"""A checkpoint as a Hugging Face model directory, with a model card.
+"""Exports a checkpoint as a Hugging Face model directory, with a model card.
 
 Begin with `conversion.py`.
 """

@@ -18,8 +18,9 @@ def main() -> None:
         "--model", help="the model that was trained; default: the one that the checkpoint names"
     )
     arguments = parse_with_untrusted(parser, sys.argv[1:])
-    os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns where there is no GPU
-    # Imported after the arguments are checked, since it loads PyTorch.
+    # Without this variable, DeepSpeed warns on a machine that has no GPU.
+    os.environ.setdefault("DS_ACCELERATOR", "cpu")
+    # Imported only after the arguments are checked, since this module loads PyTorch.
     with large_imports():
         from rlzoo.export.conversion import export
 

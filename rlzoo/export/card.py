@@ -43,16 +43,17 @@ options = {{"max_new_tokens": {max_tokens}, "tokenizer": generate.tokenizer}}  #
 def write_card(
     folder: Path, config: Mapping[str, Any], summary: Mapping[str, Any], name: str = "."
 ) -> None:
-    """Writes README.md and the settings of the run into the folder of a model.
+    """Writes the model card (README.md) and the run's settings into a model's folder.
 
-    A README.md that the user has edited in a run's `policy/` stays.
+    A README.md that the user has edited in a run's `policy/` is not overwritten.
 
     Args:
-        config, summary: settings of the run, and costs and scores as in `summary.json`.
-        name: that `from_pretrained` takes.
+        config, summary: the run's settings, and its costs and scores as in `summary.json`.
+        name: the hub name or path with which the card's example code loads the model.
     """
     card = model_card(config, summary, name)
-    # The record of a run is not in `policy/`, which people upload.
+    # The name is relative to the run directory, which holds the list of files that rlzoo wrote.
+    # That list is kept out of `policy/`, which people upload.
     card_name = "policy/README.md"
     if folder.name != "policy" or not has_record(folder.parent):
         (folder / "README.md").write_text(card, encoding="utf-8")
@@ -62,7 +63,7 @@ def write_card(
 
 
 def data_name(config: Mapping[str, Any]) -> str:
-    """The names of the data files without their folders, or the kind of generated data."""
+    """Returns the data's name for the card: source names, file names, or the generator's class."""
     if sources := value_at(config, "data.sources"):
         return ", ".join(
             html.escape(unescape(x["name"])).replace("|", r"\|") for x in sources.values()
@@ -73,7 +74,7 @@ def data_name(config: Mapping[str, Any]) -> str:
 
 
 def model_card(config: Mapping[str, Any], summary: Mapping[str, Any], name: str) -> str:
-    """The text of README.md; see `write_card`."""
+    """Returns the text of the model card; see `write_card`."""
     base = str(value_at(config, "model.path"))
     data = value_at(config, "data.path")
     dataset = data if isinstance(data, str) and is_hub_name(data) else None
@@ -111,12 +112,12 @@ def model_card(config: Mapping[str, Any], summary: Mapping[str, Any], name: str)
 
 
 def target_name(config: Mapping[str, Any], group: str) -> str:
-    """The class that a group of the configuration names."""
+    """Returns the name of the class that a config group's `_target_` refers to."""
     return str(value_at(config, f"{group}._target_") or "").rpartition(".")[2]
 
 
 def reward_text(config: Mapping[str, Any]) -> str:
-    """The parts of the reward with their weights: `MathReward + 0.5 short`."""
+    """Formats the reward as a weighted sum of its parts, such as `MathReward + 0.5 short`."""
     if any((value_at(config, "reward_by_source") or {}).values()):
         return "by source"
     parts = value_at(config, "reward.parts") or {"": value_at(config, "reward")}
@@ -129,7 +130,7 @@ def reward_text(config: Mapping[str, Any]) -> str:
 
 
 def prompt_code(template: Mapping[str, Any]) -> str:
-    """The line of Python that puts a question into the prompt template of the run."""
+    """Returns the line of the card's example code that applies the run's prompt template."""
     texts = template.get("user_prefix") or "", template.get("user_suffix") or ""
     prefix, suffix = (repr(str(text)) if text else "" for text in texts)
     question = " + ".join(filter(None, (prefix, "question", suffix)))
@@ -141,7 +142,7 @@ def prompt_code(template: Mapping[str, Any]) -> str:
 
 
 def arguments_code(template: Mapping[str, Any]) -> str:
-    """The line of Python that passes the run's arguments to the chat template, if it has any."""
+    """Returns the line of example code that passes the chat template's arguments, if any."""
     if not template.get("arguments"):
         return ""
     arguments = plain_value(template["arguments"])
@@ -149,7 +150,7 @@ def arguments_code(template: Mapping[str, Any]) -> str:
 
 
 def costs(summary: Mapping[str, Any]) -> dict[str, str]:
-    """The costs of the run, by the title of the row."""
+    """Returns the run's costs as rows of the card's table, keyed by title."""
     names = {
         "responses": "training responses",
         "tokens": "generated tokens",
@@ -160,8 +161,10 @@ def costs(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def validation(summary: Mapping[str, Any]) -> dict[str, str]:
-    """Accuracy on the validation questions before and after training, by the title of its row; the
-    mean reward if no response is called correct."""
+    """Returns the validation accuracy before and after training as rows of the card's table.
+
+    If the reward does not judge responses as correct or wrong, the mean reward is reported instead.
+    """
     scores = {}
     for key, last in summary.items():
         if key.startswith("val_avg_at_") and key.endswith("_last"):
@@ -178,7 +181,7 @@ def validation(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
-    """Costs and scores of a run after a rollout step, as in `summary.json`, from metrics.csv."""
+    """Rebuilds the contents of `summary.json` as of `rollout_step`, from metrics.csv."""
     rows = [x for x in read_rows(run_dir / "metrics.csv") if int(x["rollout_step"]) <= rollout_step]
     summary: dict[str, float] = {}
     for row in rows:

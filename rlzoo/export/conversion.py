@@ -34,25 +34,27 @@ log = logging.getLogger(__name__)
 
 
 def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: bool = False) -> None:
-    """Writes the policy of a checkpoint as `rlzoo.models.saving.save_policy` does.
+    """Exports a checkpoint's policy in Hugging Face format.
+
+    The files are those of `rlzoo.models.saving.save_policy`.
 
     Sharded weights and adapters are merged on the CPU.
 
     Args:
-        checkpoint: see `rlzoo.models.checkpoints`.
+        checkpoint: a file or a sharded folder; see `rlzoo.models.checkpoints`.
         out: a directory that does not exist yet, or is empty.
-        model: directory or hub name of the model that was trained.
-        untrusted: whether to refuse a model that needs code of its own.
+        model: the directory or hub name of the base model; None uses the one that the run names.
+        untrusted: whether to refuse a model that needs custom code (`trust_remote_code`).
 
     Raises:
-        UserError: no checkpoint, no such model, weights of another model or not finite, or a
-            directory that is not empty.
+        UserError: the checkpoint or the model is missing, the weights belong to another model or
+            are not finite, or `out` is not empty.
     """
     try:
         checkpoint_format(checkpoint)
     except ValueError as error:
         raise UserError(f"{error}, so there is nothing to export.") from error
-    # An export that was killed leaves only the folder of its unfinished files.
+    # Ignore the folder of unfinished files, which is all that a killed export leaves behind.
     if out.is_file() or any(path.name != UNFINISHED for path in out.glob("*")):
         raise UserError(f"{out} is not empty. Name a new directory.")
     write(checkpoint, out, model, untrusted=untrusted)
@@ -66,7 +68,10 @@ def write(
     adapter_folder: Path | None = None,
     untrusted: bool = False,
 ) -> None:
-    """`export` to a directory that may have files; `adapter_folder` is that of `save_policy`."""
+    """Does the work of `export`, but also accepts a directory that already has files.
+
+    `adapter_folder` is passed on to `save_policy`.
+    """
     run = run_of(checkpoint, untrusted)
     state = read_state(checkpoint)
     origin = complete_origin(state.get(ORIGIN, {}), run, is_model_given=model is not None)
@@ -82,25 +87,29 @@ def write(
         check_base_model(checkpoint, path, trust, is_given=model is not None)
         policy = described_model(path, trust, origin.get("images", False))
         if files:
-            policy.name_or_path = name or ""  # where the base of adapters may be
+            # Replace the temporary folder's path by the model's name, which adapters record as
+            # their base.
+            policy.name_or_path = name or ""
         weights = matching_weights(checkpoint, policy)
         tokenizer = trained_tokenizer(origin, path, trust)
         origin["template"] = origin.get("template") or trained_template(str(checkpoint), path)
         if out.resolve() == (checkpoint.parent.parent / "policy").resolve():
-            # The run may replace its policy when it is resumed.
+            # Register `policy/` as written by rlzoo, so that the run may replace it when it
+            # resumes.
             record(checkpoint.parent.parent, "policy")
         if adapter_folder is not None and weights.lora:
             record(adapter_folder.parent, adapter_folder.name)
         save_policy(policy, tokenizer, out, weights, origin, adapter_folder)
     if not run.value("algo"):
         return
-    with suppress(UserError):  # of a Trainer without rlzoo's data
+    # A Trainer without rlzoo's data module saves no rollout step, and then gets no model card.
+    with suppress(UserError):
         step = data_state(state)["rollout_step"]
         write_card(out, run.settings, summary_at(checkpoint.parent.parent, step))
 
 
 def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_given: bool) -> None:
-    """Raises a UserError in the terms of `rlzoo export` if the model that was trained is gone."""
+    """Raises a UserError, with advice for `rlzoo export`, if the base model cannot be loaded."""
     try:
         load_config(path, trust_remote_code, key="--model")
     except UserError as error:
@@ -113,7 +122,7 @@ def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_gi
 
 
 def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> Origin:
-    """The origin in a checkpoint, with what only the settings of its run say."""
+    """Completes a checkpoint's record of its model and tokenizer with the run's settings."""
     origin = recorded.copy()
     if is_model_given:
         origin["model_files"] = None
@@ -127,23 +136,26 @@ def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> O
 
 
 def model_of_trainer(state: Mapping[str, Any]) -> str | None:
-    """The model that the checkpoint of a plain Trainer names; None if it names none."""
+    """Returns the model name in a checkpoint from a plain Lightning Trainer, or None."""
     name = state.get(ORIGIN, {}).get("model") or state.get("hyper_parameters", {}).get("policy")
     return name if isinstance(name, str) else None
 
 
 def described_model(path: str, trust_remote_code: bool, images: bool = False) -> PreTrainedModel:
-    """The model at `path` as training loads it, on the meta device."""
+    """Builds the model at `path` on the meta device, configured as in training."""
     config = load_config(path, trust_remote_code)
     disable_noise(config)
     model = empty_model(config, trust_remote_code, images)
-    with suppress(OSError):  # the file is optional
+    with suppress(OSError):  # generation_config.json is optional.
         model.generation_config = GenerationConfig.from_pretrained(model_directory(path))
     return model
 
 
 def matching_weights(checkpoint: Path, model: PreTrainedModel) -> PolicyWeights:
-    """The weights of a checkpoint, tied ones once; a UserError unless they are a model's."""
+    """Returns a checkpoint's weights, and raises a UserError if they do not fit `model`.
+
+    Tied weights are included only once.
+    """
     weights = policy_weights(checkpoint, model.name_or_path)
     expected = {name: weight.shape for name, weight in stored_weights(model).items()}
     for name in model.state_dict().keys() - expected.keys():
@@ -159,10 +171,12 @@ def matching_weights(checkpoint: Path, model: PreTrainedModel) -> PolicyWeights:
 def check_export(
     policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, run_dir: Path
 ) -> str | None:
-    """Exports everything except the weights to a temporary folder, before any compute is spent.
+    """Tests the export before training starts, so that no compute is wasted if it would fail.
+
+    Everything except the weights is written to a temporary folder.
 
     Returns:
-        The error and its fix; None if the export works.
+        An error message with advice, or None if the export works.
     """
     try:
         with tempfile.TemporaryDirectory(dir=run_dir, prefix=".rehearsal-") as folder:

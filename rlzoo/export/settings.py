@@ -1,4 +1,4 @@
-"""The settings of the run that trained a policy: read for an export, and written beside it."""
+"""Reads a run's settings for an export, and writes them next to the exported model."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,9 +13,10 @@ from rlzoo.models.paths import SETTINGS
 
 
 def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
-    """The run that wrote a checkpoint; without settings if they are unknown.
+    """Returns the run that wrote a checkpoint, with empty settings if they are unknown.
 
-    They are read from the run directory, as of the last resume, or else from the checkpoint.
+    The settings are read from the run directory, as of the last resume, or else from the
+    checkpoint.
     """
     run_dir = checkpoint.parent.parent
     if (run_dir / "config.yaml").is_file():
@@ -23,18 +24,20 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     try:
         # A plain Trainer has no configuration, so its checkpoints hold None here.
         config = run_state(read_state(checkpoint))["record"]["config"]
-    except (KeyError, TypeError, UserError):  # checkpoints of format 1 have no record
+    except (KeyError, TypeError, UserError):
+        # Checkpoints of format 1 have no record of their settings.
         config = None
-    # The working directory holds the user's own modules.
+    # Modules in `folder` are never imported, as they came with the run. So `folder` must not be the
+    # working directory, which holds the user's own modules.
     folder = checkpoint if checkpoint.parent.resolve() == Path.cwd() else checkpoint.parent
     return StoredRun(stored_settings(config, checkpoint), folder, untrusted)
 
 
 def run_config(checkpoint: Path) -> dict[str, Any]:
-    """The configuration of the run that wrote a checkpoint; empty if it is unknown."""
+    """Returns the configuration of the run that wrote a checkpoint; empty if it is unknown."""
     return dict(run_of(checkpoint).settings)
 
 
 def write_settings(folder: Path, config: Mapping[str, Any]) -> None:
-    """Writes the file that `rlzoo run --config` takes into the folder of a model."""
+    """Writes the run's settings into a model's folder, as a file for `rlzoo run --config`."""
     (folder / SETTINGS).write_text(to_yaml(config), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Prepares the models of a training for images: gives them towers, and checks their packed rows."""
+"""Prepares a run's models for images: attaches vision towers, and checks sequence packing."""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -26,8 +26,10 @@ log = logging.getLogger(__name__)
 
 Precision = Callable[[], AbstractContextManager[None]]
 
-PROBE_SIZE = (168, 112)  # pixels of the images in the check
-PROBE_TOKENS = 6  # of the text before an image, of that after it, and of a response
+PROBE_SIZE = (168, 112)  # the width and height of the test images, in pixels
+# In the test batch, the text before an image, the text after it, and each response have this many
+# tokens.
+PROBE_TOKENS = 6
 
 
 def prepare_models(
@@ -37,16 +39,18 @@ def prepare_models(
     precision: Precision,
     path: str,
 ) -> None:
-    """Gives each model a tower, and pads its rows unless packed ones are right with images. Models
-    whose towers have the policy's weights share the policy's tower, and so its cache. Collective.
+    """Attaches a vision tower to each model, and checks its packing. All ranks must call it.
+
+    A model falls back to padded rows if packing gives wrong log-probs with images. Models whose
+    vision weights equal the policy's share the policy's tower, and so its cache.
 
     Args:
-        trained: holds the policy and all else that trains, such as a critic.
-        frozen: the reference and teachers, by name.
-        path: directory or hub name of the model, with its processor.
+        trained: the module that holds the policy and any other trained models, such as a critic.
+        frozen: the reference model and the teachers, by name.
+        path: the directory or hub name from which the model's processor is loaded.
 
     Raises:
-        UserError: a model takes no images, or a weight of its tower is to be trained.
+        UserError: a model does not accept images, or a weight of its vision tower is trainable.
     """
     others = {name: x for name, x in outermost_models(trained) if x is not policy} | frozen
     for name, model in others.items():
@@ -71,7 +75,7 @@ def outermost_models(module: nn.Module) -> Iterator[tuple[str, PreTrainedModel]]
 
 
 def new_tower(model: PreTrainedModel, precision: Precision) -> Tower:
-    """A tower for a model on its device."""
+    """Builds the frozen vision tower of a model, on the model's device."""
     tower = Tower(model)
     names = dict(tower.module.named_parameters())
     for name, weight in model.base_model.named_parameters():
@@ -88,7 +92,11 @@ def new_tower(model: PreTrainedModel, precision: Precision) -> Tower:
 
 
 def probe_batch(policy: PreTrainedModel, path: str) -> RolloutBatch:
-    """Two different images under the same text, the first of them twice, and a row without one."""
+    """Builds a batch for testing sequence packing with images.
+
+    It has the same text with two different images, the first of them twice, and one row without an
+    image.
+    """
     before, after, *responses = random_tokens(policy, 6 * PROBE_TOKENS).split(PROBE_TOKENS)
     gradient = Image.linear_gradient("L").resize(PROBE_SIZE)
     pictures = (gradient, gradient.transpose(Image.Transpose.FLIP_TOP_BOTTOM))
@@ -106,7 +114,10 @@ def probe_batch(policy: PreTrainedModel, path: str) -> RolloutBatch:
 
 @torch.no_grad()
 def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Precision) -> None:
-    """Keeps shared prompts, or else packed rows, if their log-probs are those of padded rows."""
+    """Selects the most efficient packing whose log-probs match those of padded rows.
+
+    It tries packing with shared prompts, then plain packing, and falls back to padding.
+    """
     padded = "sdpa" if model._supports_sdpa else "eager"
     if has_image_blocks(model.config):
         model.set_attn_implementation(padded)
