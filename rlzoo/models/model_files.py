@@ -20,31 +20,40 @@ from rlzoo.models.loading import model_directory, model_file
 from rlzoo.models.quantization import plain_config
 from rlzoo.utils.private_names import set_private
 
-SHARD_BYTES = 4 * 10**9  # after which a file of weights ends; host memory holds one at a time
+# A new weight file is started after this many bytes. Host memory holds one file at a time.
+SHARD_BYTES = 4 * 10**9
 WEIGHTS = "model.safetensors"
-PROCESSOR_FILES = (  # of a model that takes images; its chat template is saved with the tokenizer
+# The processor files of a vision-language model. Its chat template is saved with the tokenizer
+# instead.
+PROCESSOR_FILES = (
     "preprocessor_config.json",
     "processor_config.json",
     "video_preprocessor_config.json",
 )
-LAYER = re.compile(r".*?\.\d+\.")  # begins the names of the weights of one decoder layer
+# Matches the prefix that the weights of one decoder layer share.
+LAYER = re.compile(r".*?\.\d+\.")
 
 
 def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
-    """A shallow copy whose `save_pretrained(state_dict=...)` describes plain weights of a dtype."""
+    """Returns a shallow copy of a model that saves a given state_dict as plain `dtype` weights.
+
+    Call its `save_pretrained(state_dict=...)`.
+    """
     view = object.__new__(type(model))
     vars(view).update(vars(model), config=saved_config(model))
     vars(view).pop("save_pretrained", None)
     vars(view).pop("hf_device_map", None)
     if vars(view).pop("hf_quantizer", None) is not None:
         set_private(view, "_weight_conversions", None, "transformers")
-    first = nn.Parameter(torch.empty(0, dtype=dtype))  # transformers writes its dtype to the config
+    # transformers writes the first parameter's dtype to the config, so a dummy parameter goes
+    # first.
+    first = nn.Parameter(torch.empty(0, dtype=dtype))
     view._parameters = {"first": first, **model._parameters}
     return view
 
 
 def saved_config(model: PreTrainedModel) -> PretrainedConfig:
-    """A model's config with what is true of it in memory."""
+    """Returns the config to save, updated to describe the model as it is in memory."""
     config = plain_config(model)
     declare_defaults(config)
     head = getattr(model.get_output_embeddings(), "weight", None)
@@ -55,7 +64,7 @@ def saved_config(model: PreTrainedModel) -> PretrainedConfig:
 
 
 def declare_defaults(config: PretrainedConfig) -> None:
-    """Puts the defaults that a model has from its base model into its own config."""
+    """Copies the defaults that a model inherits from its base model into its own config."""
     if defaults := defaults_of_config(config):
         setattr(config, DECLARED, defaults)
 
@@ -63,9 +72,10 @@ def declare_defaults(config: PretrainedConfig) -> None:
 def write_model(
     model: PreTrainedModel, weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype, folder: Path
 ) -> None:
-    """Writes a model's config and other weights to a new folder, one file of weights at a time."""
+    """Writes a model's config and the given weights to a new folder, one weight file at a time."""
     view = plain_view(model, dtype)
-    view.generation_config = GenerationConfig()  # the model's may have a `generation_fault`
+    # transformers may refuse to save the model's own generation config; see `generation_fault`.
+    view.generation_config = GenerationConfig()
     files: list[Path] = []
     total_size = 0
     for shard in shards(weights):
@@ -82,8 +92,11 @@ def write_model(
 
 
 def shards(weights: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
-    """The weights of each file on the CPU. Those of a layer stay together, since transformers
-    joins or splits some of them when it saves."""
+    """Yields the weights for each file, on the CPU.
+
+    The weights of a layer stay in one file, because transformers joins or splits some of them when
+    it saves.
+    """
     shard: dict[str, Tensor] = {}
     for _, layer in groupby(weights, key=lambda pair: layer_name(pair[0])):
         if sum(weight.nbytes for weight in shard.values()) >= SHARD_BYTES:
@@ -99,7 +112,7 @@ def layer_name(name: str) -> str:
 
 
 def write_index(folder: Path, files: list[Path], total_size: int) -> None:
-    """Gives several files of weights their usual names, and lists which weight is in which."""
+    """Renames several weight files as transformers expects, and writes their index file."""
     weight_map: dict[str, str] = {}
     for number, file in enumerate(files, 1):
         name = f"model-{number:05d}-of-{len(files):05d}.safetensors"
@@ -110,7 +123,7 @@ def write_index(folder: Path, files: list[Path], total_size: int) -> None:
 
 
 def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = None) -> None:
-    """Copies the processor of a model that takes images from the directory that it was loaded from.
+    """Copies a vision-language model's processor files from the directory it was loaded from.
 
     Args:
         origin: a directory or hub name that is tried first.
@@ -118,7 +131,7 @@ def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = No
     if not takes_images(model.config):
         return
     for path in filter(None, (origin, model.name_or_path)):
-        with suppress(UserError, OSError):  # it is gone
+        with suppress(UserError, OSError):  # The model is no longer there.
             files = [model_file(model_directory(path), name) for name in PROCESSOR_FILES]
             for file in filter(None, files):
                 shutil.copyfile(file, folder / file.name)
@@ -127,8 +140,10 @@ def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = No
 
 
 def generation_fault(config: GenerationConfig | None) -> str | None:
-    """The reason why transformers refuses to write a generation config that it reads, such as
-    temperature=0.6 with do_sample=false; None if it writes it."""
+    """Returns why transformers refuses to save a generation config, or None if it does not.
+
+    It loads some configs that it will not save, such as temperature=0.6 with do_sample=false.
+    """
     try:
         if config is not None:
             config.validate(strict=True)
@@ -138,5 +153,5 @@ def generation_fault(config: GenerationConfig | None) -> str | None:
 
 
 def write_generation_config(config: GenerationConfig, folder: Path) -> None:
-    """Writes a generation config, also one that has a `generation_fault`."""
+    """Writes a generation config, even one that transformers' `save_pretrained` would refuse."""
     config.to_json_file(folder / "generation_config.json", use_diff=True)

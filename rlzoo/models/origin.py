@@ -1,4 +1,4 @@
-"""What a saved policy needs besides its weights. Checkpoints record it, for an export."""
+"""The information besides weights that exporting a policy needs. Checkpoints record it."""
 
 import copy
 import tempfile
@@ -14,32 +14,36 @@ from rlzoo.models.paths import LOADED_MODEL
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.private_names import set_private
 
-ORIGIN = "policy_origin"  # key of a checkpoint
+# The checkpoint key under which the `Origin` is stored.
+ORIGIN = "policy_origin"
 
 
 class Origin(TypedDict, total=False):
-    """A key is missing or None where its value is unknown."""
+    """Where a policy came from and how it was trained. Unknown values are missing or None."""
 
     model: str | None  # the directory or hub name that the model was loaded from
-    model_files: dict[str, str] | None  # the description of a loaded model; see `read_files`
-    tokenizer: str | None  # the directory or hub name of a tokenizer that is not the model's own
-    tokenizer_files: dict[str, str] | None  # of that tokenizer
+    # For a model that was passed as an object, the files that describe it; see `read_files`.
+    model_files: dict[str, str] | None
+    # The directory or hub name of the tokenizer, if it is not the model's own.
+    tokenizer: str | None
+    tokenizer_files: dict[str, str] | None  # the files of that tokenizer
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
     end_ids: list[int]  # tokens that ended a response
     stop: list[str] | None  # texts that ended a response
     max_response_tokens: int | None  # the length limit of a response in training
-    images: bool  # whether prompts could have images, so that the policy has its vision tower
+    # Whether prompts could have images, in which case the policy includes its vision tower.
+    images: bool
 
 
 def read_files(folder: Path) -> dict[str, str]:
-    """The files of a folder by relative path, as texts with one character for each byte."""
+    """Reads all files of a folder, by relative path, as strings with one character per byte."""
     files = sorted(filter(Path.is_file, folder.rglob("*")))
     return {str(file.relative_to(folder)): file.read_bytes().decode("latin-1") for file in files}
 
 
 @contextmanager
 def unpacked(files: Mapping[str, str]) -> Iterator[str]:
-    """A temporary directory with the result of `read_files`."""
+    """Writes the result of `read_files` to a temporary directory, and yields its path."""
     with tempfile.TemporaryDirectory(prefix=LOADED_MODEL) as directory:
         for name, content in files.items():
             if Path(name).is_absolute() or ".." in Path(name).parts:
@@ -53,7 +57,7 @@ def unpacked(files: Mapping[str, str]) -> Iterator[str]:
 
 
 def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, str] | None:
-    """The files of a tokenizer; None if it brings code, which a checkpoint must not hold."""
+    """Returns a tokenizer's files, or None if they include code, which no checkpoint may hold."""
     with tempfile.TemporaryDirectory() as directory:
         tokenizer.save_pretrained(directory)
         files = read_files(Path(directory))
@@ -63,10 +67,10 @@ def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, str] | None
 def trained_tokenizer(
     origin: Origin, path: str, trust_remote_code: bool
 ) -> PreTrainedTokenizerBase:
-    """The tokenizer that a policy of the model at `path` was trained with.
+    """Loads the tokenizer with which a policy based on the model at `path` was trained.
 
     Raises:
-        UserError: only its directory is recorded, and that is gone.
+        UserError: only the tokenizer's directory was recorded, and it no longer exists.
     """
     if files := origin.get("tokenizer_files"):
         with unpacked(files) as directory:
@@ -84,26 +88,27 @@ def trained_tokenizer(
 def trained_generation_config(
     policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, origin: Origin
 ) -> GenerationConfig:
-    """The model's generation config, with all that ended a response in training."""
+    """Returns the model's generation config with the end tokens and stop strings of training."""
     config = copy.deepcopy(getattr(policy, "generation_config", None)) or GenerationConfig()
     own_ids = as_list(config.eos_token_id)
     if added := {*as_list(tokenizer.eos_token_id), *origin.get("end_ids", ())} - {*own_ids}:
         config.eos_token_id = [*own_ids, *sorted(added)]
-        # Otherwise transformers 4 takes those of config.json.
+        # Without this, transformers 4 would take the end tokens from config.json.
         set_private(config, "_from_model_config", False, "transformers")
     if (stop := origin.get("stop")) is not None:
         config.stop_strings = stop or None
-    # `vllm serve` applies this limit to every request, so a model without one does not get one.
+    # `vllm serve` applies `max_new_tokens` to every request. So an existing limit is raised to the
+    # training length, but none is added.
     if config.max_new_tokens is not None:
         config.max_new_tokens = max(config.max_new_tokens, origin.get("max_response_tokens") or 0)
     return config
 
 
 def stop_conditions(config: GenerationConfig) -> set[int | str]:
-    """The end tokens and stop strings."""
+    """Returns the end tokens and stop strings of a generation config."""
     return {*as_list(config.eos_token_id), *as_list(config.stop_strings)}
 
 
 def as_list(value: Any) -> list[Any]:
-    """A setting that is None, one token or text, or several."""
+    """Converts a setting that is None, one token or string, or several of them, to a list."""
     return [value] if isinstance(value, int | str) else list(value or ())

@@ -1,4 +1,4 @@
-"""The directory of a model; without imports that take seconds."""
+"""Resolves the name or path of a model to its directory. This module avoids slow imports."""
 
 import functools
 import os
@@ -11,30 +11,38 @@ from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import read_settings, resume_files
 
 TINY = Path(__file__).parent / "tiny"  # the policy that comes with rlzoo
-INCLUDED = {"tiny": TINY}  # names that stand for a directory
-SETTINGS = "rlzoo_config.yaml"  # of the training, beside the weights
-LOADED_MODEL = "rlzoo-loaded-model-"  # begins the name of a folder that describes a model in memory
-SHAPE = ("model_type", "hidden_size", "num_hidden_layers", "vocab_size")  # keys of config.json
+# The names of the models that are included in rlzoo, with their directories.
+INCLUDED = {"tiny": TINY}
+# The file beside a policy's weights that holds the settings of its training.
+SETTINGS = "rlzoo_config.yaml"
+# The name prefix of a temporary folder that describes a model that was passed as an object.
+LOADED_MODEL = "rlzoo-loaded-model-"
+# The keys of config.json that give a model's architecture and size.
+SHAPE = ("model_type", "hidden_size", "num_hidden_layers", "vocab_size")
 
 
 def local_folder(path: str | os.PathLike[str], start: Path = Path()) -> Path | None:
-    """The model directory on this machine that a name or a path stands for; None if there is none.
+    """Returns the local model directory for a name or a path, or None if there is none.
 
     Args:
-        start: where a relative path begins.
+        start: the directory against which a relative path is resolved.
     """
     folder = INCLUDED.get(os.fspath(path)) or start / os.path.expanduser(path)
     return folder.resolve() if os.path.isfile(folder / "config.json") else None
 
 
 def training_settings(path: Path) -> Mapping[str, Any]:
-    """The settings of the training that wrote a policy, a checkpoint or rollouts; empty if they are
-    unknown. They are beside the weights, or in the run directory."""
+    """Returns the settings of the run that wrote a policy, a checkpoint or rollouts.
+
+    They are read from beside the weights or from the run directory. The result is empty if neither
+    has them.
+    """
     files = [path / SETTINGS]
     for folder in path.parents[:2]:
         files.append([folder / "config.yaml", *resume_files(folder)][-1])
     for file in filter(os.path.isfile, files):
-        with suppress(UserError):  # a config.yaml above the weights may be another program's
+        # A config.yaml in a parent folder may belong to another program.
+        with suppress(UserError):
             if "datamodule" in (settings := read_settings(file)):
                 return settings
         if file.name == SETTINGS:
@@ -50,8 +58,10 @@ def no_tokenizer(source: str) -> UserError:
 
 
 def model_directory(path: str, key: str = "model.path") -> str:
-    """Resolves a setting: "tiny", a local model directory, a hub name, or a hub name with a
-    revision, such as OWNER/NAME@v1.0, whose files are downloaded.
+    """Resolves a model setting to a directory or hub name that transformers can load.
+
+    The setting is "tiny", a local model directory, a hub name, or a hub name with a revision, such
+    as OWNER/NAME@v1.0. The files of a revision are downloaded.
 
     Raises:
         UserError: there is no such directory, or it only has adapters.
@@ -81,7 +91,8 @@ def model_directory(path: str, key: str = "model.path") -> str:
             " Convert a GGUF file with"
             f" `python -m rlzoo.models.from_gguf FILE DIRECTORY`.{hidden}"
         )
-    # A local folder may be called as an owner on the hub if it has downloaded models.
+    # If OWNER in OWNER/NAME is a local folder, the path is probably mistyped. The exception is a
+    # folder of downloaded models that is named after their owner on the hub.
     if local.parent.is_dir() and not any(local.parent.glob("*/config.json")):
         raise UserError(
             f"{key}={path}: there is no folder {path}. For a model on the hub, write"
@@ -92,7 +103,7 @@ def model_directory(path: str, key: str = "model.path") -> str:
 
 @functools.cache
 def download_revision(name: str, revision: str, key: str) -> str:
-    """The directory of a branch, tag or commit of a hub model."""
+    """Downloads a branch, tag or commit of a hub model, and returns its directory."""
     from huggingface_hub import snapshot_download
     from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 
@@ -110,5 +121,5 @@ def download_revision(name: str, revision: str, key: str) -> str:
 
 
 def is_address(model: Any) -> bool:
-    """Whether a model is behind a server."""
+    """Returns whether a model is given as the URL of a server."""
     return isinstance(model, str) and model.startswith(("http://", "https://"))

@@ -49,9 +49,10 @@ def load_policy(
 
     Args:
         path: "tiny", a model directory, or a hub name.
-        dtype: of the weights: float32, bfloat16 or float16.
-        attention: attn_implementation of transformers; "packed", which computes microbatches
-            without padding; or "auto": packed if the family supports it, else sdpa or eager.
+        dtype: the dtype of the weights: float32, bfloat16 or float16.
+        attention: an attn_implementation of transformers; "packed", which computes microbatches
+            without padding; or "auto", which is packed if the model family supports it, else sdpa
+            or eager.
         gradient_checkpointing: recompute activations in the backward pass; "auto" does so on a GPU
             if the family supports it.
         trust_remote_code: run code that comes with a hub model.
@@ -63,8 +64,8 @@ def load_policy(
         images: whether prompts may have images; a run sets "auto" to True if its data has any.
 
     Raises:
-        UserError: no model; weights that are missing, unexpected or not finite; a family whose
-            log-probs rlzoo cannot compute; or wrong LoRA settings.
+        UserError: the model does not exist; its weights are missing, unexpected or not finite;
+            rlzoo cannot compute its family's log-probs; or the LoRA settings are wrong.
     """
     if dtype == "float16" and lora is None:
         raise UserError(
@@ -85,7 +86,7 @@ def load_policy(
 
 
 def set_checkpointing(policy: PreTrainedModel, enable: bool | Literal["auto"], source: str) -> None:
-    """Enables gradient checkpointing, see `load_policy`; a model that has it keeps it."""
+    """Enables gradient checkpointing as `load_policy` describes, but never disables it."""
     if enable == "auto":
         enable = torch.cuda.is_available() and policy.supports_gradient_checkpointing
     if enable and not policy.is_gradient_checkpointing:
@@ -101,12 +102,13 @@ def load_frozen(
     quantization: Quantization | None = None,
     images: bool | Literal["auto"] = "auto",
 ) -> PreTrainedModel:
-    """Loads the model of `load_policy` without adapters and in any dtype, for inference."""
+    """Loads a model for inference: like `load_policy`, but without adapters and in any dtype."""
     from_checkpoint = init_from is not None and is_checkpoint(Path(init_from).expanduser())
     policy = load_model(
         path,
         dtype=getattr(torch, dtype),
-        attention=None if attention in (AUTO, PACKED) else attention,  # None: the default
+        # None selects transformers' default attention.
+        attention=None if attention in (AUTO, PACKED) else attention,
         trust_remote_code=trust_remote_code,
         init_from=None if from_checkpoint else init_from,
         quantization=quantization,
@@ -121,7 +123,7 @@ def load_frozen(
 
 
 def load_checkpoint(model: PreTrainedModel, checkpoint: Path) -> None:
-    """Gives a model without adapters the merged weights of a checkpoint."""
+    """Loads a checkpoint's weights, with adapters merged, into a model without adapters."""
     weights = policy_weights(checkpoint, model.name_or_path)
     state = dict(weights.merged(model.dtype if weights.lora else None))
     load_full_state(model, quantize_like(model, state))
@@ -143,7 +145,10 @@ def warn_of_second_quantization(path: str) -> None:
 
 
 def check_when_placed(policy: PreTrainedModel, source: str, attention: str) -> None:
-    """Checks a model and packs its rows: now if it can run, else in `check_after_placement`."""
+    """Checks a model and packs its rows now, or defers that if the model cannot run yet.
+
+    `check_after_placement` does the deferred work once the model is on its device.
+    """
     vars(policy)["unchecked"] = source, attention
     parameter = next(policy.parameters())
     runs_on_cpu = attention in ("eager", "sdpa", AUTO, PACKED)
@@ -152,12 +157,14 @@ def check_when_placed(policy: PreTrainedModel, source: str, attention: str) -> N
 
 
 class DequantizedFactory(functools.partial[PreTrainedModel]):
-    """Builds a full model for a policy in 4 bits. An engine that can read the weights of the policy
-    itself does not call it."""
+    """A factory that builds an unquantized model for a policy that is stored in 4 bits.
+
+    An inference engine that can use the policy's own weights does not call it.
+    """
 
 
 def without_lora(policy: PolicyFactory) -> PolicyFactory:
-    """A factory of the same model without adapters; an engine receives merged weights."""
+    """Returns a factory for the same model without adapters, since engines get merged weights."""
     if not isinstance(policy, functools.partial) or policy.keywords.get("lora") is None:
         return policy
     if policy.func is not load_policy:

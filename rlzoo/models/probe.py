@@ -1,8 +1,8 @@
-"""Scores and gradients of a few random rows, to compare two ways of computing them.
+"""Computes scores and gradients of a few random rows, so that two implementations can be compared.
 
-The gradients are those of the input embeddings, which every layer's backward pass contributes to,
-and of the output head. `torch.autograd.grad` takes them, and the head is a detached copy. So no
-parameter gets a `.grad`, and no hook of DDP, ZeRO or FSDP reduces one.
+Gradients are taken for the input embeddings, to which every layer's backward pass contributes, and
+for the output head. They come from `torch.autograd.grad`, and the head is a detached copy. So no
+parameter gets a `.grad`, and no hook of DDP, ZeRO or FSDP reduces a gradient.
 """
 
 import math
@@ -34,19 +34,23 @@ from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float3
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.private_names import require_private
 
-# Tokens of the longest row. On a GPU it spans several blocks of an attention kernel, and positions
-# that bfloat16 cannot count.
+# Tokens in the longest row, by device type. On a GPU the row spans several blocks of an attention
+# kernel, and reaches positions that bfloat16 cannot represent exactly.
 LONG_ROW = {"cpu": 44, "cuda": 640}
 PROMPT = 12  # tokens
-RESPONSE = 16  # tokens at the end of each row, which are scored
-WINDOW = 8  # tokens of a sliding window during the passes
-TEMPERATURE = 0.8  # not 1, so that it has an effect
+# This many tokens at the end of each row are scored.
+RESPONSE = 16
+# A sliding window is shrunk to this many tokens during the probe's passes.
+WINDOW = 8
+# Not 1, so that a mistake in applying the temperature is detected.
+TEMPERATURE = 0.8
 
-Results = dict[str, list[Tensor]]  # by quantity: parts of it, each [n] or [n, D], on the CPU
+# Maps each quantity, such as "log-probs", to its parts: [n] or [n, D] tensors on the CPU.
+Results = dict[str, list[Tensor]]
 
 
 class Row(NamedTuple):
-    """Indices into the probe's tokens; rows with the same prompt have the same indices for it."""
+    """A row as indices into the probe's tokens. Rows with the same prompt share its indices."""
 
     prompt: Tensor
     response: Tensor
@@ -54,10 +58,12 @@ class Row(NamedTuple):
 
 @dataclass(eq=False)
 class Probe:
-    """Three rows for a model: a long one, one with another prompt, and one with the same prompt.
+    """Runs a model on three random rows, and collects scores and gradients.
+
+    The first row is long, the second has another prompt, and the third has the first row's prompt.
 
     Args:
-        precision: context of the forward passes.
+        precision: returns the context, such as autocast, in which forward passes run.
         gradient: whether the model trains; a frozen one has no backward pass.
         entropy_gradient: whether the loss has an entropy term.
     """
@@ -81,7 +87,10 @@ class Probe:
         self.num_scored = response
 
     def run(self) -> Results:
-        """The results of the model as it is set up. Collective if it is sharded."""
+        """Returns the results of the model with its current fast paths.
+
+        All ranks must call it if the model is sharded.
+        """
         groups = [self.rows] if is_packed(self.model) else [[row] for row in self.rows]
         head = detached_head(self.model.get_output_embeddings())
         with (
@@ -102,15 +111,17 @@ class Probe:
         return results
 
     def run_pass(self, rows: Sequence[Row], head: nn.Module) -> dict[str, Tensor]:
-        """The scores of some rows, and the gradients of their share of the loss."""
-        indices = torch.cat([torch.cat(row) for row in rows])  # of the tokens in the pass
+        """Returns the scores of some rows, and the gradients of their share of the loss."""
+        # The indices into `self.tokens` of the tokens in this pass.
+        indices = torch.cat([torch.cat(row) for row in rows])
         if shares_prompts(self.model):
             indices = indices.unique()
         inputs: list[Tensor] = []
 
         def as_input(embeddings: Tensor) -> Tensor:
             inputs.append(embeddings.detach().requires_grad_(self.gradient))
-            return inputs[-1].clone()  # some families change it in place
+            # Cloned because some model families change the embeddings in place.
+            return inputs[-1].clone()
 
         batch = self.batch(rows)
         with changed_output(self.model.get_input_embeddings(), as_input), self.precision():
@@ -134,7 +145,7 @@ class Probe:
         return collate(batch_rows).to(self.device)
 
     def loss(self, scores: TokenScores, rows: Sequence[Row]) -> Tensor:
-        """[] sum of the scores, with another weight for each token."""
+        """Returns a scalar loss: the sum of the scores, with a different weight for each token."""
         scored = torch.cat([row.response[-self.num_scored :] for row in rows])
         weights = 1 + uniform((len(self.tokens),))[scored]
         return (weights.to(self.device) * (scores.logprobs + scores.entropy)).sum()
@@ -142,7 +153,10 @@ class Probe:
     def gradients(
         self, loss: Tensor, embeddings: Tensor, indices: Tensor, head: nn.Module
     ) -> dict[str, Tensor]:
-        """Gradients of the [1, S, D] embeddings of the tokens at `indices`, and of weights."""
+        """Returns the gradients of the embeddings, the head's weights and the norms' weights.
+
+        `embeddings` is [1, S, D], and belongs to the tokens at `indices`.
+        """
         weights = {
             f"the head's {name}": p for name, p in head.named_parameters() if p.requires_grad
         }
@@ -165,8 +179,11 @@ class Probe:
             self.model.reset_iter_state()
 
     def differences(self, actual: Results, expected: Results) -> dict[str, float]:
-        """Of each quantity, the typical difference in its worst part: nats for scores, relative for
-        gradients. Infinite if a value is not finite."""
+        """Returns, for each quantity, the typical difference in the part that differs most.
+
+        Differences are in nats for scores, and relative for gradients. They are infinite if a value
+        is not finite.
+        """
         differences = {}
         for name, parts in expected.items():
             errors = [token_errors(*pair) for pair in zip(actual[name], parts, strict=True)]
@@ -176,7 +193,10 @@ class Probe:
 
 
 def token_errors(actual: Tensor, expected: Tensor) -> Tensor:
-    """[n] differences of [n] scores, or of [n, D] gradients relative to their mean norm."""
+    """Returns [n] errors: absolute for [n] scores, relative to the mean norm for [n, D] ones.
+
+    The [n, D] values are gradients.
+    """
     if expected.ndim == 1:
         return (actual - expected).abs()
     scale = expected.norm(dim=1).mean().clamp(min=torch.finfo(torch.float32).tiny)
@@ -185,14 +205,20 @@ def token_errors(actual: Tensor, expected: Tensor) -> Tensor:
 
 
 def projected(gradient: Tensor) -> Tensor:
-    """[V] from the gradient of a head's [V, D] weight, which is too large to keep, or [V] bias."""
+    """Projects the gradient of a head's [V, D] weight, which is too large to keep, to [V].
+
+    The [V] gradient of a bias is returned unchanged.
+    """
     if gradient.ndim == 1:
         return gradient
     return gradient @ uniform(gradient.shape[1:]).to(gradient)
 
 
 def detached_head(head: nn.Module) -> nn.Module:
-    """A head with the same weights and no hooks; it takes memory only if they are sharded."""
+    """Returns a copy of a head with the same weights and no hooks.
+
+    The copy takes memory only if the weights are sharded and must be gathered.
+    """
     copy = nn.Module()
     parameters = dict(head.named_parameters(recurse=False))
     for name, weight in gather_parameters(parameters.items()):
@@ -203,7 +229,7 @@ def detached_head(head: nn.Module) -> nn.Module:
 
 
 def norm_weights(model: PreTrainedModel) -> list[nn.Parameter]:
-    """The trained weights of the norms that can be fused; none if they are sharded."""
+    """Returns the trainable weights of the norms that can be fused, unless they are sharded."""
     if isinstance(model, FSDPModule):
         return []
     norms = [module for module in model.modules() if hasattr(module, "variance_epsilon")]
@@ -213,8 +239,10 @@ def norm_weights(model: PreTrainedModel) -> list[nn.Parameter]:
 
 @contextmanager
 def repeatable(model: PreTrainedModel) -> Iterator[None]:
-    """Context without the dropout of adapters, and with the kind of gradient checkpointing that
-    `torch.autograd.grad` supports."""
+    """Disables the adapters' dropout and uses non-reentrant checkpointing inside the context.
+
+    `torch.autograd.grad` supports only that kind of gradient checkpointing.
+    """
     recompute = partial(checkpoint, use_reentrant=False)
     name = "_gradient_checkpointing_func"
     with ExitStack() as stack:

@@ -1,8 +1,9 @@
 """QLoRA (arXiv:2305.14314): frozen linear layers in 4 bits, with bitsandbytes.
 
-The layers stay those of bitsandbytes, so that peft and transformers still know the model. A weight
-is a flat tensor of bytes, and its `quant_state` has its shape and a scale for each block. Unlike in
-the paper, the scales are not quantized again, as by default in transformers.
+The layers keep the classes of bitsandbytes, so that peft and transformers still recognize the
+model. A weight is a flat tensor of bytes, and its `quant_state` has its shape and a scale for each
+block. The scales are not quantized a second time, which differs from the paper but is the default
+in transformers.
 """
 
 import copy
@@ -21,12 +22,16 @@ from rlzoo.errors import UserError, import_optional
 from rlzoo.models.vocabulary import product_dtype
 
 Quantization = Literal["nf4", "fp4"]
-STATE = ".weight."  # in the keys of a state_dict that hold parts of a `quant_state`
-UNQUANTIZED = {  # by family: layers whose weight transformers multiplies without calling them
+# State_dict keys that contain this string hold the parts of a `quant_state`.
+STATE = ".weight."
+# The layers to leave unquantized, by model family. transformers multiplies by their weights
+# directly instead of calling the layers.
+UNQUANTIZED = {
     family: ["x_proj", "dt_proj", "out_proj", "lm_head"] for family in ("mamba", "falcon_mamba")
 }
 
-# When it is imported, also by peft, it asks for a package whose kernel rlzoo does not use.
+# Silences the message in which bitsandbytes asks for a package whose kernel rlzoo does not use. It
+# appears whenever bitsandbytes is imported, also by peft.
 logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(
     lambda record: "kernels-community" not in record.getMessage()
 )
@@ -60,10 +65,10 @@ def check_not_sharded(quantization: str | None, is_sharded: bool) -> None:
 def quantizing_options(
     quantization: Quantization, unquantized: list[str] | None = None
 ) -> dict[str, Any]:
-    """Arguments with which `from_pretrained` quantizes each weight as it reads it.
+    """Returns the arguments with which `from_pretrained` quantizes each weight as it reads it.
 
     Args:
-        unquantized: the modules that stay as they are; None: the output head.
+        unquantized: the modules that are not quantized; None means only the output head.
     """
     bitsandbytes()
     config = BitsAndBytesConfig(
@@ -73,12 +78,12 @@ def quantizing_options(
 
 
 def quant_state(weight: Tensor | None) -> Any:
-    """The `QuantState` of a weight in 4 bits; None for any other."""
+    """Returns the `QuantState` of a 4-bit weight, or None for any other weight."""
     return getattr(weight, "quant_state", None)
 
 
 def quantized_layers(model: nn.Module) -> dict[str, Any]:
-    """The `Linear4bit` modules by name."""
+    """Returns a model's `Linear4bit` modules by name."""
     modules = model.named_modules()
     return {name: x for name, x in modules if quant_state(x._parameters.get("weight")) is not None}
 
@@ -89,13 +94,13 @@ def quantization_of(model: nn.Module) -> Quantization | None:
 
 
 def replaces_conv1d(model: nn.Module) -> bool:
-    """Whether the layers in 4 bits stand for `Conv1D` layers, whose weights are transposed."""
+    """Returns whether the 4-bit layers replaced `Conv1D` layers, whose weights are transposed."""
     layers = quantized_layers(model).values()
     return any(getattr(layer, "source_cls", None) is Conv1D for layer in layers)
 
 
 def plain_config(model: PreTrainedModel) -> PretrainedConfig:
-    """A copy of a model's config that describes its dequantized weights."""
+    """Returns a copy of a model's config that describes its dequantized weights."""
     config: PretrainedConfig = copy.deepcopy(model.config)
     for key in ("quantization_config", "_is_quantized"):
         vars(config).pop(key, None)
@@ -103,7 +108,7 @@ def plain_config(model: PreTrainedModel) -> PretrainedConfig:
 
 
 def prepare_quantized(model: PreTrainedModel) -> None:
-    """Makes the layers in 4 bits compute and load as other linear layers do, in place."""
+    """Patches the 4-bit layers in place, so that they compute and load like other linear layers."""
     for layer in quantized_layers(model).values():
         restore_layout(layer)
         layer.weight.quant_state.dtype = model.get_input_embeddings().weight.dtype
@@ -113,23 +118,29 @@ def prepare_quantized(model: PreTrainedModel) -> None:
 
 
 def restore_layout(layer: Any) -> None:
-    """Gives a layer plain bytes and flat float32 scales.
+    """Restores a 4-bit layer's standard layout: plain bytes and flat float32 scales.
 
-    On some CPUs, the first pass in evaluation mode reorders both for a kernel without a gradient.
-    bitsandbytes 0.51 undoes that in `state_dict`, but leaves the scales transposed.
+    On some CPUs, the first forward pass in evaluation mode reorders bytes and scales for a kernel
+    that has no gradient. bitsandbytes 0.51 undoes that in `state_dict`, but leaves the scales
+    transposed.
     """
     state = layer.weight.quant_state
     if getattr(state, "packing_format_for_cpu", False):
-        state.original_nested = False  # or the scales are rounded once more
+        # Otherwise `state_dict` would quantize the scales, and so round them once more.
+        state.original_nested = False
         state.state2 = None
         layer.state_dict()
     if state.absmax.dim() == 2:
         state.absmax = state.absmax.T.flatten().float()
-    layer.weight.data = layer.weight.data.view(torch.uint8)  # `bf16-true` would convert floats
+    # Stored as bytes, because `bf16-true` would convert a floating-point tensor.
+    layer.weight.data = layer.weight.data.view(torch.uint8)
 
 
 def load_quant_state(layer: Any, state: dict[str, Tensor], prefix: str, *_: Any) -> None:
-    """A hook of `load_state_dict`: bitsandbytes saves the scales, but does not load them."""
+    """Loads a layer's scales, which bitsandbytes saves but does not load.
+
+    This is a pre-hook of `load_state_dict`.
+    """
     parts = {key: state.pop(key).clone() for key in [*state] if key.startswith(f"{prefix}weight.")}
     if parts:
         loaded = bitsandbytes().functional.QuantState.from_dict(parts, layer.weight.device)
@@ -137,7 +148,7 @@ def load_quant_state(layer: Any, state: dict[str, Tensor], prefix: str, *_: Any)
 
 
 def quantize_like(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Plain weights as the state_dict of a model that may have layers in 4 bits."""
+    """Converts plain weights to a state_dict for `model`, quantizing those of its 4-bit layers."""
     state = dict(weights)
     is_transposed = replaces_conv1d(model)
     for name, layer in quantized_layers(model).items():
@@ -151,7 +162,7 @@ def quantize_like(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, 
 
 
 def with_quant_states(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The weights of a state_dict; those in 4 bits have their `quant_state`, as in a model."""
+    """Returns a state_dict's weights, with the `quant_state` attached to each 4-bit weight."""
     weights = dict(state)
     parts: defaultdict[str, dict[str, Tensor]] = defaultdict(dict)
     for key in state:
@@ -170,18 +181,20 @@ def with_quant_states(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def quantized_forward(layer: Any, x: Tensor) -> Tensor:
-    """`forward` of a layer in 4 bits, in the dtype in which a plain linear layer would compute.
+    """Computes a 4-bit layer's `forward` in the dtype that a plain linear layer would use.
 
-    That of bitsandbytes ignores autocast, and may change its weights: see `restore_layout`.
+    The `forward` of bitsandbytes ignores autocast, and may reorder the weights; see
+    `restore_layout`.
     """
     state = layer.weight.quant_state
-    if state.absmax.device != x.device:  # once pickled, as by ddp_spawn, a weight moves without it
+    # After pickling, as by ddp_spawn, a weight moves to its device without its `quant_state`.
+    if state.absmax.device != x.device:
         state.to(x.device)
     return quantized_linear(x, layer.weight, state, layer.bias)
 
 
 def quantized_linear(x: Tensor, packed: Tensor, state: Any, bias: Tensor | None) -> Tensor:
-    """`torch.nn.functional.linear` with a weight in 4 bits."""
+    """Computes `torch.nn.functional.linear` with a 4-bit weight."""
     dtype = product_dtype(x)
     bias = None if bias is None else bias.to(dtype)
     output: Tensor = bitsandbytes().matmul_4bit(x.to(dtype), packed, state, bias=bias)
@@ -189,7 +202,7 @@ def quantized_linear(x: Tensor, packed: Tensor, state: Any, bias: Tensor | None)
 
 
 def state_on(weight: Tensor, device: torch.device) -> Any:
-    """The `quant_state` of a weight on a device; it shares the tensors that are there already."""
+    """Returns a copy of a weight's `quant_state` on a device, sharing tensors already there."""
     state = copy.copy(quant_state(weight))
     state.state2 = copy.copy(state.state2)
     state.to(device)
@@ -197,7 +210,7 @@ def state_on(weight: Tensor, device: torch.device) -> Any:
 
 
 def dequantize(weight: Tensor, device: torch.device) -> Tensor:
-    """[out, in] values of a weight in 4 bits, in the dtype of its model."""
+    """Returns the [out, in] values of a 4-bit weight, in the dtype of its model."""
     functional = bitsandbytes().functional
     values: Tensor = functional.dequantize_4bit(weight.data.to(device), state_on(weight, device))
     return values

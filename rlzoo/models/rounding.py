@@ -1,8 +1,9 @@
 """The rule for "equal up to rounding", which all checks of log-probs and gradients share.
 
-A GPU chooses the order of a sum by the shape of a product, so two sound passes differ. How much
-depends on model, number format, device and strategy. So it is measured: the trusted pass is
-repeated with a rounding error in each input embedding, after which every layer rounds differently.
+A GPU chooses the order of summation by the shape of a matrix product, so two correct passes differ.
+How much depends on the model, number format, device and strategy, so it is measured. The trusted
+pass is repeated with a rounding error added to each input embedding, which makes every layer round
+differently.
 """
 
 import logging
@@ -25,15 +26,19 @@ from rlzoo.utils.ranks import all_gather, world
 
 log = logging.getLogger(__name__)
 
-# Relative error of a product in each format. In float32 it is that of the long sums.
+# The relative error of a matrix product in each format. For float32 it is the error that
+# accumulates in long sums.
 EPSILON = {"float32": 2**-18, "tf32": 2**-10, "float16": 2**-10, "bfloat16": 2**-7}
-ROUNDING_FACTOR = 3.0  # a difference may be so many times the measured one
+# A difference passes if it is at most this many times the measured rounding error.
+ROUNDING_FACTOR = 3.0
 MAX_MEASUREMENTS = 3
 
-# Differences that need no measurement, in nats or as a share of a gradient.
+# Differences up to these sizes pass without a measurement, when two passes use the same or
+# different kernels. They are in nats, or relative for gradients.
 SAME_KERNELS = 1e-4
 OTHER_KERNELS = 1e-3
-# The same for an engine, whose kernels the trainer cannot run. Formats of 8 bits count as bfloat16.
+# The same thresholds for comparisons with an inference engine, whose kernels the trainer cannot
+# run. 8-bit formats count as bfloat16.
 ENGINE_KERNELS = {"float32": OTHER_KERNELS, "tf32": 0.0125, "float16": 0.0125, "bfloat16": 0.1}
 
 CHECKS_VARIABLE = "RLZOO_CHECKS"
@@ -41,11 +46,11 @@ CHECKS_VARIABLE = "RLZOO_CHECKS"
 
 @dataclass(eq=False)
 class Tolerance:
-    """How far results may be from those of a model's trusted pass.
+    """Decides how far results may differ from those of a model's trusted pass due to rounding.
 
     Args:
-        floor: the least limit.
-        formats: if the results are an engine's, the number formats of engine and trainer.
+        floor: differences up to this size are always accepted.
+        formats: for results of an inference engine, the number formats of engine and trainer.
     """
 
     model: PreTrainedModel
@@ -57,10 +62,11 @@ class Tolerance:
         self.measurements: list[NDArray[np.float64]] = []
 
     def limit(self, difference: ArrayLike, repeat: Callable[[], ArrayLike]) -> NDArray[np.float64]:
-        """The limit for a difference, in its shape. Collective if the model is sharded.
+        """Returns the largest acceptable difference, in the shape of `difference`.
 
-        Rounding is measured only as long as the difference is over the limit. So close results
-        cost no pass, and one measurement that is small by chance fails no check.
+        Rounding is measured again only while the difference exceeds the limit. So close results
+        cost no extra pass, and a single measurement that is small by chance does not fail a check.
+        All ranks must call this method if the model is sharded.
 
         Args:
             difference: a number, or one for each quantity.
@@ -80,14 +86,17 @@ class Tolerance:
         return limit
 
     def on_any_shard(self, condition: bool) -> bool:
-        """Whether a condition holds on any of the ranks that have to make a pass together."""
+        """Returns whether a condition holds on any rank that shares a sharded model's passes.
+
+        For an unsharded model, only this rank counts.
+        """
         if has_shards(self.model):
             return any(all_gather(condition))
         return condition
 
 
 def fail_check(message: str, error: type[Exception] = UserError) -> None:
-    """Raises the error of a check that has no plainer path, or warns if the user has asked for it.
+    """Raises the error of a failed check that has no fallback, or warns if `RLZOO_CHECKS=warn`.
 
     The setting is an environment variable since it has to reach every place that loads a model:
     teachers, evaluations, the processes of engines, and a user's own code.
@@ -105,14 +114,16 @@ def fail_check(message: str, error: type[Exception] = UserError) -> None:
 
 
 def typical_error(model: nn.Module, errors: Tensor) -> Tensor:
-    """[] mean of the errors of [n] tokens. With experts it is the median, since rounding may route
-    a token to another expert."""
+    """Returns the mean of [n] per-token errors, or their median for a mixture of experts.
+
+    In such a model, rounding may route a token to another expert, which gives an outlier.
+    """
     has_experts = any("expert" in name for name, _ in model.named_modules())
     return errors.median() if has_experts else errors.mean()
 
 
 def number_format(model: nn.Module) -> str:
-    """The coarsest format of a model's matrix products, in the current context of autocast."""
+    """Returns the least precise format of a model's matrix products under the current autocast."""
     weight = next(model.parameters())
     backend = torch.backends.cuda if weight.is_cuda else torch.backends.mkldnn
     of_float32 = backend.matmul.fp32_precision.replace("bf16", "bfloat16")
@@ -120,17 +131,18 @@ def number_format(model: nn.Module) -> str:
 
 
 def coarsest_format(*formats: torch.dtype | str) -> str:
-    """The name of the format with the largest `EPSILON`; float32 if none has one."""
+    """Returns the name of the format with the largest `EPSILON`, or float32 if none is listed."""
     names = [str(name).removeprefix("torch.") for name in formats]
     return max(["float32", *names], key=lambda name: EPSILON.get(name, 0.0))
 
 
 @contextmanager
 def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int) -> Iterator[None]:
-    """Context in which a model rounds differently, and at least as coarsely as some formats."""
+    """Perturbs a model inside the context with rounding errors at least as large as `formats`'."""
 
     def perturb(values: Tensor) -> Tensor:
-        # Autocast and the dtype in which FSDP gathers weights show only during the pass.
+        # Computed inside the pass, because autocast and the dtype in which FSDP gathers weights are
+        # only visible there.
         epsilon = EPSILON[coarsest_format(number_format(model), values.dtype, *formats)]
         errors = epsilon * uniform(values.shape, seed).to(values.device)
         return (values * (1 + errors)).to(values.dtype)
@@ -141,14 +153,16 @@ def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int)
             device = next(model.parameters()).device
             stack.enter_context(torch.autocast(device.type, getattr(torch, coarsest)))
         stack.enter_context(changed_output(model.get_input_embeddings(), perturb))
-        if formats:  # large logits would round as before, but not as in an engine of another format
+        # The logits are perturbed too. Large logits would otherwise round just as before, unlike in
+        # an engine with another format.
+        if formats:
             stack.enter_context(changed_output(model.get_output_embeddings(), perturb))
         yield
 
 
 @contextmanager
 def changed_output(module: nn.Module, change: Callable[[Tensor], Tensor]) -> Iterator[None]:
-    """Context in which the output of a module passes through a function."""
+    """Applies `change` to a module's output inside the context."""
 
     def hook(module: nn.Module, arguments: Any, output: Tensor) -> Tensor:
         return change(output)
@@ -158,11 +172,11 @@ def changed_output(module: nn.Module, change: Callable[[Tensor], Tensor]) -> Ite
 
 
 def same_random_state(device: torch.device) -> AbstractContextManager[None]:
-    """Context that restores the random state, so that the next pass has the same dropout."""
+    """Returns a context that restores the random state, so the next pass has the same dropout."""
     return torch.random.fork_rng([device] if device.type == "cuda" else [])
 
 
 def uniform(shape: tuple[int, ...], seed: int = 0) -> Tensor:
-    """Random numbers between -1/2 and 1/2 on the CPU, the same for each seed."""
+    """Returns random numbers between -1/2 and 1/2 on the CPU, determined by the seed."""
     generator = torch.Generator().manual_seed(seed)
     return torch.rand(shape, generator=generator, dtype=torch.float32, device="cpu") - 0.5

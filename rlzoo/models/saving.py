@@ -1,7 +1,7 @@
 """Saves a policy, for `save_pretrained`, for `policy/` and `adapter/`, and for `rlzoo export`.
 
-Loaded by transformers or peft alone, the files give the log-probs of the policy, stop where it
-stopped, and have its tokenizer and templates.
+The files work with transformers or peft alone. They give the policy's log-probs, end responses
+where the policy ended them, and include its tokenizer and templates.
 """
 
 import logging
@@ -34,7 +34,7 @@ NamedWeights = Iterable[tuple[str, Tensor]]
 
 
 class Description(NamedTuple):
-    """All that is saved of a policy except its weights."""
+    """Everything that is saved about a policy except its weights."""
 
     model: PreTrainedModel
     tokenizer: PreTrainedTokenizerBase
@@ -53,13 +53,15 @@ def save_policy(
 ) -> None:
     """Writes a policy with merged adapters as a Hugging Face directory, and its adapters for peft.
 
-    Collective if weights are sharded. Only the rank that writes raises an error of writing.
+    All ranks must call it if the weights are sharded. Only the rank that writes raises write
+    errors.
 
     Args:
         policy: may be on the meta device if `weights` are given.
-        weights: None: those of the policy.
-        origin: what its training has recorded.
-        adapter_folder: beside `folder`; None is `folder/adapter`.
+        weights: the weights to save; None saves the policy's own.
+        origin: what the training recorded about the policy, such as its template and end tokens.
+        adapter_folder: where the adapters go, as a sibling of `folder`; None means
+            `folder/adapter`.
         writes: whether this rank writes.
 
     Raises:
@@ -74,7 +76,8 @@ def save_policy(
     generation = trained_generation_config(policy, tokenizer, origin)
     description = Description(policy, tokenizer, generation, origin.get("template"))
     adapters = collect_on_cpu(weights.adapters(), keep=writes)
-    # Each of these gathers weights while it is read, so all ranks read all of them, in this order.
+    # These iterators gather weights as they are consumed, so all ranks must consume all of them, in
+    # this order.
     merged = weights.merged(weights.merged_dtype if weights.lora else None)
     compared, base = (weights.base() if weights.lora else iter(()) for _ in range(2))
     if not writes:
@@ -104,7 +107,7 @@ def exhaust(weights: NamedWeights) -> None:
 
 
 def finite(weights: NamedWeights, folder: Path) -> Iterator[tuple[str, Tensor]]:
-    """The same weights; a UserError at the first one with NaN or inf."""
+    """Passes the weights through, and raises a UserError at the first one with NaN or inf."""
     for name, weight in weights:
         if not_finite([(name, weight)]):
             raise UserError(
@@ -129,10 +132,12 @@ def write_directory(
 
 
 def stored_base(description: Description, weights: NamedWeights, folders: list[Path]) -> str | None:
-    """The hub name or absolute path of the base of a policy's adapters; None if it must be saved.
+    """Returns the hub name or absolute path of an unchanged copy of the adapters' base model.
+
+    The result is None if there is no such copy, so that the base model must be saved too.
 
     Args:
-        folders: that are being replaced.
+        folders: the folders that this save replaces; a base model in one of them does not count.
     """
     model = description.model
     name = model.name_or_path
@@ -147,7 +152,9 @@ def stored_base(description: Description, weights: NamedWeights, folders: list[P
 def describe_adapter(description: Description, folder: Path) -> None:
     """Adds tokenizer and template to the folder of an adapter."""
     embedding = next(description.model.get_input_embeddings().parameters())
-    if len(description.tokenizer) <= full_shape(embedding)[0]:  # or peft would add random rows
+    # With a tokenizer that is larger than the embedding, peft would add random rows when it loads
+    # the adapter.
+    if len(description.tokenizer) <= full_shape(embedding)[0]:
         description.tokenizer.save_pretrained(folder)
         add_old_tokenizer_names(folder)
     write_template(folder, description.template)
@@ -173,10 +180,10 @@ def write_frozen(folder: Path, model: PreTrainedModel) -> None:
 def write_template(
     folder: Path, template: Mapping[str, Any] | None, quantization: str | None = None
 ) -> None:
-    """Writes the prompt template of a policy, if it is known, where a later training finds it.
+    """Writes a policy's prompt template, if known, to the file from which a later run reads it.
 
     Args:
-        quantization: of the weights into which adapters were merged.
+        quantization: the format of the base weights into which the adapters were merged.
     """
     if template is not None:
         settings: dict[str, Any] = {"data": {"template": dict(template)}, "datamodule": {}}

@@ -69,14 +69,16 @@ def base_difference(
     weights: Iterable[tuple[str, Tensor]],
     generation: GenerationConfig,
 ) -> str | None:
-    """How the model that peft would load by a name differs from the base of a policy's adapters.
+    """Describes how the stored model `name` differs from a policy's base model, or returns None.
 
-    A model keeps its name when a program merges, resizes or edits it, so the contents are compared.
-    transformers maps the files into memory, and nothing is downloaded.
+    The stored model is the one that peft would load as the adapters' base. A model keeps its name
+    when a program merges, resizes or edits it, so the contents are compared. transformers
+    memory-maps the files, and nothing is downloaded.
 
     Args:
-        weights: of the policy without its adapters.
-        generation: says where the policy stops. peft reads that from the base too.
+        weights: the policy's weights without its adapters.
+        generation: the policy's generation config, which says where a response stops. peft loads
+            that from the base model too.
     """
     try:
         with without_partitioning(), torch.random.fork_rng(devices=[]):
@@ -86,7 +88,8 @@ def base_difference(
                 trust_remote_code=has_remote_code(policy),
                 use_kernels=False,
             )
-    except Exception as error:  # whatever is wrong with these files, the policy must be saved
+    except Exception as error:
+        # The policy must still be saved, whatever is wrong with these files.
         return f"cannot be loaded ({first_line(error)})"
     if stop_conditions(stored.generation_config) != stop_conditions(generation):
         return "has other end tokens or stop strings"
@@ -103,7 +106,7 @@ def base_difference(
 
 
 def effective_settings(config: PretrainedConfig) -> dict[str, Any]:
-    """The values of a config that log-probs may depend on, by dotted keys."""
+    """Returns the values of a config that may affect log-probs, by dotted keys."""
     disable_noise(config)
     settings = json.loads(config.to_json_string(use_diff=False))
     settings.pop(DECLARED, None)

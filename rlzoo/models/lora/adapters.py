@@ -1,11 +1,11 @@
 """LoRA (arXiv:2106.09685) with peft: trained low-rank adapters in a frozen policy.
 
-peft adds its layers in place, so the policy stays an ordinary transformers model. Engines, exports
-and `init_from` get merged weights, W + alpha / r * B A, under the names of the model without
-adapters. They are computed one parameter at a time and never written to the trained model, because
-subtracting the adapters again would leave rounding errors.
+peft adds its layers in place, so the policy stays an ordinary transformers model. Inference
+engines, exports and `init_from` get merged weights, W + alpha / r * B A, under the names of the
+model without adapters. The merged weights are computed one parameter at a time. They are never
+written to the trained model, because subtracting the adapters again would leave rounding errors.
 
-`rlzoo.models.lora.experts` has what differs for the experts of a mixture.
+`rlzoo.models.lora.experts` handles the experts of mixture-of-experts models.
 """
 
 import zlib
@@ -57,12 +57,15 @@ KINDS: dict[str, Any] = {
     "target_modules": Literal["all-linear"] | Annotated[Sequence[Text], MinLen(1)] | None,
     "experts": bool,
 }
-NOT_LINEAR = ("Router", "GroupedLinear")  # end the names of subclasses that compute something else
+# Subclasses of `nn.Linear` whose names end like this are not ordinary linear layers, and get no
+# adapter.
+NOT_LINEAR = ("Router", "GroupedLinear")
 
 
 def lora_settings(lora: object) -> dict[str, Any]:
-    """All settings of `model.lora`, with DEFAULTS for those that are missing. `experts` is left out
-    unless it is true, as in the checkpoints of released versions.
+    """Validates the settings of `model.lora`, and fills in missing ones from `DEFAULTS`.
+
+    `experts` is left out unless it is true, to match the checkpoints of released versions.
 
     Raises:
         UserError: an unknown key, or a value out of range.
@@ -81,16 +84,16 @@ def lora_settings(lora: object) -> dict[str, Any]:
 
 
 def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None) -> list[str]:
-    """Full names of the linear layers that get an adapter.
+    """Returns the full names of the linear layers that get an adapter.
 
-    A target names all layers whose full name ends in it: q_proj, self_attn.q_proj. "all-linear" is
-    every linear layer except the output head, which gets no adapter, because log-probs and gradient
-    norms read its weight directly. If a model has `Conv1D` layers, such as GPT-2, only these count.
-    None stands for peft's default layers for the model's family. A tower that encodes images and
-    the router of a mixture get no adapter.
+    A target such as q_proj or self_attn.q_proj selects all layers whose full name ends in it.
+    "all-linear" selects every linear layer except the output head. The head never gets an adapter,
+    because log-probs and gradient norms read its weight directly. If a model has `Conv1D` layers,
+    as GPT-2 does, only those count as linear. None selects peft's default layers for the model's
+    family. A vision tower and the router of a mixture of experts get no adapter.
 
     Raises:
-        UserError: no such layer has this name.
+        UserError: a target matches no layer that can have an adapter.
     """
     if target_modules is None:
         target_modules = default_targets(policy)
@@ -121,7 +124,7 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
 
 
 def default_targets(policy: PreTrainedModel) -> list[str]:
-    """The layers that peft adapts if a LoraConfig names none."""
+    """Returns the layers that peft adapts if a LoraConfig names none."""
     utils = import_optional("peft.utils", "peft", "model.lora")
     family = policy.config.model_type
     targets: list[str] | None = utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(family)
@@ -134,7 +137,7 @@ def default_targets(policy: PreTrainedModel) -> list[str]:
 
 
 def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
-    """`lora_settings`, checked against the policy, which may be on the meta device.
+    """Returns `lora_settings`, checked against a policy, which may be on the meta device.
 
     Raises:
         UserError: wrong settings or targets, or peft is not installed.
@@ -145,7 +148,7 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
 
 
 def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
-    """The part of `check_lora` that needs no package."""
+    """Does the checks of `check_lora` that work without peft installed."""
     settings = lora_settings(lora)
     target_names(policy, settings["target_modules"])
     if settings.get("experts"):
@@ -167,13 +170,17 @@ def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | No
 
 
 class GradientPass:
-    """Knows whether a policy is in a pass with gradient. Its layers cannot tell: reentrant
-    checkpointing runs them without gradient first, and again with it in the backward pass."""
+    """Tracks whether a policy is running a forward pass with gradients.
+
+    Its layers cannot tell: reentrant gradient checkpointing runs them without gradients first, and
+    again with gradients in the backward pass.
+    """
 
     def __init__(self, policy: PreTrainedModel) -> None:
         self.is_running = False
         for module in policy.modules():
-            if isinstance(module, PreTrainedModel):  # a pass may begin at the backbone
+            # The backbone gets the hooks too, because a pass may call it directly.
+            if isinstance(module, PreTrainedModel):
                 module.register_forward_pre_hook(self.begin)
                 module.register_forward_hook(self.end, always_call=True)
 
@@ -187,7 +194,8 @@ class GradientPass:
 class TrainingDropout(nn.Dropout):
     """Dropout that is only active in passes with gradient.
 
-    Scoring passes must compute the policy that generated the rollouts.
+    Passes without gradient only score tokens, and must use the same policy that generated the
+    rollouts.
     """
 
     def __init__(self, p: float, gradient_pass: GradientPass) -> None:
@@ -203,7 +211,8 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
     """Adds adapters to a policy, in place, and freezes all other weights.
 
     Adapters are float32 for the optimizer, whatever the dtype of the policy. They do not change the
-    policy at first (B = 0). A comes from the run's seed alone, so all ranks start equal.
+    policy at first (B = 0). The matrix A depends only on the run's seed, so all ranks start with
+    the same adapters.
 
     Raises:
         UserError: see `check_lora` and `check_adapted`.
@@ -223,11 +232,13 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
         task_type="CAUSAL_LM",
         base_model_name_or_path=policy.name_or_path,
     )
-    with torch.random.fork_rng(devices=[]):  # adapters are initialized on the CPU
+    # Adapters are initialized on the CPU, so only its random state is forked.
+    with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(torch.initial_seed())
         try:
             peft.inject_adapter_in_model(config, policy)
-        except ValueError as error:  # such as for the output projection of Mamba
+        except ValueError as error:
+            # peft refuses some layers, such as the output projection of Mamba.
             layers = ", ".join(sorted({name.rpartition(".")[2] for name in names}))
             raise UserError(
                 f"model.lora.target_modules={settings['target_modules']} stands for {layers}, and"
@@ -238,8 +249,11 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
 
 
 def check_adapted(policy: PreTrainedModel, targets: list[str], experts: list[str]) -> None:
-    """Raises a UserError if peft has adapted other layers than the targets and the experts. In some
-    mixtures it takes the name of a dense MLP's layer for the joined weights of all experts."""
+    """Raises a UserError if peft has adapted layers other than the targets and the experts.
+
+    In some mixture-of-experts models, peft interprets the name of a dense MLP's layer as the
+    stacked weights of all experts.
+    """
     adapted = {*map(plain_name, adapted_names(policy))}
     expected = {*targets, *experts}
     others = adapted - expected
@@ -275,26 +289,26 @@ def prepare_adapters(policy: PreTrainedModel, settings: dict[str, Any]) -> None:
 
 
 def lora_of(policy: PreTrainedModel) -> dict[str, Any] | None:
-    """The settings of a policy's adapters; None for a policy without."""
+    """Returns the settings of a policy's adapters, or None if it has no adapters."""
     return getattr(policy, "lora", None)
 
 
 def lora_layers(policy: PreTrainedModel) -> list[Any]:
-    """peft's LoraLayer modules."""
+    """Returns the policy's LoraLayer modules, which peft has added."""
     return [m for m in policy.modules() if hasattr(m, "lora_A") and hasattr(m, "base_layer")]
 
 
 def adapted_names(policy: PreTrainedModel) -> list[str]:
-    """Full names of the layers with an adapter."""
+    """Returns the full names of the layers that have an adapter."""
     return [name for name, module in policy.named_modules() if hasattr(module, "base_layer")]
 
 
 @contextmanager
 def adapters_off(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
-    """Context in which a policy has no adapters.
+    """Disables a policy's adapters inside the context.
 
-    peft's own switch also clears requires_grad, which sharding strategies have already read, so
-    this sets the attribute behind it.
+    peft's own switch also clears requires_grad, which sharding strategies have already read. So
+    this function sets the private attribute behind that switch.
     """
     layers = lora_layers(policy)
     for layer in layers:
@@ -309,7 +323,7 @@ def adapters_off(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
 
 
 def is_adapter(name: str) -> bool:
-    """Whether a parameter of this name belongs to an adapter."""
+    """Returns whether the parameter with this name belongs to an adapter."""
     return ".lora_A." in name or ".lora_B." in name
 
 
@@ -317,10 +331,11 @@ def is_adapter(name: str) -> bool:
 
 
 def has_transposed_weights(named: Mapping[str, Tensor]) -> bool:
-    """Whether linear layers are transformers' `Conv1D`, whose weights are [in, out].
+    """Returns whether linear layers are transformers' `Conv1D`, whose weights are [in, out].
 
-    A checkpoint has no modules, and a square weight has the same shape in both layouts. Therefore
-    this compares weights that are not square with their biases, which `Conv1D` always has.
+    A checkpoint has no modules to inspect, and a square weight has the same shape in both layouts.
+    So the shapes of non-square weights are compared with those of their biases, which `Conv1D`
+    always has.
     """
     shapes = {name: full_shape(tensor) for name, tensor in named.items()}
     return any(
@@ -330,7 +345,7 @@ def has_transposed_weights(named: Mapping[str, Tensor]) -> bool:
 
 
 def plain_name(name: str) -> str:
-    """The name of a weight or a module in the model without adapters."""
+    """Returns the name that a weight or a module has in the model without adapters."""
     return name.replace(".base_layer", "")
 
 
@@ -338,16 +353,17 @@ class PolicyWeights:
     """The weights of a policy or of its checkpoint, which may be sharded or in 4 bits.
 
     Its iterators yield full weights one at a time, to bound the memory, with the names and the
-    order of a plain model. They are collective if weights are sharded.
+    order of a plain model. If the weights are sharded, all ranks must iterate.
 
     Args:
-        state: the weights by the names of a state_dict.
-        lora: the settings of the adapters among them.
+        state: the weights, keyed as in a state_dict.
+        lora: the LoRA settings, if `state` contains adapters.
         was_conv1d: see `replaces_conv1d`.
-        device: where weights that are in host memory are merged; None: there.
+        device: the device on which to merge weights that are in host memory; None merges them on
+            the CPU.
 
     Attributes:
-        frozen: the weights that are no adapters.
+        frozen: all weights except the adapters.
     """
 
     def __init__(
@@ -366,18 +382,21 @@ class PolicyWeights:
 
     @classmethod
     def of(cls, policy: PreTrainedModel, device: torch.device | None = None) -> Self:
-        lora = lora_of(policy) if lora_layers(policy) else None  # peft may have merged them
+        # If peft has already merged the adapters, the settings remain but no LoRA layers do.
+        lora = lora_of(policy) if lora_layers(policy) else None
         return cls(stored_weights(policy), lora, replaces_conv1d(policy), device)
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of the model without adapters."""
+        """The dtype of the base model's weights."""
         return next((x.dtype for x in self.frozen.values() if x.is_floating_point()), torch.float32)
 
     @property
     def merged_dtype(self) -> torch.dtype:
-        """The dtype that holds the merged weights. Half precision would round most of what the
-        adapters have learned away."""
+        """The dtype for merged weights: at least float32 if there are adapters.
+
+        Half precision would round away most of what the adapters have learned.
+        """
         return torch.promote_types(self.dtype, torch.float32) if self.lora else self.dtype
 
     @property
@@ -386,7 +405,7 @@ class PolicyWeights:
         return next((state.quant_type for state in states if state is not None), None)
 
     def shapes(self) -> dict[str, torch.Size]:
-        """Of the weights that `base` and `merged` yield."""
+        """Returns the shapes of the weights that `base` and `merged` yield."""
         shapes = {}
         for name, weight in self.frozen.items():
             is_flipped = self.is_transposed and quant_state(weight) is not None
@@ -400,15 +419,15 @@ class PolicyWeights:
         )
 
     def base(self) -> Iterator[tuple[str, Tensor]]:
-        """The weights without the adapters."""
+        """Yields the base model's weights, without the adapters."""
         return ((plain_name(name), self.base_weight(name)) for name in self.frozen)
 
     def merged(self, dtype: torch.dtype | None = None) -> Iterator[tuple[str, Tensor]]:
-        """The weights with merged adapters; in the dtype of each if `dtype` is None."""
+        """Yields the weights with adapters merged, in `dtype` or else in each weight's own."""
         return ((plain_name(name), self.merged_weight(name, dtype)) for name in self.frozen)
 
     def adapter(self, name: str) -> tuple[Tensor, Tensor] | None:
-        """A and B of a frozen weight; None if it has no adapter."""
+        """Returns the LoRA matrices A and B of a frozen weight, or None if it has no adapter."""
         layer = adapter_of_experts(name) or name.removesuffix(".base_layer.weight")
         a, b = (self.named.get(f"{layer}.lora_{x}.{ADAPTER}.weight") for x in "AB")
         return None if a is None or b is None else (a, b)
@@ -432,21 +451,29 @@ class PolicyWeights:
 
     @torch.no_grad()
     def engine_weight(self, name: str, dtype: torch.dtype | None) -> Tensor:
-        """A merged weight for an engine that computes in a dtype; None if that is unknown."""
+        """Returns a merged weight for an inference engine that computes in `dtype`.
+
+        `dtype` is None if it is unknown. In half precision the weight is rounded stochastically, so
+        that the adapter's small change is not lost.
+        """
         adapter = self.adapter(name)
         if adapter is None:
             return self.base_weight(name)
-        is_quantized = quant_state(self.frozen[name]) is not None  # see `rounds_once`
-        is_experts = adapter_of_experts(name) is not None  # the trainer rounds them to the nearest
+        # A 4-bit weight is rounded to the nearest value, because the trainer also rounds such a
+        # layer's output before adding the adapter's; see `rounds_once`.
+        is_quantized = quant_state(self.frozen[name]) is not None
+        # Experts' weights are rounded to the nearest value too, as they are in the trainer.
+        is_experts = adapter_of_experts(name) is not None
         if dtype is None or dtype not in DROPPED_BITS or is_quantized or is_experts:
             return self.merged_weight(name, dtype)
-        base = self.base_weight(name).to(dtype)  # as a trainer in this dtype rounds it
+        # Rounds the base weight first, as a trainer in this dtype does.
+        base = self.base_weight(name).to(dtype)
         base = base.to(self.device) if base.is_cpu else base
         merged = self.change(adapter, base).add_(base)
         return round_stochastically(merged, dtype, seed=zlib.crc32(name.encode()))
 
     def change(self, adapter: tuple[Tensor, Tensor], base: Tensor) -> Tensor:
-        """What an adapter adds to its frozen weight, in float32."""
+        """Returns the float32 matrix that an adapter adds to its frozen weight."""
         with gathered_in_place(adapter):
             # After a fit, ZeRO-3's small parameters are on the CPU, and the others on the GPU.
             a, b = (full_tensor(x.data).to(base.device, torch.float32) for x in adapter)
@@ -457,18 +484,18 @@ class PolicyWeights:
 
 
 def count_base_parameters(policy: PreTrainedModel) -> int:
-    """The size of a policy without its adapters, also if it is sharded."""
+    """Counts a policy's parameters without its adapters, even if it is sharded."""
     weights = (p for name, p in policy.named_parameters() if not is_adapter(name))
     return sum(full_shape(p).numel() for p in weights)
 
 
 def model_name(policy: PreTrainedModel) -> str:
-    """Class and size of a policy without adapters, to compare it with a checkpoint's."""
+    """Describes a policy's class and size without adapters, for comparison with a checkpoint."""
     return f"{type(policy).__name__} of {count_base_parameters(policy):,} parameters"
 
 
 def engine_weights(algo: Any, dtype: str) -> Iterator[tuple[str, Tensor]]:
-    """`merged_weights` of an algorithm's policy, for an engine with this `dtype`."""
+    """Returns `merged_weights` of an algorithm's policy, for an engine with this `dtype`."""
     return merged_weights(algo.policy, algo.device, getattr(torch, dtype, None))
 
 
@@ -477,16 +504,17 @@ def merged_weights(
     device: torch.device | None = None,
     engine_dtype: torch.dtype | None = None,
 ) -> Iterator[tuple[str, Tensor]]:
-    """A policy's full weights with merged adapters; see `PolicyWeights`."""
+    """Yields a policy's full weights with adapters merged; see `PolicyWeights`."""
     weights = PolicyWeights.of(policy, device)
     for name in weights.frozen:
         yield plain_name(name), weights.engine_weight(name, engine_dtype)
 
 
 def save_merged(policy: PreTrainedModel, *arguments: Any, **options: Any) -> None:
-    """The `save_pretrained` of a policy with adapters; collective if weights are sharded.
+    """Replaces the `save_pretrained` of a policy with adapters, and saves merged weights.
 
-    transformers' own would write peft's names of the weights, which it then does not load.
+    transformers' own method would write peft's names of the weights, which transformers then cannot
+    load. All ranks must call this function if the weights are sharded.
     """
     is_first = world()[0] == 0
     weights = PolicyWeights.of(policy)
@@ -500,9 +528,9 @@ def save_merged(policy: PreTrainedModel, *arguments: Any, **options: Any) -> Non
 
 
 def keep_initial_adapters(policy: PreTrainedModel) -> None:
-    """Keeps a copy of adapters that are trained already, for `initial_policy`.
+    """Keeps a copy of adapters that were trained before this run, for `initial_policy`.
 
-    Collective if weights are sharded.
+    All ranks must call it if the weights are sharded.
     """
     for layer in lora_layers(policy):
         named = [("A", layer.lora_A[ADAPTER].weight), ("B", layer.lora_B[ADAPTER].weight)]
@@ -511,7 +539,10 @@ def keep_initial_adapters(policy: PreTrainedModel) -> None:
 
 
 def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-    """A forward hook that computes the initial adapter of a layer like the trained one."""
+    """Adds the output of a layer's initial adapter, computed in the same way as the trained one.
+
+    This is a forward hook.
+    """
     dtype = layer.lora_A[ADAPTER].weight.dtype
     layer.initial_adapter = tuple(x.to(output.device, dtype) for x in layer.initial_adapter)
     a, b = layer.initial_adapter
@@ -524,7 +555,7 @@ def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) 
 
 @contextmanager
 def initial_policy(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
-    """Context in which a policy with adapters is what it was before training: the reference."""
+    """Reverts a LoRA policy to its state before training, the reference, inside the context."""
     with adapters_off(policy), ExitStack() as hooks:
         for layer in lora_layers(policy):
             if getattr(layer, "initial_adapter", None) is not None:

@@ -1,4 +1,4 @@
-"""Names what a user may expect LoRA to train, and it does not."""
+"""Warns about parts of a model that a user may expect LoRA to train, but that stay frozen."""
 
 import logging
 
@@ -14,12 +14,14 @@ from rlzoo.models.tokenizer import read_tokenizer
 
 log = logging.getLogger(__name__)
 
-NUM_SAMPLED = 4096  # embeddings from which their mean is estimated
-NEAR_MEAN = 0.1  # of the usual distance from it
+# The mean embedding is estimated from about this many rows.
+NUM_SAMPLED = 4096
+# An embedding is near the mean if its distance is below this fraction of the median distance.
+NEAR_MEAN = 0.1
 
 
 def warn_of_frozen_parts(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Warns of experts and of new tokens of a policy with adapters."""
+    """Warns if LoRA leaves a policy's experts, or the embeddings of newly added tokens, frozen."""
     if share := frozen_expert_share(policy):
         fix = "set model.lora.experts=true, or train" if expert_names(policy) else "train"
         log.warning(
@@ -35,7 +37,7 @@ def warn_of_frozen_parts(policy: PreTrainedModel, tokenizer: PreTrainedTokenizer
 
 
 def frozen_expert_share(policy: PreTrainedModel) -> float:
-    """The share of all parameters that routed experts have; 0 if any of them has an adapter."""
+    """Returns the routed experts' share of all parameters, or 0 if any of them has an adapter."""
     if any(".experts." in name and ".router." not in name for name in adapted_names(policy)):
         return 0.0
     shapes = {name: full_shape(weight) for name, weight in policy.named_parameters()}
@@ -44,29 +46,37 @@ def frozen_expert_share(policy: PreTrainedModel) -> float:
 
 
 def is_expert_weight(policy: PreTrainedModel, name: str, shape: torch.Size) -> bool:
-    """Whether a weight belongs to routed experts. JetMoE has their router in the same module."""
+    """Returns whether a weight belongs to routed experts.
+
+    Router weights are excluded, since JetMoE keeps its router in the experts' module.
+    """
     module = policy.get_submodule(name.rpartition(".")[0])
     is_joined = len(shape) == 3 and ("moe." in name or type(module).__name__.endswith("Experts"))
     return is_joined or (".experts." in name and ".router." not in name)
 
 
 def foreign_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[str]:
-    """The added tokens that the tokenizer beside the model's weights lacks."""
+    """Returns the added tokens that the tokenizer in the model's own directory does not have."""
     if not policy.name_or_path:
         return []
     try:
         own = read_tokenizer(model_directory(policy.name_or_path)).get_vocab()
-    except (OSError, ValueError, TypeError, ImportError, UserError):  # it has none that loads
+    except (OSError, ValueError, TypeError, ImportError, UserError):
+        # The model has no tokenizer that loads.
         return []
-    if len(own) < len(tokenizer) / 2:  # for a folder without one, transformers makes an empty one
+    # For a folder without a tokenizer, transformers creates an almost empty one.
+    if len(own) < len(tokenizer) / 2:
         return []
     return [token for token in tokenizer.get_added_vocab() if token not in own]
 
 
 @torch.no_grad()
 def resized_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[str]:
-    """The added tokens whose embedding is the mean of the others, as `resize_token_embeddings`
-    leaves it; none if the embeddings are sharded."""
+    """Returns the added tokens whose embeddings are still at the mean of the other embeddings.
+
+    That is how `resize_token_embeddings` initializes them. The result is empty if the embeddings
+    are sharded.
+    """
     weight = next(policy.get_input_embeddings().parameters())
     if type(weight) is not torch.nn.Parameter or weight.dim() != 2:
         return []
@@ -76,6 +86,7 @@ def resized_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) 
     limit = NEAR_MEAN * (sample - mean).norm(dim=1).median()
     rows = weight[[*added.values()]].float()
     distances = (rows - mean).norm(dim=1)
-    # An embedding of zeros, as of padding and of reserved tokens, may be near the mean too.
+    # An embedding of zeros, as padding and reserved tokens have, may be near the mean too, but is
+    # not new.
     is_new = (distances < limit) & (distances < rows.norm(dim=1) / 2)
     return [token for token, flag in zip(added, is_new.tolist(), strict=True) if flag]

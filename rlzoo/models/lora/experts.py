@@ -1,4 +1,4 @@
-"""LoRA on the experts of a mixture, whose weights transformers joins in tensors [E, out, in].
+"""LoRA for mixture-of-experts layers, whose weights transformers stacks as [E, out, in].
 
 peft's `target_parameters` wraps the module of the experts once for each of their two weights. Each
 expert gets an adapter of rank r, and each forward pass computes with a merged copy of the weights.
@@ -13,15 +13,17 @@ from transformers import PreTrainedModel
 from rlzoo.errors import UserError
 from rlzoo.models.gather import full_shape
 
-WEIGHTS = ("gate_up_proj", "down_proj")  # in the order in which peft wraps them
-WRAPPED = ".base_layer.base_layer."  # between the name of the module and that of a weight
+# The two weights of an experts module, in the order in which peft wraps them.
+WEIGHTS = ("gate_up_proj", "down_proj")
+# In a parameter's name, peft's two wrappers put this between the experts module and the weight.
+WRAPPED = ".base_layer.base_layer."
 
 
 def expert_names(policy: PreTrainedModel) -> list[str]:
-    """Full names of the modules of experts that can get adapters.
+    """Returns the full names of the experts modules that can get adapters.
 
-    A checkpoint does not say which weight an adapter belongs to, nor in which layout, so only the
-    usual one is supported.
+    A checkpoint does not say which weight an adapter belongs to, nor in which layout. So only the
+    usual layout is supported: the two `WEIGHTS`, not transposed.
     """
     names = []
     for name, module in policy.named_modules():
@@ -33,7 +35,7 @@ def expert_names(policy: PreTrainedModel) -> list[str]:
 
 
 def check_experts(policy: PreTrainedModel, dropout: float) -> None:
-    """Raises a UserError if `model.lora.experts=true` does not fit a policy or a dropout."""
+    """Raises a UserError if the policy or the dropout rules out `model.lora.experts=true`."""
     if not expert_names(policy):
         raise UserError(
             f"model.lora.experts=true: {type(policy).__name__} has no experts with the weights"
@@ -48,7 +50,7 @@ def check_experts(policy: PreTrainedModel, dropout: float) -> None:
 
 
 def check_layout(outer: Any, adapter: str) -> None:
-    """Raises a UserError unless peft's wrappers of a module are as this file reads them."""
+    """Raises a UserError unless peft has wrapped an experts module in the expected layout."""
     for layer, name in zip((outer.base_layer, outer), WEIGHTS, strict=True):
         _, num_outputs, num_inputs = full_shape(getattr(outer.base_layer.base_layer, name))
         sizes = layer.lora_B[adapter].out_features, layer.lora_A[adapter].in_features
@@ -60,17 +62,17 @@ def check_layout(outer: Any, adapter: str) -> None:
 
 
 def is_expert_adapter(layer: Any) -> bool:
-    """Whether a layer of peft wraps a weight of experts."""
+    """Returns whether a peft layer wraps a weight of an experts module."""
     return hasattr(layer, "parameter_name")
 
 
 def adapter_of_experts(name: str) -> str | None:
-    """The name of the layer with the adapter of a frozen weight; None if it is not of experts."""
+    """Returns the name of the layer with an experts weight's adapter; None for other weights."""
     module, _, weight = name.partition(WRAPPED)
     return {WEIGHTS[0]: f"{module}.base_layer", WEIGHTS[1]: module}.get(weight)
 
 
 def expert_products(a: Tensor, b: Tensor, num_experts: int) -> Tensor:
-    """B A of each expert, [E, out, in], from peft's A [E * r, in] and B [out, r * E]."""
+    """Returns B A for each expert, [E, out, in], from peft's A [E * r, in] and B [out, r * E]."""
     by_expert = b.unflatten(1, (-1, num_experts)).permute(2, 0, 1)  # [E, out, r]
     return torch.bmm(by_expert, a.unflatten(0, (num_experts, -1)))

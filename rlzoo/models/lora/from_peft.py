@@ -1,7 +1,7 @@
-"""peft's `LoraConfig` and models with peft's adapters, in the terms of `rlzoo.models.lora`.
+"""Translates peft's `LoraConfig`, and models with peft's adapters, for `rlzoo.models.lora`.
 
-rlzoo merges adapters itself, one weight at a time and also from a checkpoint, as W + alpha / r B A.
-Features of peft that merge in another way, or train other weights too, are refused.
+rlzoo merges adapters itself, as W + alpha / r B A, one weight at a time and also from a checkpoint.
+So it refuses features of peft that merge in another way or that also train other weights.
 """
 
 import dataclasses
@@ -25,10 +25,11 @@ from rlzoo.models.lora.adapters import (
 )
 
 TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}
-WITHOUT_EFFECT = {  # fields of a LoraConfig that change neither the training nor the merged weights
+# These fields of a LoraConfig change neither the training nor the merged weights.
+WITHOUT_EFFECT = {
     "auto_mapping",
     "base_model_name_or_path",
-    "fan_in_fan_out",  # follows from the class of a layer
+    "fan_in_fan_out",  # The class of a layer determines it.
     "inference_mode",
     "megatron_core",
     "peft_type",
@@ -39,7 +40,8 @@ WITHOUT_EFFECT = {  # fields of a LoraConfig that change neither the training no
     "task_type",
 }
 LAYER_CHOICE = {"exclude_modules", "layers_pattern", "layers_to_transform"}
-PLAIN_INITIALIZATIONS = (True, False, "gaussian", "orthogonal")  # these leave the base weights
+# These initializations leave the base weights unchanged.
+PLAIN_INITIALIZATIONS = (True, False, "gaussian", "orthogonal")
 MERGE = (
     "If the adapters are trained, merge them with peft's merge_and_unload(), and pass the result"
     " with lora={'r': 16}."
@@ -47,13 +49,13 @@ MERGE = (
 
 
 def is_peft(value: object, class_name: str) -> bool:
-    """Whether a value is an instance of a class of peft; does not import peft."""
+    """Returns whether a value is an instance of a class of peft, without importing peft."""
     peft = sys.modules.get("peft")
     return peft is not None and isinstance(value, getattr(peft, class_name))
 
 
 def unsupported_fields(config: Any, supported: set[str]) -> str:
-    """The other fields of a LoraConfig that differ from their defaults, as `name=value, ...`."""
+    """Lists a LoraConfig's non-default fields that are not `supported`, as `name=value, ...`."""
     defaults = type(config)()
     names = [field.name for field in dataclasses.fields(config) if field.name not in supported]
     changed = [name for name in names if getattr(config, name) != getattr(defaults, name)]
@@ -61,17 +63,20 @@ def unsupported_fields(config: Any, supported: set[str]) -> str:
 
 
 def translate(config: Any, target_modules: str | list[str] | None) -> dict[str, Any]:
-    """A LoraConfig as `lora_settings`. rsLoRA's scale alpha / sqrt(r) becomes a larger alpha."""
+    """Converts a LoraConfig to rlzoo's LoRA settings.
+
+    rsLoRA's scale alpha / sqrt(r) is expressed as a larger alpha.
+    """
     alpha = config.lora_alpha * math.sqrt(config.r) if config.use_rslora else config.lora_alpha
     settings = {"r": config.r, "alpha": alpha, "dropout": config.lora_dropout}
     return lora_settings(settings | {"target_modules": target_modules})
 
 
 def settings_of_config(config: Any) -> dict[str, Any]:
-    """The settings of new adapters that a peft config describes.
+    """Returns rlzoo's settings for the new adapters that a peft config describes.
 
     Raises:
-        UserError: it is no LoraConfig, or has a field that rlzoo does not apply.
+        UserError: the config is not a LoraConfig, or sets a field that rlzoo does not apply.
     """
     if config.peft_type != "LORA":
         raise UserError(f"lora= got a {type(config).__name__}. Pass a LoraConfig, or {{'r': 16}}.")
@@ -89,10 +94,10 @@ def settings_of_config(config: Any) -> dict[str, Any]:
 
 
 def unwrap(model: nn.Module) -> nn.Module:
-    """The transformers model inside a PeftModel, with its adapters; any other model as it is.
+    """Returns the transformers model inside a PeftModel, adapters included; others unchanged.
 
     Raises:
-        UserError: the PeftModel has another method than LoRA.
+        UserError: the PeftModel uses a method other than LoRA.
     """
     if not is_peft(model, "PeftModel"):
         return model
@@ -112,12 +117,12 @@ def check_method(configs: dict[str, Any]) -> None:
 
 
 def has_adapters(model: PreTrainedModel) -> bool:
-    """Whether peft has replaced a layer of the model."""
+    """Returns whether peft has replaced a layer of the model."""
     return any(hasattr(module, "base_layer") for module in model.modules())
 
 
 def has_trained_adapters(model: PreTrainedModel) -> bool:
-    """Whether its adapters change the output of a model; new ones have B = 0."""
+    """Returns whether a model's adapters change its output. Untrained adapters have B = 0."""
     return any(layer.lora_B[ADAPTER].weight.any() for layer in lora_layers(model))
 
 
@@ -156,7 +161,7 @@ def check_adapters(policy: PreTrainedModel) -> None:
 
 
 def adapter_settings(policy: PreTrainedModel) -> dict[str, Any]:
-    """The `lora_settings` of the adapters that a model has."""
+    """Returns the LoRA settings of the adapters that a model already has."""
     return lora_of(policy) or translate(policy.peft_config[ADAPTER], adapted_names(policy))
 
 
@@ -168,7 +173,10 @@ def adopt_adapters(policy: PreTrainedModel) -> None:
 
 
 def forget_loaded_adapter(model: PreTrainedModel) -> None:
-    """Removes the marks of transformers' `load_adapter`, with which `save_pretrained` writes the
-    adapters alone, or all weights under their prefix."""
+    """Removes the flags that transformers' `load_adapter` sets on a model.
+
+    With these flags, `save_pretrained` would write only the adapters, or all weights under the
+    adapters' prefix.
+    """
     if model._hf_peft_config_loaded:
         vars(model).update(_hf_peft_config_loaded=False, _weight_conversions=None)

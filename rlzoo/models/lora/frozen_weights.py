@@ -1,9 +1,9 @@
 """Leaves the frozen weights of a LoRA run out of a state_dict, and puts them back.
 
-In their place the state_dict gets one entry, `FROZEN_WEIGHTS`: JSON as a tensor of bytes, with the
-name of the base model and a checksum of each tensor. So `load_state_dict` needs nothing else of the
-checkpoint. A tensor is left out only if the base model has exactly its values, and one that a
-program has changed therefore stays.
+In their place the state_dict gets one entry, `FROZEN_WEIGHTS`. It is JSON, stored as a tensor of
+bytes, with the name of the base model and a checksum of each tensor. So `load_state_dict` needs
+nothing else from the checkpoint. A tensor is left out only if the base model has exactly the same
+values, so a tensor that the user's program has changed is saved.
 """
 
 import copy
@@ -24,26 +24,28 @@ from rlzoo.models.loading import explain_errors, load_model, model_file, short_l
 from rlzoo.models.lora.adapters import is_adapter
 from rlzoo.models.paths import INCLUDED, local_folder, model_directory
 
-FROZEN_WEIGHTS = "frozen_weights"  # key of a state_dict
+# The state_dict key under which the omitted weights are described.
+FROZEN_WEIGHTS = "frozen_weights"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 class OmittedTensor(NamedTuple):
-    base_name: str  # of the tensor in the base model
+    base_name: str  # the tensor's name in the base model
     dtype: str
     checksum: str
 
 
 class BaseLocation(NamedTuple):
-    """Where the frozen weights are."""
+    """The location of the base model, which has the frozen weights."""
 
-    name: str  # that of an included model, OWNER/NAME@COMMIT, or an absolute directory
-    folder: Path  # on this machine
+    # The name of a model included in rlzoo, OWNER/NAME@COMMIT on the hub, or an absolute directory.
+    name: str
+    folder: Path  # the model's folder on this machine
     is_immutable: bool
 
 
 def locate_base(path: str) -> BaseLocation:
-    """The location of a model directory or a hub model; a UserError if there is none."""
+    """Returns the location of a local or hub model; raises a UserError if it is not found."""
     if folder := local_folder(path):
         included = [name for name, other in INCLUDED.items() if other.resolve() == folder]
         return BaseLocation(included[0] if included else str(folder), folder, bool(included))
@@ -58,7 +60,7 @@ class FrozenBase:
     """The checksums of a base model, by which a state_dict can refer to its tensors.
 
     Args:
-        dtypes: in which the run holds frozen weights.
+        dtypes: the dtypes in which the run holds frozen weights.
         images: whether the run has loaded the model for prompts with images.
     """
 
@@ -71,7 +73,7 @@ class FrozenBase:
         }
 
     def omit_from(self, state: dict[str, Tensor]) -> None:
-        """Replaces the tensors that the base model has by their description, in place."""
+        """Replaces the tensors that equal the base model's with a description, in place."""
         omitted = {}
         for name, tensor in list(state.items()):
             if is_adapter(name) or not isinstance(tensor, Tensor):
@@ -88,7 +90,9 @@ class FrozenBase:
 def with_frozen_weights(
     state: dict[str, Tensor], loaded: Mapping[str, Tensor], model: str | None = None
 ) -> dict[str, Tensor]:
-    """A whole state_dict. The base model is read only for tensors that are not found otherwise.
+    """Returns a complete state_dict, with the omitted frozen weights filled in.
+
+    The base model is read only for tensors that are not in `loaded`.
 
     Args:
         loaded: the state_dict of a module that may have the frozen weights already.
@@ -99,7 +103,8 @@ def with_frozen_weights(
     """
     if FROZEN_WEIGHTS not in state:
         return state
-    whole = copy.copy(state)  # it keeps torch's metadata
+    # `copy.copy` keeps the metadata that torch attaches to a state_dict.
+    whole = copy.copy(state)
     base = json.loads(bytes(whole.pop(FROZEN_WEIGHTS).tolist()))
     missing = {}
     for name, fields in base["tensors"].items():
@@ -117,7 +122,8 @@ def find_tensors(
     omitted: Mapping[str, OmittedTensor], recorded: str, images: bool, model: str | None
 ) -> dict[str, Tensor]:
     if model and model != recorded:
-        with suppress(UserError):  # the recorded model decides
+        # If this model does not match, the recorded one is tried, and its error is reported.
+        with suppress(UserError):
             return read_tensors(omitted, model, images)
     try:
         return read_tensors(omitted, recorded, images)
@@ -131,9 +137,11 @@ def find_tensors(
 def read_tensors(
     omitted: Mapping[str, OmittedTensor], model: str, images: bool
 ) -> dict[str, Tensor]:
-    """The omitted tensors from a model; a UserError unless it has all their values."""
+    """Reads the omitted tensors from a model; raises a UserError if any is missing or differs."""
     weights = load_base(model, images)
-    verified = {}  # tied weights and a critic's backbone share their tensors
+    # Each entry is converted once, so that tied weights and a critic's backbone share their
+    # tensors.
+    verified = {}
     for entry in set(omitted.values()):
         if entry.base_name in weights:
             tensor = weights[entry.base_name].detach().to(getattr(torch, entry.dtype))
@@ -145,13 +153,16 @@ def read_tensors(
 
 
 def load_base(model: str, images: bool) -> dict[str, Tensor]:
-    """The weights of a model in the dtype of its files, which transformers maps into memory."""
+    """Loads a model's weights in the dtype of its files, which transformers memory-maps."""
     with without_partitioning(), torch.random.fork_rng(devices=[]):
         return stored_weights(load_model(model, dtype="auto", images=images))
 
 
 def checksum(tensor: Tensor) -> str:
-    """A hash of dtype, shape and all bits: an exact resume needs more than equal bfloat16."""
+    """Returns a hash of a tensor's dtype, shape and exact bits.
+
+    For an exact resume it is not enough that the values are equal in bfloat16.
+    """
     digest = xxhash.xxh3_64(f"{tensor.dtype} {list(tensor.shape)}".encode())
     if tensor.numel():
         digest.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)

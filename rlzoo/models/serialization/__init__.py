@@ -1,1 +1,1 @@
-"""The values in a checkpoint: `saving` checks that `loading` can read them without running code."""
+"""Reads checkpoints without running code (`loading`), and checks that this will work (`saving`)."""

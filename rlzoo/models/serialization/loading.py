@@ -1,4 +1,7 @@
-"""The reader of all checkpoint files: torch's `weights_only`, with settings and NumPy's values."""
+"""The safe reader of all checkpoint files.
+
+It is torch's `weights_only` loader, extended to read OmegaConf's settings and NumPy's values.
+"""
 
 import os
 import pickle
@@ -29,7 +32,8 @@ from rlzoo.models.serialization.stand_ins import (
 from rlzoo.utils.thread_override import ThreadOverride
 
 torch_load = ThreadOverride(torch, "load")
-# `add_safe_globals` would allow the stand-ins for the calls of all threads.
+# The stand-in classes are allowed for one thread only; `add_safe_globals` would allow them in all
+# threads.
 user_globals = ThreadOverride(_weights_only_unpickler, "_get_user_allowed_globals")
 
 
@@ -38,7 +42,7 @@ class RefusedObject(UnreadableCheckpoint, pickle.UnpicklingError):
 
 
 def load_safely(file: Any, map_location: Any = "cpu", **options: Any) -> Any:
-    """`torch.load` of a path or a stream, which runs no code and resolves no `${...}`.
+    """Loads a path or a stream like `torch.load`, but runs no code and resolves no `${...}`.
 
     It also reads the classes that the program has allowed with `add_safe_globals`.
 
@@ -64,7 +68,7 @@ def load_safely(file: Any, map_location: Any = "cpu", **options: Any) -> Any:
 
 
 def refusal_reason(error: BaseException) -> str:
-    """The cause of an error of `weights_only`, without torch's page of advice."""
+    """Returns the cause of a `weights_only` error, without torch's page of advice."""
     cause = error.__context__
     message = first_line(cause if isinstance(cause, pickle.UnpicklingError) else error)
     match = re.search(r"GLOBAL (\S+)", message)
@@ -73,24 +77,28 @@ def refusal_reason(error: BaseException) -> str:
 
 def replace_stand_ins(state: Any) -> Any:
     def restore(value: Any, path: KeyPath) -> Any:
-        if value is ConfigContainer:  # Lightning saves the class of the hyperparameters
+        # Lightning also saves the class of the hyperparameters, so the class itself may be a value.
+        if value is ConfigContainer:
             return AttributeDict
         if isinstance(value, Pickled):
             return converter(value.restore(), path)
         if type(value) is AttributeDict:
             return AttributeDict(converter(dict(value), path))
         if hasattr(value, "__dict__") and not isinstance(value, type | Tensor):
-            vars(value).update(converter(vars(value), path))  # an allowed object may hold arrays
+            # An instance of an allowed class may hold stand-ins for arrays in its attributes.
+            vars(value).update(converter(vars(value), path))
         return restore_mapping(value)
 
     converter = Converter(restore)
     restored = converter(state)
-    converter.visited.clear()  # its cycle with `restore` would keep the tensors in memory
+    # The converter and `restore` form a reference cycle, which would keep the visited tensors in
+    # memory.
+    converter.visited.clear()
     return restored
 
 
 def restore_attribute_access(state: Any) -> Any:
-    """Lets the mappings that were settings when they were saved give their items as attributes."""
+    """Gives attribute access back to the mappings that had it when they were saved."""
     if type(state) is not dict or ATTRIBUTE_DICTS not in state:
         return state
     paths = set(state.pop(ATTRIBUTE_DICTS))
@@ -98,13 +106,14 @@ def restore_attribute_access(state: Any) -> Any:
 
 
 def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContextManager[None]:
-    """Makes `torch.load` in this thread use `load_safely` for the files of a checkpoint. Lightning,
-    DeepSpeed and FSDP call it in many places, and take no other reader.
+    """Makes `torch.load` in this thread use `load_safely` for the files of a checkpoint.
+
+    Lightning, DeepSpeed and FSDP call `torch.load` in many places, and accept no other reader.
 
     Args:
         checkpoint: the path of a file or a folder, a URL or a stream.
-        is_strict: False leaves a refused file to the call as it was made, for example with
-            `weights_only=False`.
+        is_strict: with False, a file that `load_safely` refuses is passed to the original call,
+            which may have `weights_only=False`.
     """
 
     def read(original: Callable[..., Any], f: Any, *args: Any, **options: Any) -> Any:
@@ -131,12 +140,14 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
 def belongs_to(file: Any, checkpoint: Any) -> bool:
     """Tells whether a path or a stream that `torch.load` gets is a part of a checkpoint."""
     if not isinstance(checkpoint, str | os.PathLike) or "://" in str(checkpoint):
-        # A download has a path of its own, and no hook runs while Lightning reads one file.
+        # A URL or a stream has no path to compare: a download gets another path. Lightning then
+        # reads a single file and runs no hook meanwhile, so every call belongs to the checkpoint.
         return True
     root = Path(checkpoint).expanduser().resolve()
     name = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
     if not isinstance(name, str | os.PathLike):
-        # PyTorch reads the values in FSDP's shards from copies in memory.
+        # A stream without a name counts only for FSDP, whose values PyTorch reads from in-memory
+        # copies of the shards.
         return any(root.glob("*.metadata"))
     path = Path(name).absolute()
     return any(part.resolve() == root for part in (path, *path.parents))

@@ -11,7 +11,8 @@ KeyPath = tuple[Any, ...]  # the keys and indices that lead to a value
 SCALARS = {type(None), bool, int, float, str, bytes}
 DICTS = {dict, OrderedDict, Counter}
 CONTAINERS = {*DICTS, list, tuple}
-ATTRIBUTE_DICTS = "attribute_dicts"  # key of a checkpoint: paths of mappings with attribute access
+# The checkpoint key that lists the paths of the mappings that had attribute access.
+ATTRIBUTE_DICTS = "attribute_dicts"
 
 
 def are_scalars(values: Iterable[Any]) -> bool:
@@ -22,18 +23,21 @@ class Converter:
     """Replaces the values in a nested state. It copies only the containers that change.
 
     Args:
-        convert: gets every value but scalars, with its path. A container comes after its items.
+        convert: is called with every non-scalar value and its path, and returns the replacement. A
+            container's items are converted before the container.
     """
 
     def __init__(self, convert: Callable[[Any, KeyPath], Any]) -> None:
         self.convert = convert
-        self.visited: dict[int, tuple[Any, Any]] = {}  # original and result, by the original's id
+        # Maps the `id` of each visited value to the pair (original, result).
+        self.visited: dict[int, tuple[Any, Any]] = {}
 
     def __call__(self, value: Any, path: KeyPath = ()) -> Any:
         if type(value) in SCALARS:
             return value
         if id(value) not in self.visited:
-            self.visited[id(value)] = (value, value)  # a container may contain itself
+            # Registered before its items are visited, because a container may contain itself.
+            self.visited[id(value)] = (value, value)
             converted = self.convert(self.convert_items(value, path), path)
             self.visited[id(value)] = (value, converted)
         return self.visited[id(value)][1]
@@ -50,12 +54,13 @@ class Converter:
             return value
         if not is_dict:
             return type(value)(changed.get(index, item) for index, item in enumerate(value))
-        value = copy.copy(value)  # a state_dict keeps its metadata
+        # `copy.copy` keeps the metadata that torch attaches to a state_dict.
+        value = copy.copy(value)
         for key, item in changed.items():
             value[key] = item
         return value
 
 
 def with_attribute_access(value: Any) -> Any:
-    """A value whose dicts, at any depth, also give their items as attributes."""
+    """Returns a value in which every nested dict also allows attribute access to its items."""
     return Converter(lambda item, _: AttributeDict(item) if type(item) is dict else item)(value)

@@ -1,4 +1,4 @@
-"""Turns the settings in a checkpoint into plain values, and finds what the reader would refuse."""
+"""Turns a checkpoint's settings into plain values, and warns of objects that cannot be loaded."""
 
 import io
 import itertools
@@ -29,11 +29,12 @@ from rlzoo.models.serialization.stand_ins import DTYPE_KINDS
 
 log = logging.getLogger(__name__)
 
-MAX_KEYS = 5  # that a warning names for one class
+# A warning about one class lists at most this many checkpoint keys.
+MAX_KEYS = 5
 
 
 def is_config(value: Any) -> bool:
-    """Whether a value is a list or a mapping of OmegaConf, which a program need not import."""
+    """Returns whether a value is a list or a mapping of OmegaConf, without importing OmegaConf."""
     omegaconf = sys.modules.get("omegaconf")
     return omegaconf is not None and isinstance(value, omegaconf.Container)
 
@@ -43,16 +44,20 @@ def holds_settings(value: Any) -> bool:
 
 
 def plain_config(config: Any) -> Any:
-    """The values that the running program sees in a list or a mapping of OmegaConf."""
+    """Converts a list or a mapping of OmegaConf to plain values, with `${...}` resolved."""
     omegaconf = sys.modules["omegaconf"]
     try:
         return omegaconf.OmegaConf.to_container(config, resolve=True)
-    except omegaconf.errors.OmegaConfBaseException:  # an unused reference must not fail a save
+    except omegaconf.errors.OmegaConfBaseException:
+        # An unused reference that cannot be resolved must not make a save fail.
         return omegaconf.OmegaConf.to_container(config, resolve=False)
 
 
 def use_plain_lists(optimizer: Optimizer) -> None:
-    """Replaces OmegaConf's lists among an optimizer's options, which DeepSpeed saves itself."""
+    """Replaces OmegaConf's lists in an optimizer's options with plain lists.
+
+    DeepSpeed saves these options itself, so they do not pass through `CheckpointPreparer`.
+    """
     for options in (optimizer.defaults, *optimizer.param_groups):
         for name, value in options.items():
             if is_config(value) and isinstance(plain := plain_config(value), list):
@@ -60,13 +65,15 @@ def use_plain_lists(optimizer: Optimizer) -> None:
 
 
 class CheckpointPreparer:
-    """Prepares the checkpoints of a run, and warns once of each class that could not be read."""
+    """Prepares a run's checkpoints for saving, and warns once of each class that cannot be
+    loaded.
+    """
 
     def __init__(self) -> None:
         self.reported: set[type] = set()
 
     def prepare(self, checkpoint: dict[str, Any], warns: bool = True) -> dict[str, Any]:
-        """The checkpoint to write. The given one, and the state that it refers to, stay as is."""
+        """Returns the checkpoint to write, without changing the given one or its contents."""
         attribute_dicts: list[KeyPath] = []
         objects: dict[type, list[tuple[KeyPath, Any]]] = defaultdict(list)
 
@@ -76,7 +83,7 @@ class CheckpointPreparer:
                 attribute_dicts.append(path)
                 return converter(plain, path)
             is_dict = type(value) in DICTS
-            candidates = value.keys() if is_dict else [value]  # keys can be objects too
+            candidates = value.keys() if is_dict else [value]  # A dict's keys can be objects too.
             for item in candidates:
                 if needs_trial(item, is_key=is_dict):
                     objects[type(item)].append((path, item))
@@ -84,7 +91,9 @@ class CheckpointPreparer:
 
         converter = Converter(convert)
         prepared: dict[str, Any] = converter(checkpoint)
-        converter.visited.clear()  # its cycle with `convert` would keep the tensors in memory
+        # The converter and `convert` form a reference cycle, which would keep the visited tensors
+        # in memory.
+        converter.visited.clear()
         while objects:
             kind, values = objects.popitem()
             if warns and kind not in self.reported:
@@ -104,14 +113,17 @@ class CheckpointPreparer:
 
 
 def needs_trial(value: Any, is_key: bool) -> bool:
-    """Whether only a trial shows that a value can be read. `Converter` does not look into keys."""
+    """Returns whether a value must be saved and loaded on trial to know that it is readable.
+
+    A container needs a trial only as a dict key, because `Converter` does not look into keys.
+    """
     if type(value) in CONTAINERS:
         return is_key
     return not (type(value) in SCALARS or isinstance(value, Tensor) or is_plain_numpy(value))
 
 
 def is_plain_numpy(value: Any) -> bool:
-    """Whether a value is one of NumPy's numbers or arrays, and holds no objects."""
+    """Returns whether a value is a NumPy number or array that holds no Python objects."""
     is_numpy = type(value) is np.ndarray or isinstance(value, np.generic)
     return is_numpy and value.dtype.kind in DTYPE_KINDS
 
@@ -128,13 +140,17 @@ class PicklerWithoutTensors(pickle.Pickler):
 
 
 def is_readable(value: Any) -> bool:
-    """Saves a value to memory, with empty tensors in place of its own, and tries to read it."""
+    """Returns whether `load_safely` can read a value, by saving and loading it in memory.
+
+    Its tensors are replaced by empty ones for this trial.
+    """
     file = io.BytesIO()
     pickle_module = SimpleNamespace(__name__="pickle", Pickler=PicklerWithoutTensors)
     try:
         torch.save(value, file, pickle_module)
         file.seek(0)
         load_safely(file)
-    except Exception:  # the object's own methods for pickling may raise anything
+    except Exception:
+        # The object's own pickling methods may raise any exception.
         return False
     return True

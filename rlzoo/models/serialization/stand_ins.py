@@ -1,7 +1,7 @@
-"""What the reader builds where a checkpoint names a class of OmegaConf or NumPy.
+"""Harmless classes that the safe reader builds in place of OmegaConf's and NumPy's classes.
 
-The real classes are not safe to unpickle. OmegaConf calls functions for the `${...}` in a text, and
-NumPy can take bytes for pointers to objects. The stand-ins only hold the pickled data.
+The real classes are not safe to unpickle. OmegaConf calls functions for the `${...}` in a string,
+and NumPy can interpret bytes as pointers to objects. The stand-ins only hold the pickled data.
 """
 
 import pickle
@@ -15,7 +15,8 @@ from typing import Any
 import numpy as np
 from lightning.fabric.utilities.data import AttributeDict
 
-DTYPE_KINDS = "biufcSU"  # booleans, numbers and text
+# NumPy's dtype kinds for booleans, numbers and text.
+DTYPE_KINDS = "biufcSU"
 BUILTINS = (bool, int, float, str, bytes, list, tuple, dict)
 NODE_KINDS = ("Any", "String", "Integer", "Float", "Boolean", "Bytes", "Path")
 MAPPING_CLASS = "mapping_class"
