@@ -131,7 +131,7 @@ def join_lines(value: Any) -> str:
 
 def number_text(value: Any) -> str:
     if isinstance(value, bool):
-        return str(value).lower()  # as JSON spells it
+        return str(value).lower()  # JSON's spelling: true, false
     if isinstance(value, Fraction):
         return str(value)
     if isinstance(value, Decimal | numbers.Real):

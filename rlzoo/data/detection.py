@@ -430,7 +430,7 @@ def undetected_format(settings: Columns) -> str:
     return ANY if settings.answer_format == ANY else AUTO
 
 
-# Detection
+# Detection of single columns
 
 
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:

@@ -38,8 +38,8 @@ def without_totals(batches: Sequence[pyarrow.RecordBatch], name: str) -> list[py
 def is_total(cells: dict[str, str], above: pyarrow.Table) -> bool:
     """Returns whether a row consists of one label and the sums of the columns above it.
 
-    It does not count if all cells above the label look like labels too, so that a list of words
-    keeps its last entry.
+    The row is not a total if all cells above its label look like labels too. A list of words
+    therefore keeps its last entry.
     """
     labels = [column for column, cell in cells.items() if not NUMBER.fullmatch(cell)]
     sums = [column for column in cells if column not in labels]

@@ -313,8 +313,8 @@ class ArithmeticCorpus:
 
     With difficulty d = (level - 1) / 4, a solution is
       - hasty, with probability `hasty[0] + (hasty[1] - hasty[0]) * d`: it has no steps, only a
-        guess, which is slightly wrong with probability `guess_off[0] + (guess_off[1] -
-        guess_off[0]) * d`;
+        guess, which is slightly wrong with probability
+        `guess_off[0] + (guess_off[1] - guess_off[0]) * d`;
       - otherwise sloppy, with probability `sloppy`: each step is wrong with probability
         `slip_rate[0] + (slip_rate[1] - slip_rate[0]) * d`, and later steps use the wrong result;
       - otherwise correct.
