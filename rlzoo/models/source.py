@@ -56,17 +56,18 @@ Policy = str | os.PathLike[str] | nn.Module | PolicyFactory
 
 
 class PolicySource:
-    """Builds a policy and its copies, and describes it before it is built.
+    """Builds a policy and copies of it, and describes the policy before it is built.
 
-    A model with a name is loaded for each copy. A loaded model is itself the first model that is
-    built, so the user's object is what trains; its copies come from memory.
+    A model that is given by name is loaded anew for each copy. If the user passes a model object,
+    the first `build` returns that object, so that it is the one that trains. Further copies are
+    made from memory.
 
     Args:
         policy: the directory or hub name of a model; a transformers model, or a peft model with
             LoRA; or a function that returns such a model.
         lora: settings of low-rank adapters, see `rlzoo.models.lora`, or a `peft.LoraConfig`; None
             adds no adapters.
-        quantization: the 4-bit format of the frozen weights; None keeps that of the policy.
+        quantization: the 4-bit format of the frozen weights; None keeps the policy's own format.
 
     Attributes:
         path: the directory or hub name with the model's configuration and tokenizer. For a loaded
@@ -85,13 +86,16 @@ class PolicySource:
             lora = settings_of_config(lora)
         self.lora = lora
         self.quantization = quantization
-        self.model: PreTrainedModel | None = None  # the user's, or the function's first
+        # The user's model object, or the first model that the user's function has returned.
+        self.model: PreTrainedModel | None = None
         self.is_prepared = False
-        self.is_resumed = False  # whether a checkpoint is known to replace the trained weights
+        # Whether it is known that a checkpoint will overwrite the trained weights.
+        self.is_resumed = False
         self.is_taken = False  # whether `build` has returned `model`
         if isinstance(policy, str | os.PathLike):
             policy = partial(load_policy, os.fspath(policy), gradient_checkpointing="auto")
-        if policy is not None and not callable(policy):  # None: for the hooks alone
+        # None is allowed, for an algorithm of which only the hooks are called.
+        if policy is not None and not callable(policy):
             raise UserError(
                 f"policy={policy!r:.80} is no model. Pass the directory or hub name of a model, a"
                 " loaded model, or a function that returns one."
@@ -123,7 +127,7 @@ class PolicySource:
     def set_option(self, name: str, value: Any) -> None:
         """Changes an argument of `load_policy` for the models that are built from now on.
 
-        Of a model without a name, only `gradient_checkpointing` can change.
+        If the policy was not given by name, only `gradient_checkpointing` can change.
         """
         self.options[name] = value
         if self.factory is not None and self.loads_by_name:
@@ -141,7 +145,7 @@ class PolicySource:
 
     @property
     def initial_model_path(self) -> str | None:
-        """`init_from` if it names a model with weights; None if it is a checkpoint or is gone."""
+        """`init_from` if it names a model with weight files; None for a checkpoint or if gone."""
         path: str = self.options.get("init_from") or ""
         if not path:
             return None
@@ -152,14 +156,18 @@ class PolicySource:
         return path if files else None
 
     def find_path(self) -> str:
-        """`path`. A function is called to find it; its model is kept for `build`."""
+        """Returns `path`, building the model first if the policy is given as a function.
+
+        That model is kept for `build`.
+        """
         if self.path is not None:
             return self.path
         model = self.first_model()
         self.name = model.name_or_path or None
         self.options = self.options_of(model) | self.options
         if self.name is not None and has_remote_code(model):
-            self.path = self.name  # where the code is
+            # The original location is used, because it has the model's remote code.
+            self.path = self.name
             return self.path
         self.path = tempfile.mkdtemp(prefix=LOADED_MODEL)
         weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
@@ -167,7 +175,10 @@ class PolicySource:
         return self.path
 
     def build(self) -> PreTrainedModel:
-        """A model with the policy's initial weights. Build all copies before training begins."""
+        """Returns a model with the policy's initial weights.
+
+        All copies must be built before training begins.
+        """
         if self.loads_by_name:
             return self.initial_model()
         model = self.another_model() if self.is_taken else self.initial_model()
@@ -176,7 +187,10 @@ class PolicySource:
         return model
 
     def initial_model(self) -> PreTrainedModel:
-        """A model with the policy's initial weights, only to be read: it may be the policy."""
+        """Returns a model with the policy's initial weights, for reading only.
+
+        The result may be the policy itself.
+        """
         if self.factory is not None and self.loads_by_name:
             return self.factory()
         model = self.first_model()
@@ -187,25 +201,32 @@ class PolicySource:
 
     @property
     def engine_factory(self) -> PolicyFactory:
-        """Builds the model of an inference engine, which gets merged weights by weight syncs."""
+        """The function that builds an inference engine's model, which has no adapters.
+
+        Weight syncs give that model the merged weights.
+        """
         if self.factory is not None and self.loads_by_name:
             return without_lora(self.factory)
         is_quantized = self.options.get("quantization") is not None
         return DequantizedFactory(self.engine_model) if is_quantized else self.engine_model
 
-    # A model without a name
+    # Policies that are given as a model object or a function
 
     def first_model(self) -> PreTrainedModel:
-        """The user's model, or the first one that the function has returned."""
+        """Returns the user's model object, or the first model that the function returned."""
         if self.model is None:
             assert self.factory is not None
             self.model = self.check(self.factory())
         return self.model
 
     def another_model(self) -> PreTrainedModel:
-        """A further model of the function; a copy if the function may have only one."""
+        """Returns one more model, from the user's function or else as a copy of the first.
+
+        The first model is copied if the function may return the same object on every call.
+        """
         first = self.initial_model()
-        # `lambda: get_peft_model(model, ...)` would replace the adapters of the first model.
+        # Calling a function such as `lambda: get_peft_model(model, ...)` again would replace the
+        # adapters of the first model.
         is_safe = lora_of(first) is None or any(map(is_partitioned, first.parameters()))
         if self.factory is not None and is_safe:
             model = self.factory()
@@ -222,7 +243,7 @@ class PolicySource:
         return model
 
     def check(self, given: nn.Module) -> PreTrainedModel:
-        """The transformers model in what the user has given; a UserError if it cannot train."""
+        """Returns the transformers model in a user's object; raises a UserError if untrainable."""
         model = loaded.check_model(given)
         is_adapted = has_adapters(model)
         if is_adapted and self.lora is not None:
@@ -249,8 +270,9 @@ class PolicySource:
         return model
 
     def prepare(self, model: PreTrainedModel) -> None:
-        """Does in place what `load_policy` does to a model that it loads."""
-        model.use_kernels = False  # from the hub; newer transformers loads them by default
+        """Sets up a user's model in place, as `load_policy` sets up a model that it loads."""
+        # Turns off kernels from the hub, which newer versions of transformers load by default.
+        model.use_kernels = False
         loaded.unshare_weights(model)
         prepare_quantized(model)
         loaded.disable_module_noise(model)
@@ -260,14 +282,15 @@ class PolicySource:
         if has_adapters(model):
             adopt_adapters(model)
         else:
-            vars(model).pop("lora", None)  # of adapters that peft has merged since
+            # Drops any leftover settings of adapters that peft has merged in the meantime.
+            vars(model).pop("lora", None)
         if self.path is not None:
             check_when_placed(model, "The policy", self.options["attention"])
         if self.lora is not None:
             add_lora(model, self.lora)
 
     def options_of(self, model: PreTrainedModel) -> dict[str, Any]:
-        """The arguments with which `load_policy` would load such a model."""
+        """Returns the arguments with which `load_policy` would load such a model."""
         attention = model.config._attn_implementation
         return {
             "dtype": str(loaded.weight_dtype(model)).removeprefix("torch."),
@@ -281,7 +304,7 @@ class PolicySource:
 
 
 def loading_options(policy: PolicyFactory | None) -> dict[str, Any]:
-    """The arguments of a `partial(load_policy, ...)` by name; none for another function."""
+    """Returns the arguments of a `partial(load_policy, ...)` by name; {} for other functions."""
     if not isinstance(policy, partial) or policy.func is not load_policy:
         return {}
     arguments = inspect.signature(load_policy).bind(*policy.args, **policy.keywords)

@@ -13,8 +13,10 @@ from rlzoo.models.paths import SETTINGS
 
 log = logging.getLogger(__name__)
 
-UNFINISHED = ".rlzoo-unfinished"  # folder with the new files while they are written
-LOADED_FILES = (  # what transformers, peft, vLLM or rlzoo read if it is in a model directory
+# The name of the folder that holds the new files while they are being written.
+UNFINISHED = ".rlzoo-unfinished"
+# The files that transformers, peft, vLLM or rlzoo read if a model directory has them.
+LOADED_FILES = (
     "config.json",
     "generation_config.json",
     "model.safetensors",
@@ -45,17 +47,18 @@ LOADED_FILES = (  # what transformers, peft, vLLM or rlzoo read if it is in a mo
 
 @contextmanager
 def staged(root: Path, folders: Sequence[Path]) -> Iterator[list[Path]]:
-    """Yields a new path for each model directory, and then moves what was written there into it.
+    """Yields a temporary path for each model directory, and moves the files into place on exit.
 
-    After an error the directories are as they were. A model that maps its weights from one of the
-    old files keeps them too.
+    After an error the directories are unchanged. A model that memory-maps its weights from one of
+    the old files keeps those weights too.
 
     Args:
-        root: contains the folders, or is one of them.
+        root: the folder that contains all `folders`; it may be one of them.
     """
     is_new = not root.exists()
     staging = root / UNFINISHED
-    shutil.rmtree(staging, ignore_errors=True)  # of a process that was killed
+    # Removes the leftovers of a process that was killed.
+    shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(parents=True)
     try:
         yield [staging / folder.relative_to(root) for folder in folders]
@@ -75,14 +78,15 @@ def loaded_files(folder: Path) -> list[Path]:
 
 
 def set_aside(root: Path, names: Sequence[Path]) -> None:
-    """Moves files of an earlier model to a new folder. They may be somebody's only copy."""
+    """Moves an earlier model's files to a new folder, since they may be somebody's only copy."""
     if not names:
         return
     candidates = (root / f"replaced-{number}" for number in itertools.count(1))
     target = next(itertools.filterfalse(os.path.lexists, candidates))
     for name in names:
         move(root / name, target / name)
-        with suppress(OSError):  # the folder has other files
+        # Removing the folder fails if it still has other files.
+        with suppress(OSError):
             os.removedirs((root / name).parent)
     log.warning(
         f"{root} had files of an earlier model, which would be loaded with the new one:"

@@ -1,21 +1,26 @@
-"""Rounds weights to half precision so that small changes survive in the mean.
+"""Rounds weights to half precision stochastically, so that small changes survive on average.
 
 Adapters change a weight by far less than the distance between two bfloat16 numbers. Rounding to the
-nearest one gives the old weight back, so an engine would go on sampling from the untrained model.
+nearest number would give the old weight back, so the inference engine would keep sampling from the
+untrained model.
 """
 
 import torch
 from torch import Tensor
 
-DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of float32's mantissa
+# The number of float32 mantissa bits that each half-precision dtype lacks.
+DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
 
 
 def round_stochastically(weight: Tensor, dtype: torch.dtype, seed: int) -> Tensor:
-    """A float32 matrix in half precision: each entry becomes one of its two neighbors, with the
-    chances that keep its expected value. The same seed gives the same result on any device."""
+    """Rounds a float32 matrix to half precision, keeping each entry's expected value.
+
+    Each entry is randomly rounded up or down. The same seed gives the same result on any device.
+    """
     size = 1 << DROPPED_BITS[dtype]
     generator = torch.Generator().manual_seed(seed)
-    # Sums of a number for each row and each column are uniform and pairwise independent.
+    # An entry's noise is the sum of a random number for its row and one for its column, modulo
+    # `size`. Such sums are uniform and pairwise independent.
     rows, columns = (
         torch.randint(size, (length,), generator=generator, dtype=torch.int32, device="cpu")
         for length in weight.shape

@@ -34,9 +34,11 @@ from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
 
-# A tokenizer of the wrong class loses the spaces or newlines, or splits digits, LaTeX or accents.
+# A text for testing tokenizers. One of the wrong class loses its spaces or newlines, or splits its
+# digits, LaTeX or accents differently.
 SAMPLE_TEXT = "What is 12 + 3045?\n\nLet $x = \\frac{1}{2}$.  Où est-ce ?"
-# Before a chat template that reads only lists of parts, as LLaVA's does
+# Jinja code that converts each message's text into a list of parts. It is prepended to chat
+# templates that only accept such lists, as LLaVA's does.
 TEXTS_AS_PARTS = (
     "{%- set as_parts = namespace(messages=[]) -%}{%- for message in messages -%}"
     "{%- set part = {'type': 'text', 'text': message.content} -%}"
@@ -58,7 +60,7 @@ def load_tokenizer(
         tokenizer_path: a directory or hub name with another tokenizer; None: the model's own.
 
     Raises:
-        UserError: no tokenizer, or one without end-of-sequence token.
+        UserError: there is no tokenizer, or it has no end-of-sequence token.
     """
     directory = model_directory(path)
     source = f"model.path={path}"
@@ -91,8 +93,11 @@ def load_tokenizer(
 def adopt_processor_template(
     tokenizer: PreTrainedTokenizerBase, directory: str, config: PretrainedConfig
 ) -> None:
-    """Gives the tokenizer of a model that only loads with its vision tower the chat template of its
-    processor, which writes images, in a form that also takes a message as one text."""
+    """Gives a vision-language model's tokenizer the chat template of the model's processor.
+
+    This applies to models that can only be loaded with their vision tower. The processor's template
+    renders images. If necessary, it is extended to accept messages whose content is a plain string.
+    """
     if not takes_images(config) or has_causal_class(config):
         return
     if (file := model_file(directory, "chat_template.json")) is not None:
@@ -107,7 +112,7 @@ def adopt_processor_template(
 
 
 def check_has_tokenizer(directory: Path) -> None:
-    """Raises a UserError if the directory describes a loaded model that has no tokenizer."""
+    """Raises a UserError if the directory describes a user's model object without a tokenizer."""
     if directory.name.startswith(LOADED_MODEL) and not any(directory.glob("tokenizer*")):
         raise UserError(
             "The policy was not loaded from a directory with a tokenizer. Pass one:"
@@ -116,7 +121,7 @@ def check_has_tokenizer(directory: Path) -> None:
 
 
 def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTrainedTokenizerBase:
-    """The tokenizer that a directory's `tokenizer.json` describes.
+    """Loads a directory's tokenizer, and makes sure that it agrees with its `tokenizer.json`.
 
     AutoTokenizer builds the class that tokenizer_config.json names, which is wrong for some models:
     LlamaTokenizerFast with a byte-level vocabulary loses every space (DeepSeek-R1-Distill-Llama in
@@ -146,7 +151,7 @@ def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTraine
 
 
 def eos_token_ids(path: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """All tokens that end a response: the tokenizer's, and those of generation_config.json.
+    """Returns the ids that end a response: the tokenizer's and generation_config.json's.
 
     Raises:
         UserError: see `generation_eos_ids`.
@@ -155,10 +160,10 @@ def eos_token_ids(path: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 def generation_eos_ids(path: str) -> list[int]:
-    """The end tokens in a model's generation_config.json.
+    """Returns the end tokens in a model's generation_config.json.
 
     Raises:
-        UserError: the file cannot be fetched or read, or its ids are no integers.
+        UserError: the file cannot be fetched or read, or its ids are not integers.
     """
 
     def read() -> list[int]:
@@ -174,7 +179,9 @@ def generation_eos_ids(path: str) -> list[int]:
 
 # Responses as text
 
-DECODED_TOGETHER = 64  # responses, whose tokens are Python objects meanwhile
+# Responses are decoded in batches of this size, because their tokens are held as Python objects
+# meanwhile.
+DECODED_TOGETHER = 64
 # transformers cleans up the spaces of a BPE tokenizer's text only if this attribute is set too.
 FORCES_CLEAN_UP = "clean_up_tokenization_spaces_for_bpe_even_though_it_will_corrupt_output"
 
@@ -182,14 +189,15 @@ FORCES_CLEAN_UP = "clean_up_tokenization_spaces_for_bpe_even_though_it_will_corr
 def response_text(
     tokenizer: PreTrainedTokenizerBase, token_ids: Tensor, end_ids: Collection[int] | None = None
 ) -> str:
-    """A response as rewards, judges and users read it.
+    """Decodes a response into the text that rewards, judges and users see.
 
     Special tokens stay, since they may be tags such as `</think>`. Padding and the tokens that end
     the response are cut off.
 
     Args:
         token_ids: [L]
-        end_ids: tokens that end a response; None: those of the model that `load_tokenizer` read.
+        end_ids: the tokens that end a response; None uses those of the model for which
+            `load_tokenizer` loaded the tokenizer.
     """
     if end_ids is None:
         end_ids = end_ids_of(tokenizer)
@@ -200,13 +208,14 @@ def response_text(
     return str(tokenizer.decode(ids))
 
 
-@weak_cache  # called for each response
+# Cached because it is called for every response.
+@weak_cache
 def _end_ids(tokenizer: PreTrainedTokenizerBase, path: str) -> list[int]:
     return eos_token_ids(path, tokenizer)
 
 
 def decode_all(tokenizer: PreTrainedTokenizerBase, sequences: Sequence[Tensor]) -> list[str]:
-    """`tokenizer.decode` of each sequence. Batches run in parallel, without Python's lock."""
+    """Decodes each sequence like `tokenizer.decode`, if possible in parallel without the GIL."""
     if not decodes_in_backend(tokenizer):
         return [str(tokenizer.decode(token_ids)) for token_ids in sequences]
     texts = []
@@ -217,7 +226,7 @@ def decode_all(tokenizer: PreTrainedTokenizerBase, sequences: Sequence[Tensor]) 
 
 
 def decodes_in_backend(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Whether `decode` returns the text of the tokenizers library unchanged."""
+    """Returns whether `decode` passes on the text of the `tokenizers` library unchanged."""
     is_inherited = all(
         getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name, None)
         for name in ("decode", "_decode")
@@ -234,13 +243,13 @@ def cleans_up_spaces(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """`eos_token_ids` of the model that `load_tokenizer` has read."""
+    """Returns the `eos_token_ids` of the model for which `load_tokenizer` loaded a tokenizer."""
     limits = getattr(tokenizer, "token_limits", None)
     return _end_ids(tokenizer, limits.path) if limits else [tokenizer.eos_token_id]
 
 
 def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
-    """A text that can be part of a message: it cannot end the message or begin another one."""
+    """Removes special tokens from a text, so that it cannot end a chat message or begin one."""
     return _special_tokens(tokenizer).sub("", text)
 
 

@@ -20,9 +20,11 @@ from rlzoo.utils.values import unescape
 
 log = logging.getLogger(__name__)
 
-SOURCES = "sources"  # key of a recorded template: that of each source of a mixture, by name
+# Under this key, a recorded template holds the templates of a data mixture's sources, by name.
+SOURCES = "sources"
 NO_TEXTS: dict[str, Any] = {"system": None, "user_prefix": "", "user_suffix": ""}
-PLAIN = NO_TEXTS | {  # the keys of a template that decide a prompt, with values that add nothing
+# The template settings that affect a prompt, each with the value that adds nothing to it.
+PLAIN = NO_TEXTS | {
     "apply_chat_template": True,
     "arguments": None,
     "date": None,
@@ -32,7 +34,9 @@ PLAIN = NO_TEXTS | {  # the keys of a template that decide a prompt, with values
 
 
 def trained_template(*paths: str | None) -> dict[str, Any] | None:
-    """The keys of `PLAIN` as the first of these records them; None if none does.
+    """Returns the prompt template of the first path that records one, or None.
+
+    The result has the keys of `PLAIN`.
 
     Args:
         paths: model directories, hub names, checkpoints, or the rollouts of a run.
@@ -49,23 +53,25 @@ def recorded_template(path: str) -> Mapping[str, Any] | None:
     if not local.exists():
         return template_in(hub_settings(path))
     template = template_in(training_settings(local))
-    is_rollout_file = local.suffix == ".parquet"  # any other file counts as a checkpoint
+    # `is_checkpoint` accepts any file, so rollout files are excluded by their suffix.
+    is_rollout_file = local.suffix == ".parquet"
     if template is None and is_checkpoint(local) and not is_rollout_file:
         template = read_state(local).get(ORIGIN, {}).get("template")
     return template
 
 
 def hub_settings(name: str) -> Any:
-    """The settings that were uploaded with a model on the hub; None if there are none."""
+    """Returns the rlzoo settings that were uploaded with a hub model, or None."""
     try:
         file = model_file(model_directory(name), SETTINGS)
         return None if file is None else read_settings(file)
-    except (UserError, OSError, ValueError):  # loading the model reports it
+    except (UserError, OSError, ValueError):
+        # Loading the model reports these errors later.
         return None
 
 
 def template_in(settings: Any) -> Mapping[str, Any] | None:
-    """`data.template` of a run's settings, with those of its sources; None if they have none."""
+    """Returns `data.template` of a run's settings, with its sources' templates, or None."""
     data = settings.get("data") if isinstance(settings, Mapping) else None
     template = data.get("template") if isinstance(data, Mapping) else None
     if not isinstance(template, Mapping):
@@ -76,7 +82,10 @@ def template_in(settings: Any) -> Mapping[str, Any] | None:
 
 
 def prompt_keys(template: Mapping[str, Any]) -> dict[str, Any]:
-    """The keys of `PLAIN` of a template. It names no class, since files must run no code."""
+    """Reduces a template to the keys of `PLAIN`.
+
+    The result names no class, because settings that are read from files must not run code.
+    """
     keys = {key: without_calls(template.get(key, default)) for key, default in PLAIN.items()}
     if sources := template.get(SOURCES):
         keys[SOURCES] = {name: prompt_keys(own) for name, own in sources.items()}

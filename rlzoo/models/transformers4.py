@@ -1,7 +1,7 @@
-"""Makes a model directory that transformers 5 wrote readable for version 4, which many tools have.
+"""Makes a model directory from transformers 5 readable by version 4, which many tools use.
 
-Version 4 ignores `rope_parameters` without a warning, and would use other rotary positions. It
-needs the keys that version 5 renamed or left out. Version 5 reads both.
+Version 4 silently ignores `rope_parameters`, and would use other rotary positions. It needs the
+keys that version 5 renamed or left out. Version 5 reads both the old and the new keys.
 """
 
 import copy
@@ -25,15 +25,18 @@ NOT_COPIED = {
     "dtype",
     "quantization_config",
 }
-ROPE = ("rope", "rotary", "partial_rotary")  # first letters of keys that are read together
-LONGROPE = ("short_factor", "long_factor")  # the only fields beside `type` that Phi-3 allows
+# Keys with these prefixes describe the rotary embedding, and must be added together.
+ROPE = ("rope", "rotary", "partial_rotary")
+# The only fields besides `type` that Phi-3 allows in `rope_scaling`.
+LONGROPE = ("short_factor", "long_factor")
 
 
 def add_old_names(folder: Path, config: PretrainedConfig) -> None:
     """Adds the names of transformers 4 to config.json and tokenizer_config.json.
 
     Args:
-        config: of the saved model. The file that it was loaded from may have the old keys.
+        config: the config of the saved model. The file that it was loaded from may have the old
+            keys.
     """
     path = folder / "config.json"
     new = json.loads(path.read_text("utf-8"))
@@ -44,7 +47,9 @@ def add_old_names(folder: Path, config: PretrainedConfig) -> None:
         (merged[section] if section else merged).update(additions)
         result = kind.from_dict(copy.deepcopy(merged)).to_dict()
         if all(result.get(key) == value for key, value in expected.items()):
-            new = merged  # else the old key overrides the new one in this family
+            # The old keys are kept only if they change no value. In some families an old key
+            # overrides the new one.
+            new = merged
     write_json(path, new)
     add_old_tokenizer_names(folder)
 
@@ -63,11 +68,14 @@ def add_old_tokenizer_names(folder: Path) -> None:
 def missing_keys(
     new: Json, original: Json, section: str | None = None
 ) -> Iterator[tuple[str | None, Json]]:
-    """(section of config.json, keys that version 4 reads and the section lacks), in groups that
-    only make sense together."""
+    """Yields pairs of a section of config.json and version 4's keys that the section lacks.
+
+    Keys that only make sense together come in one pair.
+    """
     missing = {k: v for k, v in original.items() if k not in new and k not in NOT_COPIED}
     rope = {key: missing.pop(key) for key in [*missing] if key.startswith(ROPE)}
-    if not rope and "rope_parameters" in new:  # written by version 5
+    # The original config was written by version 5 too, so the old keys must be derived.
+    if not rope and "rope_parameters" in new:
         rope = old_rope(new["rope_parameters"] or {}, new.get("model_type", ""))
         rope = {key: value for key, value in rope.items() if key not in new}
     if new.get("model_type", "").startswith("phi") and isinstance(rope.get("rope_scaling"), dict):
@@ -84,8 +92,9 @@ def missing_keys(
 
 
 def old_rope(rope: Json, model_type: str) -> Json:
-    """The keys of version 4 for `rope_parameters`."""
-    if "full_attention" in rope:  # Gemma 3: one set for each type of layer
+    """Converts `rope_parameters` to the keys of transformers 4."""
+    # Gemma 3 has separate parameters for each type of layer.
+    if "full_attention" in rope:
         local = rope.get("sliding_attention", {}).get("rope_theta")
         old = {} if local is None else {"rope_local_base_freq": local}
         return old_rope(rope["full_attention"], model_type) | old
@@ -101,11 +110,12 @@ def old_rope(rope: Json, model_type: str) -> Json:
 
 
 def original_config(config: PretrainedConfig) -> Json:
-    """The config.json that a configuration was loaded from; {} if it is gone."""
+    """Returns the config.json that a configuration was loaded from, or {} if it is gone."""
     source = config.name_or_path or ""
     file: Any = Path(source) / "config.json"
     if not file.is_file():
         file = None
-        with suppress(ValueError):  # no name on the hub
+        # Raised if `source` is not a valid hub name.
+        with suppress(ValueError):
             file = try_to_load_from_cache(source, "config.json")
     return json.loads(Path(file).read_text("utf-8")) if isinstance(file, str | Path) else {}

@@ -1,8 +1,9 @@
-"""The output head: logits of a model family, and the softmax over the vocabulary in tiles.
+"""The output head: each model family's logits, and the softmax over the vocabulary in tiles.
 
-rlzoo calls backbone and head separately, so that the [tokens, V] logits never exist at once. Some
-families transform the output of the head: Gemma 2 caps it, Cohere and Granite scale it. Their
-config.json says so, and `rlzoo.models.checks` compares the result with the model's own `forward`.
+rlzoo calls backbone and head separately, so that the [tokens, V] logits never exist at once. They
+are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
+output of the head: Gemma 2 caps it, and Cohere and Granite scale it. Their config.json declares the
+transform, and `rlzoo.models.checks` compares the result with the model's own `forward`.
 """
 
 import math
@@ -17,19 +18,26 @@ from rlzoo.models.cpu import MIN_WIDTH, onednn_linear, prefers_onednn
 from rlzoo.models.gather import HALF, full_shape
 
 CAPS = ("final_logit_softcapping", "logits_soft_cap", "output_logit_soft_cap")
-FACTORS = ("logit_scale", "lm_head_multiplier")  # multiply the logits
-DIVISORS = ("logits_scaling",)  # divide the logits, or the hidden states before the head
-MULTIPLIED = ("hyperclovax",)  # families whose DIVISORS are factors
-UNUSED = {"mpt": ("logit_scale",)}  # keys of a family that transformers does not use
+# Config keys whose values multiply the logits.
+FACTORS = ("logit_scale", "lm_head_multiplier")
+# Config keys whose values divide the logits, or the hidden states before the head.
+DIVISORS = ("logits_scaling",)
+# In these families the values of `DIVISORS` multiply instead.
+MULTIPLIED = ("hyperclovax",)
+# Config keys that a family has but transformers ignores.
+UNUSED = {"mpt": ("logit_scale",)}
 
-# float32 elements of a tile: 8 MiB fit into a CPU's cache, 256 MiB keep a GPU busy
+# The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
+# a GPU busy.
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
-MAX_STORED_LOGITS = 2**28  # elements, 1 GiB; the backward pass recomputes more than that
-CAST_ROWS = 4096  # rows of a head that `float32_product` casts at once if it has no kernel
+# Up to this many logits (1 GiB) are stored for the backward pass. Any more are recomputed.
+MAX_STORED_LOGITS = 2**28
+# On devices without a kernel for it, `float32_product` casts this many rows of a head at a time.
+CAST_ROWS = 4096
 
 
 class LogitTransform(NamedTuple):
-    """Elementwise cap * tanh(scale * z / cap) of the head's output z; scale * z without a cap."""
+    """Maps the head's output z to logits: cap * tanh(scale * z / cap), or scale * z uncapped."""
 
     scale: float = 1.0
     cap: float | None = None
@@ -39,7 +47,10 @@ class LogitTransform(NamedTuple):
         return logits if self.cap is None else (logits / self.cap).tanh() * self.cap
 
     def slope(self, logits: Tensor) -> Tensor | float:
-        """Derivative of the logits with respect to the head's output, as a function of `logits`."""
+        """Returns the derivative of the logits with respect to the head's output.
+
+        It is computed from the `logits` themselves.
+        """
         if self.cap is None:
             return self.scale
         return self.scale * (1 - (logits / self.cap).square())
@@ -49,7 +60,7 @@ PLAIN = LogitTransform()
 
 
 def transform_of(policy: PreTrainedModel) -> LogitTransform:
-    """The logit transform in a model's configuration; PLAIN for a module without one."""
+    """Returns the logit transform in a model's config, or `PLAIN` if it has no config."""
     config = getattr(policy, "config", None)
     if not isinstance(config, PretrainedConfig):
         return PLAIN
@@ -65,31 +76,35 @@ def transform_of(policy: PreTrainedModel) -> LogitTransform:
 
 
 def backbone_of(policy: PreTrainedModel) -> nn.Module:
-    """The part of a causal language model that computes its last hidden states."""
+    """Returns the part of a causal language model that computes its last hidden states."""
     base = policy.base_model
-    if base is policy:  # base_model_prefix names no attribute, as in Llama 4
+    # This happens if `base_model_prefix` names no attribute, as in Llama 4.
+    if base is policy:
         base = getattr(policy, "model", policy)
     return base
 
 
 def hidden_size(head: nn.Module) -> int:
-    """D of the hidden states that a head takes, also if its weight is sharded."""
+    """Returns the size D of a head's input, even if its weight is sharded."""
     return getattr(head, "in_features", None) or full_shape(head.get_parameter("weight"))[-1]
 
 
 def vocabulary_size(head: nn.Module) -> int:
-    """V of the logits that a head returns, also if its weight is sharded."""
+    """Returns the size V of a head's output, even if its weight is sharded."""
     return getattr(head, "out_features", None) or full_shape(head.get_parameter("weight"))[0]
 
 
 def wants_float32_head(head_dtype: str, on_gpu: bool) -> bool:
-    """Returns whether logits leave the head in float32, for a value of the setting `head_dtype`."""
+    """Returns whether a value of the setting `head_dtype` asks for float32 logits."""
     return head_dtype == "float32" or (head_dtype == "auto" and on_gpu)
 
 
 def use_float32_output(head: nn.Module, enabled: bool) -> None:
-    """Sets whether rlzoo takes a head's logits in float32, or rounded as the layer returns them,
-    which is the default. The model's own `forward` does not change."""
+    """Sets whether rlzoo computes a head's logits in float32, without rounding them.
+
+    By default they are rounded as the layer returns them. The model's own `forward` does not
+    change.
+    """
     vars(head)["has_float32_output"] = enabled
 
 
@@ -98,7 +113,7 @@ def has_float32_output(head: nn.Module) -> bool:
 
 
 class Tile(NamedTuple):
-    """[m, v] logits over the temperature, as `values * scale`.
+    """A block of [m, v] logits divided by the temperature, stored as `values * scale`.
 
     Memory bandwidth limits every pass over logits. So the values stay as the head returns them,
     which may be in half precision, until one kernel casts, scales and shifts them.
@@ -108,11 +123,11 @@ class Tile(NamedTuple):
     scale: float  # > 0
 
     def scaled(self, values: Tensor) -> Tensor:
-        """The float32 logits of some of the values."""
+        """Returns the float32 logits for some of this tile's values."""
         return values.float() * self.scale
 
     def minus(self, offsets: Tensor, overwrite: bool = True) -> Tensor:
-        """[m, v] float32 logits minus an offset for each row; may overwrite the values."""
+        """Returns [m, v] float32 logits minus each row's offset; may overwrite the values."""
         out = self.values if overwrite and self.values.dtype == offsets.dtype else None
         return torch.add(-offsets[:, None], self.values, alpha=self.scale, out=out)
 
@@ -120,7 +135,8 @@ class Tile(NamedTuple):
 class Head(NamedTuple):
     """The output head, or a part of its vocabulary, with everything that is applied to its output.
 
-    `dtype` is that of the matrix products. With `float32_output`, the logits are not rounded to it.
+    `dtype` is the dtype of the matrix products. With `float32_output`, the logits are not rounded
+    to it.
     """
 
     weight: Tensor  # [V, D]
@@ -132,22 +148,24 @@ class Head(NamedTuple):
 
     @classmethod
     def of(cls, module: nn.Module, temperature: float, transform: LogitTransform) -> Self:
-        """The head of a linear layer, in the current precision: autocast's, or its own."""
+        """Returns the `Head` of a linear layer, in autocast's dtype or else the layer's own."""
         weight = module.get_parameter("weight")
         bias = getattr(module, "bias", None)
         dtype = product_dtype(weight)
         return cls(weight, bias, dtype, temperature, transform, has_float32_output(module))
 
     def part(self, indices: slice | Tensor) -> Self:
-        """The head of some vocabulary indices, with its weights cast."""
+        """Returns the head for some vocabulary indices, with its weights cast to `dtype`."""
         bias = None if self.bias is None else self.bias[indices].to(self.dtype)
         return self._replace(weight=self.weight[indices].to(self.dtype), bias=bias)
 
     def parts(self, blocks: Sequence[slice]) -> Iterator[tuple[slice, Self]]:
-        """Slices of the vocabulary with their heads; these and their tiles have a bounded size.
+        """Yields slices of the vocabulary, each with its part of the head.
+
+        The slices are narrow enough to bound the size of each part and of its tiles.
 
         Args:
-            blocks: the tokens of each tile.
+            blocks: the slices of tokens for which tiles will be computed.
         """
         longest = max((block.stop - block.start for block in blocks), default=1)
         side = max(1, longest, self.weight.shape[1])
@@ -164,12 +182,12 @@ class Head(NamedTuple):
         return output if self.bias is None else output.add_(self.bias.to(self.dtype))
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """[m, v] float32 logits over the temperature."""
+        """Returns [m, v] float32 logits divided by the temperature."""
         logits = self.transform(self.output(hidden).float())
         return logits if self.temperature == 1 else logits.div_(self.temperature)
 
     def tile(self, hidden: Tensor) -> Tile:
-        """`logits`, not yet cast and scaled unless they have a cap."""
+        """Returns the logits as a `Tile`, which defers casting and scaling unless capped."""
         if self.transform.cap is not None:
             return Tile(self.logits(hidden), 1.0)
         if takes_onednn(hidden, self.weight):
@@ -179,8 +197,10 @@ class Head(NamedTuple):
         return Tile(output, self.transform.scale / self.temperature)
 
     def slope(self, logits: Tensor) -> Tensor | float:
-        """Derivative of `logits`, or of a tile's values, with respect to the output of the linear
-        layer."""
+        """Returns the derivative of the logits with respect to the linear layer's output.
+
+        The argument is the result of `logits`, or the values of a tile.
+        """
         if self.transform.cap is None:
             return self.transform.scale / self.temperature
         return self.transform.slope(logits * self.temperature) / self.temperature
@@ -212,7 +232,7 @@ class Float32Linear(torch.autograd.Function):
 
 
 def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
-    """Returns [m, v] float32 hidden @ weight.T of factors in half precision, without rounding it.
+    """Multiplies half-precision `hidden @ weight.T` into [m, v] float32, without rounding.
 
     A GPU multiplies in half precision and returns its float32 sums, as vLLM does with `head_dtype`.
     Other devices cast the factors, which gives the same numbers more slowly.
@@ -229,25 +249,30 @@ def has_out_dtype(like: Tensor) -> bool:
 
 
 def product_dtype(weight: Tensor) -> torch.dtype:
-    """The dtype in which a linear layer with this weight computes, under autocast or not."""
+    """Returns the dtype in which a linear layer with this weight computes, given autocast."""
     device = weight.device.type
     return torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else weight.dtype
 
 
 def full_precision(like: Tensor) -> torch.autocast:
-    """Context that disables autocast on the tensor's device."""
+    """Returns a context that disables autocast on the tensor's device."""
     return torch.autocast(like.device.type, enabled=False)
 
 
 def takes_onednn(one: Tensor, other: Tensor) -> bool:
-    """Whether a product with a part of a wide model's head, or with its hidden states, is faster
-    with oneDNN."""
+    """Returns whether oneDNN is faster for a product in the head of a wide model.
+
+    `other` is a part of the head's weight, or hidden states.
+    """
     return min(other.shape) >= MIN_WIDTH and prefers_onednn(one, other)
 
 
 def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
-    """total += one @ other. Of factors in half precision, a GPU adds the product as it has summed
-    it, in float32; a CPU rounds it first."""
+    """Adds `one @ other` to `total` in place.
+
+    With half-precision factors, a GPU adds the product unrounded, in float32; a CPU rounds it
+    first.
+    """
     if takes_onednn(one, other):
         total += onednn_linear(one, other.T, None)
     elif one.dtype == total.dtype:
@@ -259,7 +284,7 @@ def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
 
 
 def times(tile: Tensor, factor: Tensor | float, dtype: torch.dtype) -> Tensor:
-    """tile * factor, rounded to a dtype by the same kernel; in place if the tile has it."""
+    """Returns `tile * factor` in `dtype` from one kernel; in place if the tile has that dtype."""
     if not isinstance(factor, Tensor) and factor == 1:
         return tile.to(dtype)
     out = tile if tile.dtype == dtype else torch.empty_like(tile, dtype=dtype)
@@ -278,17 +303,17 @@ def tile_elements(device: torch.device) -> int:
 
 
 def square_side(device: torch.device) -> int:
-    """Rows of a square tile; its matrix products are the fastest."""
+    """Returns the side length of a square tile, the shape with the fastest matrix products."""
     return math.isqrt(tile_elements(device))
 
 
 def square_blocks(tokens: Tensor) -> list[slice]:
-    """Slices of the tokens for nearly square tiles."""
+    """Cuts the tokens into slices that give nearly square tiles."""
     return slices(len(tokens), square_side(tokens.device))
 
 
 class TokenIndex(NamedTuple):
-    """Column of each token in a tile of logits."""
+    """The column of each sampled token in a tile of logits."""
 
     column: Tensor  # [m, 1], clamped to the tile
     inside: Tensor  # [m, 1] bool, whether the token is in the tile
@@ -300,26 +325,26 @@ class TokenIndex(NamedTuple):
         return cls(column, column == offset)
 
     def read(self, tile: Tensor) -> Tensor:
-        """[m] the tile's value at each token; 0 for tokens outside."""
+        """Returns the tile's [m] values at the sampled tokens; 0 for tokens outside of it."""
         return torch.where(self.inside, tile.gather(1, self.column), 0)[:, 0]
 
     def write(self, tile: Tensor, values: Tensor | float) -> None:
-        """Sets the tile at each token inside to a value, [m, 1] or one for all."""
+        """Writes `values`, [m, 1] or a scalar, at the sampled tokens that are in the tile."""
         current = tile.gather(1, self.column)
         tile.scatter_(1, self.column, torch.where(self.inside, values, current).to(tile.dtype))
 
 
 class RunningSoftmax:
-    """Log-normalizer and entropy of M tokens, computed from one tile of logits after the other.
+    """Accumulates the log-normalizer and entropy at M positions, one tile of logits at a time.
 
-    The sums exclude each token itself. 1 - p is then no difference of nearly equal numbers if the
-    policy is sure of its tokens.
+    The sums exclude each position's sampled token. So 1 - p need not be computed as a difference of
+    nearly equal numbers when the policy is sure of its tokens.
 
     Attributes:
         max_logit: [M] largest logit so far.
-        token_logits: [M] logit of the token itself.
+        token_logits: [M] logit of the sampled token.
         others: [M] sum of exp(logit - max_logit) over the other tokens of the vocabulary.
-        moment: [M] sum of exp(logit - max_logit) * (logit - max_logit) over the same.
+        moment: [M] sum of exp(logit - max_logit) * (logit - max_logit) over those other tokens.
     """
 
     def __init__(self, tokens: Tensor) -> None:
@@ -332,14 +357,14 @@ class RunningSoftmax:
     def add(
         self, rows: slice, tile: Tile, index: TokenIndex, overwrite: bool = True
     ) -> tuple[Tensor, Tensor]:
-        """Adds a tile.
+        """Adds a tile of logits to the running sums of these rows.
 
         Args:
-            overwrite: whether to use the tile's memory.
+            overwrite: whether the tile's memory may be reused.
 
         Returns:
-            [m, v] exp(logit - max_logit), 0 at each token itself; and the factor [m] that rescales
-            the sums of earlier tiles to the new `max_logit`.
+            [m, v] exp(logit - max_logit), with 0 at each sampled token; and the [m] factor that
+            rescales the sums of earlier tiles to the new `max_logit`.
         """
         previous = self.max_logit[rows]
         others = self.others[rows]
@@ -378,14 +403,14 @@ def softmax_of(
     others_mean: Tensor | None = None,
     tiles: list[Tile] | None = None,
 ) -> RunningSoftmax:
-    """The softmax of M tokens, from one pass over the tiles.
+    """Computes the softmax statistics of M tokens in one sweep over the tiles of logits.
 
     Args:
-        hidden: [M, D] in the dtype of the products.
+        hidden: [M, D] hidden states in `head.dtype`.
         tokens: [M].
-        others_mean: [M, D] zeros or None. Becomes the mean row of the head over all tokens but the
-            token itself, weighted with probability times slope.
-        tiles: receives each tile, in order.
+        others_mean: [M, D] zeros to fill in, or None. It receives the sum of the head's rows over
+            all tokens but the sampled one, weighted with probability times slope.
+        tiles: a list to which each tile is appended, in order.
     """
     softmax = RunningSoftmax(tokens)
     blocks = square_blocks(tokens)
@@ -406,7 +431,7 @@ def softmax_of(
 
 
 def hidden_gradient(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[RunningSoftmax, Tensor]:
-    """The softmax, and [M, D] float32 gradients of log-probs with respect to hidden states."""
+    """Returns the softmax, and each log-prob's gradient for its hidden state, [M, D] float32."""
     gradient = torch.zeros_like(hidden, dtype=torch.float32)
     softmax = softmax_of(hidden, head, tokens, gradient)
     token_slope = (softmax.others / softmax.mass) * head.slope(softmax.token_logits)
@@ -423,11 +448,12 @@ def logit_gradient(
     grad_entropy: Tensor | None = None,
     entropy: Tensor | None = None,
 ) -> Tensor:
-    """[m, v] gradient with respect to the output of the linear layer, in the dtype of the
-    products; overwrites the tile.
+    """Returns the loss's [m, v] gradient for the linear layer's output, in `head.dtype`.
 
-    With p the softmax, the gradient of log p is 1 - p at the token itself and -p elsewhere, and
-    that of the entropy H is -p (log p + H).
+    It overwrites the tile.
+
+    With p the softmax, the gradient of log p is 1 - p at the sampled token and -p elsewhere. The
+    gradient of the entropy H is -p (log p + H).
 
     Args:
         grad_logprobs, grad_entropy: [m] gradient of the loss with respect to each token's score.
@@ -439,7 +465,8 @@ def logit_gradient(
         pull = pull + grad_entropy[:, None] * (logprobs + entropy[:, None])  # [m, v]
     probs = logprobs.exp_()
     prob, token_pull = (x.expand_as(probs).gather(1, index.column) for x in (probs, pull))
-    at_token = grad_logprobs[:, None] - prob * token_pull  # in float32: the terms nearly cancel
+    # Computed in float32, because the two terms nearly cancel.
+    at_token = grad_logprobs[:, None] - prob * token_pull
     if isinstance(slope, Tensor):
         probs = probs.mul_(slope)
         at_token = at_token * slope.gather(1, index.column)

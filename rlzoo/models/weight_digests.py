@@ -21,17 +21,18 @@ from rlzoo.models.lora.adapters import is_adapter
 from rlzoo.models.paths import model_directory
 
 WEIGHT_FILES = (".safetensors", ".bin", ".ckpt")
-CHUNK_VALUES = 2**20  # that are converted at once
+# This many values are converted to bfloat16 at a time.
+CHUNK_VALUES = 2**20
 
 
 def weight_digests(path: str) -> Digests | None:
-    """A digest of each tensor. A hub model is downloaded, as for loading it.
+    """Returns a digest of each tensor of a model. A hub model is downloaded for this.
 
     Args:
         path: a model directory, a hub name, a file of weights, or a checkpoint.
 
     Returns:
-        None if the files cannot be read. If that matters, loading the model reports it.
+        None if the files cannot be read. If that matters, loading the model reports the error.
     """
     try:
         return explain_errors(path, lambda: read_digests(path)) or None
@@ -53,7 +54,7 @@ def hash_tensors(file: Path) -> Digests:
 
 
 def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
-    """The named tensors in a file of weights or a checkpoint."""
+    """Yields the named tensors in a weight file or a checkpoint."""
     if file.suffix == ".safetensors":
         with safe_open(file, framework="pt") as stored:
             names = stored.keys()
@@ -68,7 +69,7 @@ def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
 
 
 def tensor_digest(tensor: Tensor) -> str:
-    """The digest that released versions stored, a colon, and a hash of all values."""
+    """Returns "OLD:NEW": the digest that released versions stored, and a hash of all values."""
     digest = xxhash.xxh3_64()
     for chunk in tensor.detach().flatten().split(CHUNK_VALUES):
         digest.update(chunk.bfloat16().cpu().contiguous().view(torch.int16).numpy().data)
@@ -76,9 +77,10 @@ def tensor_digest(tensor: Tensor) -> str:
 
 
 def are_same_weights(digests: Digests | list[str], others: Digests | list[str]) -> bool:
-    """Whether two results of `weight_digests` are of one model. Released versions stored a list.
+    """Returns whether two results of `weight_digests` belong to the same model.
 
-    Tensors of the same name must be equal. Either model may have further ones, but no adapters.
+    Tensors of the same name must be equal. Either model may have additional tensors, but no
+    additional adapters. Released versions stored the digests as a list.
     """
     if isinstance(digests, list) or isinstance(others, list):
         return is_either_subset(released_digests(digests), released_digests(others))
@@ -98,10 +100,10 @@ def is_either_subset(first: set[str], second: set[str]) -> bool:
 
 
 def differs_from_files(weights: Mapping[str, Tensor], directory: Path) -> bool:
-    """Whether a loaded model has other values than a directory that rlzoo has saved.
+    """Returns whether a loaded model's weights differ from those that rlzoo saved in a folder.
 
-    Only tensors of the same name and shape count. Those that saving converts, or that have adapters
-    or are quantized, do not.
+    Only tensors with the same name and shape are compared. That excludes tensors that saving
+    converts, that have adapters, or that are quantized.
     """
     for file in directory.glob("*.safetensors"):
         digests = cached_digests(file, hash_tensors)

@@ -65,9 +65,7 @@ def use_plain_lists(optimizer: Optimizer) -> None:
 
 
 class CheckpointPreparer:
-    """Prepares a run's checkpoints for saving, and warns once of each class that cannot be
-    loaded.
-    """
+    """Prepares a run's checkpoints for saving, and warns once of each unreadable class."""
 
     def __init__(self) -> None:
         self.reported: set[type] = set()

@@ -71,20 +71,23 @@ def numpy_scalar(dtype: Dtype, data: bytes) -> Any:
 
 
 def marked_mapping(build: partial[Any]) -> OrderedDict[Any, Any]:
-    """Collects the items for a subclass of dict, since torch fills only the ones that it knows."""
+    """Returns an OrderedDict that stands in for a dict subclass, tagged with its constructor.
+
+    torch's safe unpickler only adds items to the dict classes that it knows.
+    """
     mapping: OrderedDict[Any, Any] = OrderedDict()
     vars(mapping)[MAPPING_CLASS] = build
     return mapping
 
 
 def restore_mapping(value: Any) -> Any:
-    """The mapping that a `marked_mapping` stands for; any other value as it is."""
+    """Builds the mapping that a `marked_mapping` stands for; returns other values unchanged."""
     build = vars(value).get(MAPPING_CLASS) if type(value) is OrderedDict else None
     return build(value) if isinstance(build, partial) else value
 
 
 def default_dict(factory: Any = None) -> OrderedDict[Any, Any]:
-    """OmegaConf's cache is a defaultdict."""
+    """Stands in for `defaultdict`, which OmegaConf uses for its cache."""
     return marked_mapping(partial(defaultdict, factory))
 
 
@@ -94,7 +97,7 @@ class PickledAttributeDict:
 
 
 def enum_member(kind: object, name: str) -> Enum:
-    """In place of `getattr`, by which early releases of Python 3.11 pickle a member of an enum."""
+    """Stands in for `getattr`, with which early releases of Python 3.11 pickle enum members."""
     if not isinstance(kind, EnumType) or name not in kind.__members__:
         raise pickle.UnpicklingError(f"getattr({kind!r}, {name!r}) is no member of an enum")
     member: Enum = kind.__members__[name]
@@ -120,9 +123,11 @@ STAND_INS: dict[str, Any] = {
 
 
 def allowed_globals() -> dict[str, Any]:
-    """Returns what a checkpoint may name beyond torch's defaults, by its name in a pickle."""
+    """Returns the objects allowed in a checkpoint beyond torch's defaults, by pickled name."""
     classes: list[Any] = [*BUILTINS]
-    if sys.modules.get("deepspeed"):  # its import takes seconds, and only its shards need it
+    # Only if DeepSpeed is imported already: its import takes seconds, and only its shards need
+    # these classes.
+    if sys.modules.get("deepspeed"):
         from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
         from deepspeed.runtime.zero.config import ZeroStageEnum
         from deepspeed.utils.tensor_fragment import fragment_address
