@@ -1,7 +1,7 @@
-"""Lets programs, configurations and checkpoints of released versions work.
+"""Keeps programs, configurations and checkpoints from older rlzoo releases working.
 
-Begin with the tables in `old_names.py`. Every import of rlzoo imports this package, so it imports
-only the standard library at first.
+Begin with the tables in `old_names.py`. In this package, "released" refers to those older releases.
+Every import of rlzoo imports the package, so at first it imports only the standard library.
 """
 
 from rlzoo.compatibility.algorithms import update_algorithm

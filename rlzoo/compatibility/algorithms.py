@@ -1,4 +1,4 @@
-"""Lets a class of algorithm keep the hooks and declarations of released versions."""
+"""Lets a user's algorithm class keep using the hooks and declarations of older releases."""
 
 import warnings
 from typing import Any
@@ -9,15 +9,18 @@ from rlzoo.compatibility.old_names import DECLARATIONS
 
 
 def update_algorithm(algorithm: type) -> None:
-    """Gives a new class of algorithm today's hooks and declarations for those of format 1."""
+    """Maps a subclass's hooks and declarations from format 1 to the current ones, and warns."""
     members = dict(vars(algorithm))
     scores = getattr(algorithm, "scores", ())
     changes: dict[str, Any] = {}
-    if "policy_scores" in members:  # for a subclass that calls it by the old name of `super()`
+    # The old name is added too, for a subclass that calls `super().piece_scores`.
+    if "policy_scores" in members:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:
         changes["policy_scores"] = members["piece_scores"]
-    if "units" in members:  # it alone said what trains, whatever algo.rejected was
+    # `units` alone decided which responses train, whatever `algo.rejected` was. So `rejected` is
+    # fixed to "drop".
+    if "units" in members:
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}
     if members.get("needs_old_logprobs") is False:
@@ -36,8 +39,10 @@ def update_algorithm(algorithm: type) -> None:
 
 
 def update_moved_members(algorithm: Any, members: dict[str, Any]) -> None:
-    """Puts the values that a class declares by their former names into its `traits`, and warns of
-    other members that nothing reads."""
+    """Moves the values that a class declares under former attribute names into its `traits`.
+
+    It warns about each such member, including those that rlzoo ignores.
+    """
     for name, value in members.items():
         moved = vars(MovedMethods).get(name)
         if not isinstance(moved, Moved):

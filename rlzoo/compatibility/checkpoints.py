@@ -1,7 +1,7 @@
-"""Gives the checkpoint of a released version what today's code reads, when it is read.
+"""Upgrades the checkpoint of an older release to the current keys when it is read.
 
-Samplers and loggers complete their states themselves, with functions of this module, since that
-takes their objects or files.
+Samplers and loggers upgrade their own states, with functions of this module, because that needs
+their objects or files.
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,8 @@ from typing import Any
 
 from rlzoo.compatibility.records import upgrade_run_record
 
-RENAMED_FIELDS = {  # of prefetched rollouts
+# The old and new names of the fields of prefetched rollouts.
+RENAMED_FIELDS = {
     "num_unparsed_golds": "num_unparsed_references",
     "sampler_logprobs": "engine_logprobs",
     "kept": "sampler_mask",
@@ -18,7 +19,7 @@ RENAMED_FIELDS = {  # of prefetched rollouts
 
 
 def upgrade_checkpoint(state: dict[str, Any]) -> None:
-    """Gives a checkpoint today's keys, in place. A second call changes nothing."""
+    """Upgrades a checkpoint to the current keys, in place. A second call changes nothing."""
     if "pytorch-lightning_version" in state:
         upgrade_algorithm_state(state)
     data = find_data_state(state)
@@ -32,20 +33,23 @@ def upgrade_checkpoint(state: dict[str, Any]) -> None:
         upgrade_run_state(callbacks["Loop"])
         upgrade_run_record(callbacks["Loop"], state)
     for callback in callbacks.values():
-        if isinstance(callback, dict) and "ledger_csv" in callback:  # RolloutLog or a subclass
+        # This is the state of `RolloutLog` or of a subclass.
+        if isinstance(callback, dict) and "ledger_csv" in callback:
             callback.setdefault("ranks_csv", {"rows": 0, "columns": [], "cells": []})
 
 
 def upgrade_best_weights(state: dict[str, Any]) -> None:
-    """Lets Lightning open the `best.ckpt` of a released version, in place. That file lacks
-    Lightning's version, and has an empty state of the loops."""
+    """Patches an older release's `best.ckpt` in place, so that Lightning can open it.
+
+    That file lacks Lightning's version, and has an empty state of the loops.
+    """
     if "weights_alone" in state and "pytorch-lightning_version" not in state:
         state["pytorch-lightning_version"] = "2.6.0"
         state.pop("loops", None)
 
 
 def find_data_state(state: dict[str, Any]) -> dict[str, Any] | None:
-    """The state of the data module, which Lightning saves under the name of its class."""
+    """Returns the data module's state, which Lightning saves under the name of its class."""
     for value in state.values():
         if isinstance(value, dict) and "rollout_step" in value:
             return value
@@ -60,7 +64,7 @@ def upgrade_algorithm_state(state: dict[str, Any]) -> None:
 
 
 def upgrade_data_state(state: dict[str, Any]) -> None:
-    """Gives the state of a data module today's keys, in place. A second call changes nothing."""
+    """Upgrades a data module's state to the current keys, in place; safe to call twice."""
     state.setdefault("fingerprint", None)
     if "allocator" in state:
         state.setdefault("has_released_sampler", True)
@@ -75,9 +79,10 @@ def upgrade_data_state(state: dict[str, Any]) -> None:
 def add_data_position(
     state: dict[str, Any], steps_per_epoch: int, prompts_per_epoch: int, num_prompts: int
 ) -> None:
-    """Adds to the state of a `RolloutDataModule` what the first versions computed from its sizes.
+    """Adds the position in the data to the state of a `RolloutDataModule`, if it is missing.
 
-    `upgrade_data_state` cannot, since their checkpoints do not have these sizes.
+    The first releases did not save the position, but computed it from these sizes.
+    `upgrade_data_state` cannot add it, because their checkpoints do not have the sizes either.
     """
     state.setdefault("steps_per_plan", steps_per_epoch)
     if not state.get("shard"):
@@ -87,13 +92,14 @@ def add_data_position(
 
 
 def upgrade_epoch_count(state: dict[str, Any], progress: dict[str, Any]) -> None:
-    """Gives Lightning the count of epochs that a checkpoint of `rlzoo run` had, in place.
+    """Corrects Lightning's epoch count in an older release's `rlzoo run` checkpoint, in place.
 
-    Released versions counted them by the data, and let Lightning begin again at 0 after
-    `resume=weights`. `upgrade_checkpoint` cannot do this, since it does not know an epoch's length.
+    Older releases counted epochs by the position in the data, and let Lightning's count restart at
+    0 after `resume=weights`. `upgrade_checkpoint` cannot correct this, because it does not know an
+    epoch's length.
 
     Args:
-        progress: the counters of Lightning's fit loop by the position in the data.
+        progress: the counters of Lightning's fit loop that match the position in the data.
     """
     record = state["callbacks"]["Loop"]["record"] or {}
     is_released_command = record.get("config") and not record.get("version")
@@ -102,7 +108,7 @@ def upgrade_epoch_count(state: dict[str, Any], progress: dict[str, Any]) -> None
 
 
 def order_state(data_pass: int, position: int) -> dict[str, Any]:
-    """The state of a `PromptOrder` that has chosen no prompts, and goes on at a position."""
+    """Returns the state of a `PromptOrder` that starts at a position, with no prompts chosen."""
     import torch
 
     places = torch.zeros(0, dtype=torch.long)
@@ -110,7 +116,7 @@ def order_state(data_pass: int, position: int) -> dict[str, Any]:
 
 
 def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
-    """The state of the run, which format 1 keeps with the data's."""
+    """Extracts the run's state from the data module's state, where format 1 keeps it."""
     engine = (data["fingerprint"] or {}).get("engine")
     return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
 
@@ -131,7 +137,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
 
 
 def prefetched_step(rollouts: dict[str, Any]) -> dict[str, Any]:
-    """The rollouts that `pipeline=one_step` has saved, as a step of the queue."""
+    """Converts the rollouts that an older `pipeline=one_step` saved to a step of the queue."""
     upgrade_rollouts(rollouts)
     return {
         "rollout_step": rollouts["rollout_step"],
@@ -152,18 +158,18 @@ def upgrade_rollouts(rollouts: dict[str, Any]) -> None:
 
 
 def with_missing_keys(state: dict[str, Any], initial: dict[str, Any]) -> dict[str, Any]:
-    """A state in which the keys that its version did not save have their initial values."""
+    """Returns a state with initial values for the keys that its version did not save."""
     return initial | state
 
 
 def upgrade_checkpoint_callback(
     state: dict[str, Any], monitor: str | None, loggers: Sequence[str]
 ) -> None:
-    """Gives the state of `Checkpoint` today's keys, in place.
+    """Upgrades the state of `Checkpoint` to the current keys, in place.
 
     Args:
-        monitor: of the resumed run.
-        loggers: the keys of its loggers that have a state, in order.
+        monitor: the metric that the resumed run monitors.
+        loggers: the keys of the resumed run's loggers that have a state, in order.
     """
     state.setdefault("monitor", monitor)
     if isinstance(state["loggers"], list):
@@ -173,8 +179,11 @@ def upgrade_checkpoint_callback(
 def saved_cells(
     state: dict[str, Any], header: list[str], rows: list[list[str]]
 ) -> list[list[str]] | None:
-    """The rows of a CSV file when its state was saved. A state without them has their number; None
-    if the file, which has this header and these rows, does not fit it."""
+    """Returns the rows that a CSV file had when its state was saved.
+
+    An old state has only the number of rows, so they are taken from the file's current `rows`. The
+    result is None if the file's header or length does not match the state.
+    """
     if "cells" in state:
         return [list(row) for row in state["cells"]]
     if len(rows) < state["rows"] or header != list(state["columns"]):

@@ -1,4 +1,4 @@
-"""Lets a run that was started with a released default keep it when it is resumed."""
+"""Lets a run that was started with an older release's defaults keep them when it is resumed."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -7,11 +7,14 @@ from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.compatibility.settings import is_auto, is_gvm
 
 PARSER_VERSION = 3  # the default of data.parser_version
-CHANGED_SIZES = {  # defaults in `sizes`: the released values, and today's
+# For each changed default in `sizes`: its values in older releases, and its current value.
+CHANGED_SIZES = {
     "max_responses": ((9216, 10752), 7168),
     "val_every": ((8,), "auto"),
 }
-ADDED_SETTINGS = {  # the value with which they act as before they existed, and today's default
+# For each setting that was added later: the value that gives the old behavior, and the current
+# default.
+ADDED_SETTINGS = {
     "min_val_prompts": (0, 8),
     "tools_column": (None, "auto"),
     "template_arguments_column": (None, "auto"),
@@ -22,23 +25,26 @@ ADDED_SETTINGS = {  # the value with which they act as before they existed, and 
     "describe_format": (False, True),
     "loss_keys": (["weight"], ["weight", "loss", "step_loss_mask"]),
 }
-# These arguments of an algorithm have the default "auto". Released versions acted as these values.
+# These arguments of an algorithm default to "auto". Older releases behaved as if they had these
+# values.
 RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
-# These settings have the default "auto". A stored result with the released default stays valid, and
-# a resumed run acts as it did.
+# These settings default to "auto", and had these defaults in older releases. A stored result with
+# the old default stays valid, and a resumed run behaves as it did.
 BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
-RELEASED_LR = 1e-6  # of every model that declared none, with LoRA too
-RELEASED_DISCOUNT = 0.99  # A sampler had this `discount` before it became one of its settings.
+# The learning rate that older releases used for every model that declared none, with LoRA too.
+RELEASED_LR = 1e-6
+# The fixed `discount` of the sampler `Auto` before it became a setting.
+RELEASED_DISCOUNT = 0.99
 
 
 def keep_released_defaults(
     cfg: Mapping[Any, Any], resumed: Mapping[str, Any], given: Collection[str] = ()
 ) -> None:
-    """Gives a resumed run the values of the settings whose defaults have changed since its start.
+    """Keeps a resumed run's values for settings whose defaults have changed since it started.
 
     Args:
         resumed: the configuration in the checkpoint.
-        given: the last parts of the keys that the user sets for this resume.
+        given: the last component of each dotted key that the user sets for this resume.
     """
     keep_released_sizes(cfg, resumed)
     keep_released_behavior(cfg, resumed, given)
@@ -50,12 +56,16 @@ def keep_released_defaults(
 def keep_released_behavior(
     node: Any, resumed: Mapping[str, Any], given: Collection[str] = ()
 ) -> None:
-    """Sets the keys of `ADDED_SETTINGS` in all nodes, such as the sources of a mixture, to the
-    values with which a run began. Its first checkpoints lack these keys, and those after a resume
-    have the released values. A value that the user sets stays."""
+    """Sets the keys of `ADDED_SETTINGS` to the values with which a resumed run began.
+
+    It does so in all nested nodes, such as the sources of a mixture. The run's first checkpoints
+    lack these keys, and those written after a resume have the old values. A value that the user
+    sets is kept.
+    """
     for name, (released, today) in ADDED_SETTINGS.items():
         before = resumed.get(name, released)
-        is_released = before == released or name == "parser_version"  # which has had several
+        # `parser_version` has had several defaults, so any saved value counts as an old default.
+        is_released = before == released or name == "parser_version"
         is_chosen = name in resumed and name in given
         if is_released and not is_chosen and node.get(name) == today:
             node[name] = before
@@ -65,13 +75,15 @@ def keep_released_behavior(
 
 
 def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> None:
-    """Restores the defaults of a released run. A resume may change these settings, so it would
-    otherwise take today's defaults without a word.
+    """Restores the `sizes` defaults with which an older release started a run.
+
+    A resume may change these settings, so it would otherwise silently take the current defaults.
 
     Args:
         resumed: the configuration in the checkpoint.
     """
-    before = resumed.get("sizes") or {**resumed, **resumed.get("limits", {})}  # none in format 1
+    # Format 1 has no `sizes`, and keeps these values at the top level and under `limits`.
+    before = resumed.get("sizes") or {**resumed, **resumed.get("limits", {})}
     for name, (released, today) in CHANGED_SIZES.items():
         if before.get(name) in released and cfg.get("sizes", {}).get(name) == today:
             cfg["sizes"][name] = before[name]
@@ -81,7 +93,7 @@ def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) 
     """Returns the values in `RELEASED_ARGUMENTS` that a resumed run keeps in place of "auto".
 
     Args:
-        present, recorded: the arguments of its algorithm, and those in its checkpoint.
+        present, recorded: the algorithm's current arguments, and those in the checkpoint.
     """
     return {
         name: released
@@ -91,14 +103,17 @@ def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) 
 
 
 def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns, by dotted key, the `RELEASED_ARGUMENTS` that act as "auto" does in a stored run.
+    """Returns the `RELEASED_ARGUMENTS` that behave exactly like "auto" in a stored run.
+
+    The result has dotted keys, such as `algo.tis_cap`.
 
     Args:
-        settings: its config.yaml, by dotted key.
+        settings: the run's config.yaml, by dotted key.
     """
     formats = [x for key, x in settings.items() if key.endswith((".precision", ".dtype"))]
     on_cpu = settings.get("trainer.accelerator") == "cpu"
-    # vLLM chooses half precision on a GPU, and others' servers may have any.
+    # The engine's precision may be unknown: vLLM chooses half precision on a GPU, and external
+    # servers may use any.
     uses_transformers = str(settings.get("engine._target_")).endswith("TransformersEngine")
     follows_settings = uses_transformers or settings.get("engine.dtype") == "float32"
     is_known = (on_cpu or follows_settings) and not settings.get("engine.addresses")
@@ -111,11 +126,12 @@ def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def released_lr(recorded: float | str | None, declared: float | str | None) -> float | None:
-    """The rate of a resumed run that was started with a released default; None for other runs.
+    """Returns the learning rate of a resumed run if it was an older release's default, or None.
 
     Args:
-        recorded: in its checkpoint. Released versions left out the default of a constructor.
-        declared: by its model. `model=hf` and a function that builds the policy ignored it.
+        recorded: the rate in the checkpoint. Older releases did not record a constructor's default.
+        declared: the rate that the model declares. Older releases ignored it with `model=hf`, and
+            if a function built the policy.
     """
     default = declared if isinstance(declared, float) else RELEASED_LR
     if recorded in (None, default):
@@ -124,7 +140,7 @@ def released_lr(recorded: float | str | None, declared: float | str | None) -> f
 
 
 def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """The released defaults of the settings that nobody sets, unless a run has recorded others."""
+    """Returns GVM's old defaults for the `unset` settings, unless the run recorded other values."""
     return {
         name: released
         for name, released in RELEASED_GVM.items()
@@ -133,7 +149,7 @@ def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -
 
 
 def complete_released_sampler(config: dict[str, Any]) -> None:
-    """Adds the sampler settings that a released config.yaml lacks, to repeat its run."""
+    """Adds the sampler settings that an older release's config.yaml lacks, to reproduce its run."""
     sampler = config.get("sampler") or {}
     is_from_preset = is_gvm(sampler) and "alpha" in sampler
     if is_from_preset and "cost" not in sampler:
@@ -143,14 +159,15 @@ def complete_released_sampler(config: dict[str, Any]) -> None:
 
 
 def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:
-    """Makes a sampler act as in released versions, and returns the defaults that it got.
+    """Makes a sampler behave as in older releases, and returns the old defaults that it got.
 
     Args:
-        unset: the arguments of GVM that nobody has given.
+        unset: the arguments of GVM that the user has not given.
     """
     if sampler.reuse and "reuse" not in unset:
         sampler.reuse = "first_step"
-    # GVM stores n_max="auto" as a number, so its attribute does not look like its default.
+    # GVM stores n_max="auto" as a number, so the attribute does not show that it was left at its
+    # default.
     if getattr(sampler, "has_auto_n_max", False) and sampler.n_max == RELEASED_GVM["n_max"]:
         unset = {*unset, "n_max"}
     settings = released_gvm_settings(unset, {})
@@ -159,6 +176,8 @@ def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, 
 
 
 def trained_on_bare_questions(template: Mapping[str, Any] | None) -> bool:
-    """Whether the supervised run that has recorded a template added none of its texts to the
-    prompts. Only released versions record `only_with_answer` for such a run."""
+    """Returns whether an SFT run trained on prompts without the texts of its recorded template.
+
+    Only older releases did so, and only they record `only_with_answer` for a supervised run.
+    """
     return bool(template and template["only_with_answer"])

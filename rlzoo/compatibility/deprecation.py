@@ -1,4 +1,6 @@
-"""The warning about an old name, and old names of attributes and arguments that give it."""
+"""The warning for deprecated names, and helpers that keep renamed attributes and arguments
+working.
+"""
 
 import sys
 import warnings
@@ -10,17 +12,17 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class OldNameWarning(DeprecationWarning):
-    """A name was used that has changed."""
+    """A program has used a name that has since been renamed."""
 
 
 def show_warnings() -> None:
-    """Shows the warnings about old names, which Python hides from the users of a command."""
+    """Shows the warnings about old names, which Python would hide from command-line users."""
     if not sys.warnoptions:
         warnings.simplefilter("default", OldNameWarning)
 
 
 def renamed_attribute(new: str) -> property:
-    """An attribute's old name in a class: reads the attribute `new` and warns."""
+    """Returns a property for an attribute's old name, which warns and reads `new`."""
 
     def read(instance: object) -> Any:
         name = f"{type(instance).__name__}.{new}"
@@ -31,8 +33,10 @@ def renamed_attribute(new: str) -> property:
 
 
 def renamed_arguments(**names: str | None) -> Callable[[Function], Function]:
-    """Lets a function or class be called with old names of arguments (`old="new"`), and warns. None
-    is for an argument that has no effect any more."""
+    """Lets a function or class accept old argument names (`old="new"`), with a warning.
+
+    `old=None` marks an argument that has no effect any more.
+    """
 
     def decorate(function: Function) -> Function:
         if isinstance(function, type):

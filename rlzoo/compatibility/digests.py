@@ -1,4 +1,4 @@
-"""Reads the digests by which released versions recognized weights."""
+"""Computes and compares the digests by which older releases identified weights."""
 
 import hashlib
 from pathlib import Path
@@ -12,12 +12,16 @@ NUM_BLOCKS = 1024
 BLOCK_BYTES = 4096
 END_BYTES = 1 << 16
 NUM_LEADING_VALUES = 4096
-NUM_PARTS = (2, 1)  # of the digest of a file of weights, in rlzoo 0.6.0 and 0.5.0
+# The number of colon-separated parts in a weight file's digest, in rlzoo 0.6.0 and 0.5.0.
+NUM_PARTS = (2, 1)
 
 
 def leading_values_digest(tensor: "Tensor") -> str:
-    """The digest of a tensor in rlzoo 0.5.0, which had none for a scalar. Today's digest begins
-    with it, so that two records can be compared without reading their weights."""
+    """Returns the digest that rlzoo 0.5.0 computed for a tensor, which is empty for a scalar.
+
+    The current digest begins with it, so that an old and a new record can be compared without
+    reading their weights.
+    """
     if not tensor.dim():
         return ""
     values = tensor.detach().flatten()[:NUM_LEADING_VALUES].cpu().bfloat16().float()
@@ -25,23 +29,26 @@ def leading_values_digest(tensor: "Tensor") -> str:
 
 
 def released_part(digest: str, num_parts: int = 1) -> str:
-    """The digest that a released version computed for the same tensor or file; see NUM_PARTS."""
+    """Cuts a digest down to the parts that an older release computed; see `NUM_PARTS`."""
     return ":".join(digest.split(":")[:num_parts])
 
 
 def have_same_parts(digest: str, other: str) -> bool:
-    """Whether two digests agree in all parts that both versions of rlzoo have computed."""
+    """Returns whether two digests agree in all parts that both of them have."""
     return all(a == b for a, b in zip(digest.split(":"), other.split(":"), strict=False))
 
 
 def released_digests(digests: dict[str, str] | list[str]) -> set[str]:
-    """The digests of a model's tensors in rlzoo 0.5.0, from today's or from its own list."""
+    """Returns a model's tensor digests in the form of rlzoo 0.5.0.
+
+    The argument is a dictionary of current digests, or the list that 0.5.0 stored.
+    """
     values = digests.values() if isinstance(digests, dict) else digests
     return {*map(released_part, values)} - {""}
 
 
 def model_files_digest(folder: Path) -> str:
-    """Of a run's model directory, as its checkpoints have it."""
+    """Returns the digest of a model directory that the checkpoints of older releases have."""
     files = sorted(file for file in folder.iterdir() if file.suffix in (".safetensors", ".bin"))
     ends = "".join(ends_digest(file) for file in files if file.is_file())
     return hashlib.blake2b(ends.encode(), digest_size=16).hexdigest()
@@ -58,7 +65,7 @@ def ends_digest(file: Path) -> str:
 
 
 def has_block_digest(file: Path, stored: str) -> bool:
-    """Whether a file of weights is the one that a fingerprint has a digest of."""
+    """Returns whether a weight file matches the digest `stored` in an old fingerprint."""
     has_weights = file.suffix in (*WEIGHT_FILES, ".ckpt") and file.is_file()
     return has_weights and block_digest(file).hex() == stored
 
@@ -74,13 +81,14 @@ def block_digest(file: Path) -> bytes:
 
 
 def has_weights_id(path: str, stored: str) -> bool:
-    """Whether a directory, a checkpoint or a hub model is the one of an evaluation."""
+    """Returns whether a directory, checkpoint or hub model matches an old evaluation's id."""
     source = Path(path).expanduser().resolve()
     if not source.exists():
         from huggingface_hub import hf_hub_download
 
         commit = Path(hf_hub_download(path, "config.json")).parent.name
-        return stored in (f"{path}@{commit}", f"{path}@None")  # rlzoo 0.3.0 stored no commit
+        # rlzoo 0.3.0 stored no commit.
+        return stored in (f"{path}@{commit}", f"{path}@None")
     files = [source]
     if source.is_dir():
         files = [file for file in source.rglob("*") if file.suffix in WEIGHT_FILES]
@@ -91,7 +99,7 @@ def has_weights_id(path: str, stored: str) -> bool:
 
 
 def has_other_config(path: str, stored: str) -> bool:
-    """Whether the config.json of a directory differs from the one of an evaluation."""
+    """Returns whether a directory's config.json differs from an old evaluation's digest of it."""
     file = Path(path).expanduser() / "config.json"
     return (
         file.is_file() and hashlib.blake2b(file.read_bytes(), digest_size=4).hexdigest() != stored

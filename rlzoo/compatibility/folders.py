@@ -1,7 +1,8 @@
-"""Recognizes the files of released versions, which kept no record of what they wrote.
+"""Recognizes the files of older releases, which kept no record of what they wrote.
 
-Each command wrote one file whose content only rlzoo writes, such as a run's `environment.json`.
-That file vouches for the others of the command. A name alone vouches for nothing.
+Each command wrote one file whose content only rlzoo writes, such as a run's `environment.json`. If
+that file is there, the command's other files count as rlzoo's too. A file name alone is no
+evidence.
 """
 
 import json
@@ -15,7 +16,8 @@ RUN_FILES = (
     *("config.yaml", "config.resume-*.yaml", "environment.json", "environment.resume-*.json"),
     *("forecast.json", "out_of_memory.json", "metrics.csv", "status.json", "summary.json"),
     *("learning.png", "objective.png", "report.html", "log.txt"),
-    # Later versions add these. A copy of their folders may lack the record, which is a hidden file.
+    # Later versions also write these files. They keep a record of their files, but it is a hidden
+    # file, so a copied folder may lack it.
     *("warnings.jsonl", "question_keys.npy"),
     *("checkpoints", "policy", "policy/README.md", "adapter", "inputs/model", "inputs/tokenizer"),
 )
@@ -29,7 +31,8 @@ STUDY_FILES = (
 )
 COMPARISON_FILES = ("comparison.json", "comparison.md", "comparison.tex", "comparison.csv")
 CURATION_FILES = ("source.arrow", "stages", "rows.parquet", "report.markdown")
-MAX_BYTES = 2**20  # read from each file
+# At most this many bytes are read from each file.
+MAX_BYTES = 2**20
 LEDGER_HEADER = b"rollout_step,responses,tokens,"
 LOG_LINE = re.compile(rb"^\d{4}-\d\d-\d\d [\d:,]+ [A-Z]+ rlzoo\.[\w.]+: ", re.MULTILINE)
 # Every report page has this element, before its data.
@@ -37,7 +40,7 @@ PAGE_ELEMENT = b'<script type="application/gzip" id="data">'
 
 
 def released_files(folder: Path) -> list[str]:
-    """Returns the names of the files and folders that a released version wrote in a folder."""
+    """Returns the names of the files and folders that an older release wrote in a folder."""
     if not folder.is_dir():
         return []
     paths = {path for pattern in released_patterns(folder) for path in folder.glob(pattern)}
@@ -46,7 +49,7 @@ def released_files(folder: Path) -> list[str]:
 
 
 def released_patterns(folder: Path) -> Iterator[str]:
-    """Yields the patterns of the files for which another file of the folder vouches."""
+    """Yields the patterns of those files that another file in the folder shows to be rlzoo's."""
     conditions = folder.glob("responses/suite=*/_about.json")
     is_evaluation = any(has_keys(file, "temperature", "max_response_tokens") for file in conditions)
     evidence: dict[tuple[str, ...], bool] = {
@@ -84,14 +87,14 @@ def is_run(folder: Path) -> bool:
 
 
 def has_log_of_failed_start(folder: Path) -> bool:
-    """Tells whether a folder has a lock and a log, which a start leaves before its training."""
+    """Tells whether a folder has the lock and the log that a run leaves before training starts."""
     return (folder / ".lock").exists() and bool(LOG_LINE.search(read_start(folder / "log.txt")))
 
 
 def is_curation_source(file: Path) -> bool:
     if not file.is_file():
         return False
-    # Imported lazily: only a curation needs it.
+    # Imported lazily: only the folders of `rlzoo curate` need pyarrow.
     import pyarrow
 
     try:

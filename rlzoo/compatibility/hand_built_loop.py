@@ -1,6 +1,9 @@
-"""The loop that a program builds by hand, as `examples/lightning_trainer.py` did at 029a03f.
+"""Supports programs that construct the training loop themselves.
 
-Its arguments are `Any`, since their classes are in higher layers.
+`examples/lightning_trainer.py` did that at commit 029a03f.
+
+The arguments are typed as `Any`, because their classes are in packages that this one may not
+import.
 """
 
 import pkgutil
@@ -15,7 +18,7 @@ PARTS = ("run", "data", "algo", "callbacks")
 
 
 def LoopComponents(**callbacks: object) -> list[object]:  # noqa: N802
-    """The callbacks of such a loop."""
+    """Returns the given callbacks as a list, without those that are None."""
     return [callback for callback in callbacks.values() if callback is not None]
 
 
@@ -33,7 +36,7 @@ def accepts_parts(init: Callable[..., None]) -> Callable[..., None]:
 
 
 def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[object] = ()) -> None:
-    """Makes a loop work with the program's `Run`, in place of one of its own."""
+    """Makes a loop use the program's `Run` instead of creating its own, and warns."""
     warnings.warn(
         f"{type(loop).__name__}(run, data, algo, ...) is deprecated. Give engine and reward to"
         " RolloutDataModule and the callbacks to the Trainer; the algorithm adds the loop.",
@@ -44,10 +47,13 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
     loop.data = data
     loop.algo = algo
     without_check = pkgutil.resolve_name("rlzoo.loop.engine_checks.NoLogprobCheck")
-    loop.callbacks = [*callbacks, without_check()]  # unless the program passes one
-    loop.make_run = partial(given_run, run)  # no closure, since ddp_spawn pickles the loop
+    # The log-prob check is off, unless the program passes its own.
+    loop.callbacks = [*callbacks, without_check()]
+    # A partial instead of a closure, because ddp_spawn pickles the loop.
+    loop.make_run = partial(given_run, run)
     generator = run._generator
-    if generator is not None:  # so that the data module builds neither
+    # Passes on the run's engine and reward, so that the data module builds neither.
+    if generator is not None:
         data.engine = generator.engine
         data.reward = generator.reward
 

@@ -15,12 +15,13 @@ from types import CodeType, ModuleType
 from rlzoo.compatibility.deprecation import OldNameWarning
 from rlzoo.compatibility.old_names import BECAME_PACKAGES, MODULES, NAMES, SUPPORTED
 
-# The package `rlzoo_bench` in a checkout, which need not be installed. A wheel has it beside rlzoo.
+# The source of the package `rlzoo_bench` in a checkout, which need not be installed. A wheel has
+# that package beside rlzoo.
 BENCHMARKS = Path(__file__).parents[2] / "experiments" / "benchmarks"
 
 
 def present_name(path: str) -> str:
-    """Today's dotted name of a module, a class or a function; a name of today stays as it is."""
+    """Returns the current dotted name of a module, class or function that may be renamed."""
     parts = path.split(".")
     for end in range(len(parts), 1, -1):
         old = ".".join(parts[:end])
@@ -31,21 +32,21 @@ def present_name(path: str) -> str:
 
 
 def is_supported(old: str) -> bool:
-    """Whether an old name works without a warning."""
+    """Returns whether an old name works without a warning."""
     return any(f"{old}.".startswith(f"{name}.") for name in SUPPORTED)
 
 
 def file_of(module: str) -> str | None:
-    """The file of a module or package of rlzoo; None if there is none of this name."""
+    """Returns the file of a module or package of rlzoo, or None if there is none of this name."""
     package, *names = module.split(".")
-    spec = find_spec(package)  # rlzoo or rlzoo_bench
+    spec = find_spec(package)  # The package is rlzoo or rlzoo_bench.
     base = os.path.join(os.path.dirname(str(spec and spec.origin)), *names)
     files = (f"{base}.py", os.path.join(base, "__init__.py"))
     return next(filter(os.path.isfile, files), None)
 
 
 class OldNames:
-    """Finds modules under their old names, and old names in modules that still exist."""
+    """An import finder for modules' old names, and for old names in modules that still exist."""
 
     @staticmethod
     def find_spec(
@@ -69,7 +70,7 @@ class OldNames:
 
 
 class PresentModule(SourceFileLoader):
-    """Loads a module that exists, some names of which have changed."""
+    """Loads a module that still exists, and lets it resolve its attributes' old names."""
 
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = partial(old_attribute, module)
@@ -77,7 +78,7 @@ class PresentModule(SourceFileLoader):
 
 
 class OldModule(SourceFileLoader):
-    """Loads a module under its old name; its attributes are those of today's module."""
+    """Loads a module under its old name, with the attributes of the module that replaced it."""
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__
@@ -97,13 +98,13 @@ class OldModule(SourceFileLoader):
         vars(module)["__all__"] = getattr(present, "__all__", public)
 
     def get_code(self, fullname: str) -> CodeType:
-        """What `python -m` runs."""
+        """Returns the code that `python -m OLD_NAME` runs."""
         source = f"from rlzoo.compatibility import run_module; run_module({fullname!r})"
         return compile(source, fullname, "exec")
 
 
 def run_module(old: str) -> None:
-    """Runs today's module as `python -m` does."""
+    """Runs the module that replaced `old`, as `python -m` would."""
     import runpy
 
     old = old.removesuffix(".__main__")
@@ -114,10 +115,10 @@ def run_module(old: str) -> None:
 
 
 def old_attribute(module: ModuleType, name: str, stacklevel: int = 2) -> object:
-    """What a module's attribute of an old name is today; the `__getattr__` of such modules.
+    """Resolves an old name in a module to the current object; it is the module's `__getattr__`.
 
     Raises:
-        AttributeError: there is none.
+        AttributeError: the name is not a known old name.
     """
     old = f"{module.__name__}.{name}"
     new = present_name(old)
@@ -127,14 +128,18 @@ def old_attribute(module: ModuleType, name: str, stacklevel: int = 2) -> object:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     holder, _, attribute = new.rpartition(".")
     value: object = getattr(import_module(holder), attribute) if holder else import_module(new)
-    if file_of(module.__name__) and not is_supported(old):  # a module that is gone has warned
+    # A renamed module has already warned when it was imported.
+    if file_of(module.__name__) and not is_supported(old):
         warnings.warn(f"{old} is now {new}.", OldNameWarning, stacklevel=stacklevel)
     vars(module)[name] = value
     return value
 
 
 def import_lazily(package: str) -> None:
-    """Imports what a package's `__init__.py` lists as `import NAME as NAME` on first use."""
+    """Makes a package import its exports on first use.
+
+    The exports are the names that its `__init__.py` lists as `import NAME as NAME`.
+    """
     module = sys.modules[package]
     with open(str(module.__file__), encoding="utf-8") as file:
         imports = [x for x in ast.walk(ast.parse(file.read())) if isinstance(x, ast.ImportFrom)]
@@ -153,6 +158,6 @@ def import_lazily(package: str) -> None:
 
 
 def install() -> None:
-    """Lets Python import old names; called by `rlzoo/__init__.py`."""
+    """Registers the import finder for old names. `rlzoo/__init__.py` calls this function."""
     if OldNames not in sys.meta_path:
         sys.meta_path.insert(0, OldNames)

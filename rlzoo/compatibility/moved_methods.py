@@ -1,6 +1,7 @@
-"""Former members of `PolicyAlgorithm`, which are functions or belong to its parts.
+"""Former members of `PolicyAlgorithm` that have moved to functions or to its helper objects.
 
-Using one works, and warns. So does overriding one of `moved_to`; overriding a `Moved` only warns.
+Using such a member still works, and warns. Overriding a method from `moved_to` also works, with a
+warning. Overriding a `Moved` member only warns.
 """
 
 import pkgutil
@@ -16,10 +17,12 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
-    """A method that calls the function of this dotted name, which has `@honors_override`.
+    """Returns a deprecated method that calls the function at the dotted name `path`.
+
+    That function must be decorated with `@honors_override`.
 
     Args:
-        name: of the method; None is that of the function.
+        name: the name of the method; None uses the function's name.
     """
     name = name or path.rpartition(".")[2]
 
@@ -28,17 +31,22 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    vars(method)["zero_without_advantage"] = True  # only an override may add to the loss
+    # Declares the properties of the built-in loss, which this method keeps. Only an override may
+    # add terms to the loss.
+    vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method
 
 
 class Moved:
-    """A former attribute or method. An algorithm may use its name for an attribute of its own.
+    """A descriptor for a former attribute or method, which warns and returns the new value.
+
+    An algorithm may still use the name for an attribute of its own.
 
     Args:
         new: what to write instead.
-        read: gives its value for an algorithm; None: `new` is a dotted attribute of the algorithm.
+        read: returns the member's value for an algorithm. With None, `new` is read as a dotted
+            attribute of the algorithm.
     """
 
     def __init__(self, new: str, read: Callable[[Any], Any] | None = None) -> None:
@@ -57,7 +65,7 @@ class Moved:
 
 
 class MovedFactory(Moved):
-    """`policy_factory`, which a program may also set."""
+    """The descriptor for the former `policy_factory`, which a program may also assign to."""
 
     def __set__(self, algo: Any, factory: object) -> None:
         message = f"PolicyAlgorithm.{self.name} is now policy_source.factory."
@@ -66,12 +74,12 @@ class MovedFactory(Moved):
 
 
 def moved_call(path: str, read: Callable[[Any, Any], Any]) -> Moved:
-    """A former member whose value is `read(function, algo)`, with the function at a dotted name."""
+    """Returns a `Moved` whose value is `read(function, algo)`, for the function at `path`."""
     return Moved(path, lambda algo: read(pkgutil.resolve_name(path), algo))
 
 
 class MovedMethods:
-    """What a program, or a subclass through `super()`, may still call."""
+    """The former members that a program, or a subclass through `super()`, may still use."""
 
     begin_step = moved_to("rlzoo.loop.updates.begin_step")
     training_groups = moved_to("rlzoo.loop.updates.training_groups")
@@ -99,7 +107,7 @@ class MovedMethods:
     needs_reference_model = moved_call("rlzoo.learning.traits.needs_reference_model", call)
     kl_in_reward = moved_call("rlzoo.learning.traits.kl_in_reward", call)
     updates_per_step = moved_call("rlzoo.learning.traits.updates_per_step", call)
-    # Whether a prompt's responses are spread over the updates of a step, as in the first versions
+    # Whether a prompt's responses are spread over the updates of a step, as in the first releases.
     splits_groups = False
     connect = moved_to("rlzoo.config.assembly.connection.connect")
     microbatch_loss = moved_to("rlzoo.algos.base.microbatch.microbatch_loss")
@@ -134,7 +142,7 @@ class MovedMethods:
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:
-    """Calls an algorithm's own method of this name instead of the function, if it has one."""
+    """Makes a function call an algorithm's override of the former method `name`, if it has one."""
 
     def decorate(function: Function) -> Function:
         @wraps(function)

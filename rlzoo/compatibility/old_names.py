@@ -1,11 +1,11 @@
-"""What released versions called modules, classes, functions and settings, and today's names.
+"""Tables from the old names of modules, classes, functions and settings to their current names.
 
-A script that renames things in this repository must leave the old names here alone: it adds a line
-for each released name that it changes. A new name may itself be renamed later; the tables are
-followed to the end (`rlzoo/compatibility/imports.py`).
+A script that renames things in this repository must leave the old names here unchanged, and add a
+line for each released name that it changes. A new name may itself be renamed later, since
+`rlzoo/compatibility/imports.py` follows a chain of renames to its end.
 """
 
-# Modules and packages that moved under the same name, by the old package and the new one.
+# Modules and packages that moved but kept their names. The keys are (old package, new package).
 MOVED: dict[tuple[str, str], str] = {
     ("rlzoo", "rlzoo.algos"): "distillation",
     ("rlzoo", "rlzoo.config"): "assembly",
@@ -76,8 +76,8 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo_bench", "rlzoo_bench.versions"): "main_job readability same_metrics start_checks",
 }
 
-# Modules that became packages: the module in each that has their names, and the modules that were
-# called `PACKAGE_NAME` and are `PACKAGE.NAME`.
+# Modules that became packages. Each value has the submodule that holds the old module's contents,
+# and the NAMEs of the modules that moved from `PACKAGE_NAME` to `PACKAGE.NAME`.
 BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.algos.base": ("policy_algorithm", ""),
     "rlzoo.cli.study": ("command", "changes drift evaluation output settings variants"),
@@ -86,7 +86,8 @@ BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.models.lora": ("adapters", "coverage experts"),
 }
 
-# Old names that the manual or conf/ of 0.5.0 teach. They and their modules load without a warning.
+# Old names that the manual or conf/ of 0.5.0 teach. They and their submodules load without a
+# warning.
 SUPPORTED = (
     "rlzoo.agents",
     "rlzoo.algos.needs",
@@ -102,7 +103,7 @@ SUPPORTED = (
     "rlzoo.vision",
 )
 
-# All modules and packages that were moved or renamed; what is in a package moves with it.
+# All modules and packages that were moved or renamed. A package's contents move with it.
 MODULES: dict[str, str] = {
     **{f"{old}.{x}": f"{new}.{x}" for (old, new), names in MOVED.items() for x in names.split()},
     **{
@@ -195,7 +196,7 @@ MODULES: dict[str, str] = {
     "rlzoo.tools.evaluation": "rlzoo.evaluation.runner",
 }
 
-# Functions of libraries that stored settings name, and those of rlzoo that compute the same.
+# Maps library functions that stored settings may name to rlzoo's functions that compute the same.
 EQUIVALENTS: dict[str, str] = dict.fromkeys(
     (
         "transformers.get_constant_schedule_with_warmup",
@@ -204,7 +205,7 @@ EQUIVALENTS: dict[str, str] = dict.fromkeys(
     "rlzoo.learning.optimization.get_constant_schedule_with_warmup",
 )
 
-# Classes, functions and constants that have another name, or another module than their old one has.
+# Classes, functions and constants that were renamed, or that moved separately from their module.
 NAMES: dict[str, str] = {
     "rlzoo.advantages.Credit": "rlzoo.types.Credit",
     "rlzoo.algos.HDPO": "rlzoo.distillation.HDPO",
@@ -279,7 +280,7 @@ ALGORITHM_NODES = (
     "rlzoo.supervised.SFT",
 )
 
-# Keys of the configuration. A value moves to today's key if the configuration has a place for it.
+# Renamed configuration keys. A value moves to the new key if that key's parent node exists.
 SETTINGS: dict[str, str] = {
     "doctor": "trial",
     "callbacks.doctor": "callbacks.logprob_check",
@@ -291,13 +292,14 @@ SETTINGS: dict[str, str] = {
     "reward.seconds_per_answer": "reward.parts.accuracy.seconds_per_answer",
 }
 
-# Keys that were true or false: today's key, and its value in place of true. False is the default.
+# Former boolean keys, each with the new key and the value that replaces true. False corresponds to
+# the new key's default.
 SWITCHES: dict[str, tuple[str, str]] = {
     "algo.overlong_filter": ("reward.truncated", "drop"),
     "reward.truncated_is_wrong": ("reward.truncated", "wrong"),
 }
 
-# Keys that results never depended on, and what does their work today.
+# Removed keys that never affected results, each with a note on what replaces it.
 UNUSED: dict[str, str] = {
     "algo.graded_rewards": "advantages are computed from the rewards as they are",
     "callbacks.doctor.stop": "trial=true ends after a rollout step",
@@ -307,7 +309,8 @@ UNUSED: dict[str, str] = {
 }
 OLD_KEYS = (*UNUSED, *SETTINGS, *SWITCHES)
 
-RELEASED_GVM = {  # the defaults of released versions, whatever today's are
+# GVM's defaults in older releases, which stay fixed even if the current defaults change.
+RELEASED_GVM = {
     "n_min": 0,
     "n_max": 16,
     "unsolved": "floor",
@@ -317,14 +320,15 @@ RELEASED_GVM = {  # the defaults of released versions, whatever today's are
     "pilots": 4,
     "reuse": False,
     "logprob": "sum",
-    "cost": "responses",  # they had no such setting
+    "cost": "responses",  # Older releases had no such setting.
 }
-# Settings of the callbacks that generated pilots for a sampler; and their defaults of `pilots`.
+# The settings of the former callbacks that generated pilot responses for a sampler.
+# `DEFAULT_PILOTS` has each callback's default for `pilots`.
 PILOT_SETTINGS = ("pilots", "reuse", "logprob", "average", "norm_of")
 DEFAULT_PILOTS = {"Pilots": 4, "GVM": 8}
 RATE_SAMPLERS = ("GVM", "GVMBudgets", "Neyman", "Knapsack", "VIP")
 
-# Hooks and declarations of an algorithm, and what stands for them today.
+# An algorithm's former hooks and declarations, each with its replacement.
 DECLARATIONS: dict[str, str] = {
     "piece_scores": "policy_scores",
     "units": "select, with algo.rejected=drop",

@@ -1,6 +1,8 @@
-"""Turns what released versions stored of a run, a study, an evaluation or a curation into the
-fields of a `rlzoo.config.records.Record`. What they did not store stays missing, and so is not
-compared."""
+"""Converts what older releases stored to the fields of a `rlzoo.config.records.Record`.
+
+That covers runs, studies, evaluations and curations. Fields that a release did not store stay
+missing, and so are not compared.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,14 +14,21 @@ from rlzoo.declarations import Effect
 
 Fields = dict[str, Any]
 
-TRAINER_SETTINGS = "rlzoo_settings"  # key of a Trainer's checkpoint
-LOCAL = "rlzoo.config.local."  # begins the path of an object that a program passed
-FILE = "file "  # begins the keys of digests in a fingerprint
-NOT_SETTINGS = ("rlzoo version", "rewards list their settings")  # keys of a fingerprint
-MODEL_CONFIG = "config.json of the model"  # a digest of an evaluation
-WEIGHT_FILES = "model.weight_files"  # see `read_released_weights`
+# The checkpoint key under which older releases saved the settings of a user's own Trainer.
+TRAINER_SETTINGS = "rlzoo_settings"
+# The prefix of the `_target_` path of an object that a program passed in.
+LOCAL = "rlzoo.config.local."
+# In an old fingerprint, keys with this prefix hold the digests of files.
+FILE = "file "
+# The keys of an old fingerprint that are not settings.
+NOT_SETTINGS = ("rlzoo version", "rewards list their settings")
+# The name under which an old evaluation stored the digest of the model's config.
+MODEL_CONFIG = "config.json of the model"
+# The key of an old digest of a model's weight files; see `read_released_weights`.
+WEIGHT_FILES = "model.weight_files"
 LISTS = {"free_on_resume": Effect.EXECUTION, "without_effect": Effect.NOTHING}
-# Arguments that rlzoo 0.3.0 left out of the texts that describe a reward and an environment
+# Arguments that rlzoo 0.3.0 left out of its text description of a reward (`NOT_IN_VERDICTS`) and of
+# an environment (`NOT_IN_RESPONSES`).
 NOT_IN_VERDICTS = (
     *("weight", "wrong", "seconds", "num_workers", "processes", "recycle_after"),
     *("seconds_per_answer", "memory_mb", "max_answer_chars"),
@@ -28,7 +37,10 @@ NOT_IN_RESPONSES = ("seconds", "threads", "max_episodes", "max_failures")
 
 
 def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
-    """The effects of the arguments that a function or class lists in the attributes `LISTS`."""
+    """Returns the `Effect` of each argument that a function or class lists in the old way.
+
+    The old way is an attribute with one of the names in `LISTS`.
+    """
     effects: dict[str, Effect] = {}
     for attribute, effect in LISTS.items():
         names = attributes.get(attribute, ())
@@ -40,7 +52,7 @@ def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
 
 
 def upgrade_run_record(run: dict[str, Any], checkpoint: Mapping[str, Any]) -> None:
-    """Gives the state of a run today's record, in place, if its checkpoint has any."""
+    """Upgrades the record of settings in a run's state, in place, if the checkpoint has one."""
     record = run["record"] or {}
     if record.get("config"):
         upgrade_config(record["config"])
@@ -54,7 +66,7 @@ def upgrade_run_record(run: dict[str, Any], checkpoint: Mapping[str, Any]) -> No
 
 
 def upgrade_command_record(record: Mapping[str, Any]) -> Fields:
-    """Of `rlzoo run` or `rlzoo.train`."""
+    """Converts the record that an older `rlzoo run` or `rlzoo.train` stored."""
     config = record["config"]
     dependencies = record.get("dependencies") or {}
     objects = dependencies.get("rewards", {}) | {"sampler": dependencies.get("sampler")}
@@ -75,14 +87,16 @@ def upgrade_command_record(record: Mapping[str, Any]) -> Fields:
 
 
 def built_algorithm(configured: Mapping[str, Any], built: Mapping[str, Any] | None) -> Fields:
-    """The node `algo`, with the optimizer and the schedule that trained, if they are known."""
+    """Returns the `algo` settings, with the optimizer and schedule that trained, if known."""
     factories = ("optimizer", "scheduler", "lr")
     node = {name: x for name, x in configured.items() if name not in (*factories, "policy")}
     if built is not None:
         return node | dict(built)
-    node.pop("tokens_per_microbatch", None)  # the fitted number, not the argument
+    # The stored value is the size that was fitted to memory, not the constructor's argument.
+    node.pop("tokens_per_microbatch", None)
     if not str(node.get("_target_")).startswith("rlzoo.") or LOCAL in node["_target_"]:
-        return node  # a user's constructor may have wrapped them
+        # A user's constructor may have wrapped the optimizer and the schedule, so they are unknown.
+        return node
     if isinstance(configured.get("optimizer"), Mapping):
         return node | {name: configured[name] for name in factories if name in configured}
     return node | with_optimizer_lr({"lr": configured["lr"]} if configured.get("lr") else {})
@@ -95,7 +109,7 @@ def with_optimizer_lr(arguments: Mapping[str, Any]) -> Fields:
 
 
 def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fields:
-    """Of a program's Trainer.
+    """Converts the record that an older release stored for a user's own Trainer.
 
     Args:
         model: the name of the model, if the checkpoint has it elsewhere.
@@ -105,9 +119,11 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
     settings["model"] = {"path": dependencies.get("model", model)}
     if lora := settings["algo"].get("lora"):
         settings["model"]["lora"] = lora
-    if (settings.get("sampler") or {}).get("seed", 0) is None:  # it stands for the default seed
+    # None stood for the default seed.
+    if (settings.get("sampler") or {}).get("seed", 0) is None:
         settings["sampler"] = {k: x for k, x in settings["sampler"].items() if k != "seed"}
-    if settings["algo"].get("critic_lr", 0) is None:  # it stands for the model's rate
+    # None stood for the model's default rate.
+    if settings["algo"].get("critic_lr", 0) is None:
         settings["algo"] = {k: x for k, x in settings["algo"].items() if k != "critic_lr"}
     implied = ["model"]
     weights = dependencies.get("weights")
@@ -119,15 +135,17 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
 
 
 def record_of_hyperparameters(checkpoint: Mapping[str, Any]) -> Fields:
-    """Of a Trainer's checkpoint that has nothing but the numbers among its hyperparameters."""
+    """Builds a record from the numeric hyperparameters of a checkpoint that has no record."""
     arguments = checkpoint.get("hyper_parameters", {})
     numbers = {name: x for name, x in arguments.items() if isinstance(x, int | float)}
     return {"settings": {"algo": with_optimizer_lr(numbers)}}
 
 
 def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Fields:
-    """Settings in which the description of a program's object replaces its path. A path without a
-    description is left out. The keys of the objects are added to `implied`."""
+    """Replaces the path of each object that a program passed in with the object's description.
+
+    A path without a description is left out. The keys of the objects are appended to `implied`.
+    """
     if LOCAL in str(node.get("_target_")):
         implied.append(key)
         others = {name: x for name, x in node.items() if name != "instance"}
@@ -142,11 +160,14 @@ def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Field
 
 
 def read_released_weights(stored: dict[str, Any], present: Mapping[str, Any], folder: Path) -> None:
-    """Replaces a checkpoint's digest of a model's files, in place: by today's digest if the files
-    in a folder are the same, and else by one that differs from it.
+    """Replaces a checkpoint's old digest of a model's weight files, in place.
+
+    If the files in `folder` still match the old digest, the current digest takes its place.
+    Otherwise the old one is stored under the current key, so that the comparison finds a
+    difference.
 
     Args:
-        stored, present: the digests of the two records.
+        stored, present: the digests in the checkpoint's record and in the current run's record.
     """
     released = stored.pop(WEIGHT_FILES, None)
     if released is not None and folder.is_dir() and "model.weights" in present:
@@ -158,7 +179,7 @@ def read_released_weights(stored: dict[str, Any], present: Mapping[str, Any], fo
 
 
 def upgrade_fingerprint(stored: Mapping[str, Any], present: Mapping[str, Any]) -> Fields:
-    """The fingerprint of a study's run, which had dotted keys.
+    """Converts the old fingerprint of a study's run, which had dotted keys, to a record.
 
     Args:
         present: the digests of the record that it is compared with.
@@ -188,7 +209,11 @@ def split_fingerprint(fingerprint: Mapping[str, Any], present: Mapping[str, Any]
 
 
 def without_parser_version(node: Any) -> Any:
-    """A later parser reads most data as before, so it alone makes no stored result stale."""
+    """Removes `parser_version` from nested settings.
+
+    A later parser reads most data as before, so a new version alone must not make a stored result
+    stale.
+    """
     if not isinstance(node, Mapping):
         return node
     return {name: without_parser_version(x) for name, x in node.items() if name != "parser_version"}
@@ -197,7 +222,7 @@ def without_parser_version(node: Any) -> Any:
 def upgrade_stage_record(
     metadata: Mapping[str, Any], name: str, present: Mapping[str, Any]
 ) -> Fields:
-    """From the metadata of a curation stage's file; see `upgrade_fingerprint`."""
+    """Builds a record from the metadata of a curation stage's file; see `upgrade_fingerprint`."""
     if "record" in metadata:
         return dict(metadata["record"])
     fields = split_fingerprint(metadata["settings"], present)
@@ -208,7 +233,9 @@ def upgrade_stage_record(
 
 
 def upgrade_conditions(stored: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """The conditions of an evaluation's responses, with today's two records.
+    """Upgrades the conditions under which an evaluation's responses were stored.
+
+    The result has the current keys `reward_record` and `generation_record`.
 
     Args:
         other: the conditions that they are compared with.
@@ -220,12 +247,12 @@ def upgrade_conditions(stored: Mapping[str, Any], other: Mapping[str, Any]) -> d
 
 
 def rewrote_curated_rows(conditions: Mapping[str, Any]) -> bool:
-    """Whether an evaluation is of rlzoo 0.3.0, which changed the rows of curated data."""
+    """Returns whether an evaluation is from rlzoo 0.3.0, which changed the rows of curated data."""
     return conditions.keys().isdisjoint(("reward_fingerprint", "reward_record"))
 
 
 def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Takes the keys that describe the reward out of some conditions, and returns their record."""
+    """Removes the old keys that describe the reward from `conditions`, and returns a record."""
     text = conditions.pop("judge", None)
     truncated = conditions.pop("truncated", None)
     if fingerprint := conditions.pop("reward_fingerprint", None):
@@ -239,7 +266,7 @@ def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fie
 
 
 def released_generation(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """`released_reward` for the model, the engine and the environment."""
+    """Does the same as `released_reward` for the model, the engine and the environment."""
     if "weights" not in conditions:
         return {}
     present = other.get("digests", {})
@@ -263,7 +290,7 @@ def released_generation(conditions: dict[str, Any], other: Mapping[str, Any]) ->
 
 
 def verdict_text(reward: Mapping[str, Any], implied: list[str]) -> str:
-    """How rlzoo 0.3.0 described the parts of a reward that decide correctness."""
+    """Returns the text with which rlzoo 0.3.0 described the reward parts that decide verdicts."""
     verdict = reward.get("verdict")
     names = [verdict] if isinstance(verdict, str) else verdict or ()
     nodes = {f"reward.parts.{name}": reward["parts"][name] for name in names} or {"reward": reward}
@@ -271,7 +298,10 @@ def verdict_text(reward: Mapping[str, Any], implied: list[str]) -> str:
 
 
 def node_text(node: Mapping[str, Any], key: str, implied: list[str]) -> str:
-    """The class and the stated arguments of a node, without some of them."""
+    """Returns rlzoo 0.3.0's text for a node: its class and its explicit arguments.
+
+    The arguments in `NOT_IN_VERDICTS` or `NOT_IN_RESPONSES` are left out.
+    """
     excluded = NOT_IN_RESPONSES if key == "environment" else NOT_IN_VERDICTS
     names = [x for x in node if x not in ("_target_", *excluded) and f"{key}.{x}" not in implied]
     return " ".join([node["_target_"], *(f"{name}={node[name]}" for name in names)])

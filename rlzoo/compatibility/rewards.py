@@ -1,4 +1,4 @@
-"""What released versions guessed about a reward from its name, its bytecode and its errors.
+"""Guesses a reward's properties from its name, bytecode and errors, as older releases did.
 
 A guess only fills in what a reward does not declare (`rlzoo.rewards.declaration`). Do not extend
 these rules: a reward that they get wrong should declare what it is.
@@ -19,10 +19,12 @@ ANSWERS = re.compile(
     r"(\w+_)?(answers?|solutions?|targets?|labels?|ground_truths?|gts?|gold|references?|expected)"
     r"(_(answers?|solutions?|outputs?|text|value|key|letter))?"
 )
-ANY_COLUMN = "**"  # a function that passes its `**kwargs` on may read every column
-TESTS = re.compile(r"(\w+_)?tests?(_\w+)?|verification_info")  # the reference of a program
-# Whole words in the name of a function: it compares exactly; it gives credit for a part of the
-# answer; it measures something else
+# Stands for all columns: a function that passes its `**kwargs` on may read any of them.
+ANY_COLUMN = "**"
+# Matches the columns with test cases, which are the reference for a generated program.
+TESTS = re.compile(r"(\w+_)?tests?(_\w+)?|verification_info")
+# Words in a reward function's name. `EXACT` suggests an exact comparison, `PARTIAL` credit for a
+# part of the answer, and `OTHER_SUBJECTS` that it measures something else.
 EXACT = frozenset("correct correctness accuracy accurate acc exact exactly equal equals".split())
 PARTIAL = frozenset(
     "partial soft loose lenient relaxed fuzzy approx approximate approximately close closeness near"
@@ -39,45 +41,50 @@ log = logging.getLogger(__name__)
 
 
 class GuessedVerdictWarning(DeprecationWarning):
-    """A sum of rewards does not say which part decides correctness."""
+    """A sum of rewards does not declare which part decides correctness, so rlzoo has guessed."""
 
 
 class Guess(NamedTuple):
-    """What a reward seems to be. The default is one of which nothing can be guessed."""
+    """The guessed properties of a reward. The defaults mean that nothing could be guessed."""
 
-    columns: frozenset[str] = frozenset()  # of the data that it reads
-    names_columns: bool = False  # whether its parameters ask for any
+    columns: frozenset[str] = frozenset()  # the data columns that the reward reads
+    names_columns: bool = False  # whether its parameters name any column
     reads_answer: bool = False  # whether one of the columns has the reference answer
-    is_loose: bool = False  # whether its name stands for something else than a correct answer
+    # Whether the reward's name suggests partial credit, or another subject than a correct answer.
+    is_loose: bool = False
     may_compare: bool = False  # whether its scores may come from the reference answer
-    precedence: tuple[bool, ...] = ()  # what speaks for it as the deciding part, strongest first
-    words: frozenset[str] = frozenset()  # the texts and attributes in its code
+    # The evidence that this part of a reward decides correctness, the strongest first.
+    precedence: tuple[bool, ...] = ()
+    words: frozenset[str] = frozenset()  # the strings and attribute names in its code
     is_for_swift: bool = False
 
 
 def guess_reward(
     reward: Any, convention: str, required: Collection[str], passed: Collection[str]
 ) -> Guess:
-    """All guesses about a function, a class or an object with `__call__`.
+    """Guesses the properties of a reward: a function, a class or an object with `__call__`.
 
     Args:
         required: the parameters without a default that only columns of the data can fill.
-        passed: the keywords of its convention that are no columns.
+        passed: the keyword arguments of its calling convention that are not columns.
     """
     inner = inspect.unwrap(reward.func if isinstance(reward, partial) else reward)
     function = partial(reward.__call__, None) if inspect.isclass(reward) else reward
     parameters = inspect.signature(function).parameters
     codes = [*nested_codes(code_of(function))]
     attributes = {name for code in codes for name in code.co_names}
-    named = columns = {"answer"}  # as verl and OpenRLHF pass it
-    if convention == "rlzoo":  # `prompt.answer`, `prompt.row`
+    # verl and OpenRLHF always pass the reference answer.
+    named = columns = {"answer"}
+    # A reward in rlzoo's own convention reads columns through `prompt.answer` and `prompt.row`.
+    if convention == "rlzoo":
         named = set()
         columns = set() if "verdicts" in parameters else attributes & {"answer", "row"}
     elif convention == "trl":
         named = {*filter(ANSWERS.fullmatch, parameters), *required}
         reads = {read for code in codes for read in variables_read(code)}
         rest = {name for name, p in parameters.items() if p.kind is p.VAR_KEYWORD}
-        columns = named & {name for name, _ in reads}  # functions often ignore parameters
+        # Only parameters that the code reads count, because functions often ignore some.
+        columns = named & {name for name, _ in reads}
         columns |= {key for name, key in reads if name in rest} - {*passed}
     name = name_words(reward)
     is_loose = bool(name & (PARTIAL | OTHER_SUBJECTS))
@@ -85,12 +92,14 @@ def guess_reward(
     is_about_form = bool(name & OTHER_SUBJECTS) and name.isdisjoint({*EXACT, "answer"})
     divides = any(step.argrepr == "/" for code in codes for step in dis.get_instructions(code))
     precedence = (
-        not is_about_form,  # a reward for the length may read the answer too
+        # This ranks first, because a reward for the length may read the answer too.
+        not is_about_form,
         reads_answer or any(map(TESTS.fullmatch, columns)),
         not is_loose,
         reads_answer,
         bool(name & EXACT),
-        not divides,  # as one does that gives credit for a near answer
+        # A division suggests that the function gives credit for a near answer.
+        not divides,
     )
     texts = {value for code in codes for value in code.co_consts if isinstance(value, str)}
     return Guess(
@@ -106,25 +115,30 @@ def guess_reward(
 
 
 def asks_for_messages(error: Exception) -> bool:
-    """Whether a function of TRL seems to have failed because it got text in place of messages."""
+    """Returns whether a TRL reward function seems to have failed on text, expecting messages."""
     is_type_error = isinstance(error, TypeError | AttributeError)
     return is_type_error and TEXT_FOR_MESSAGES.search(str(error)) is not None
 
 
 def announce_guess(name: str, attribute: str, value: bool) -> None:
-    """Prints the declaration that replaces a guess which has decided something.
+    """Logs that rlzoo has acted on a guess, with the declaration that would replace the guess.
 
     Args:
-        name: of the reward, with its module.
+        name: the reward's name, including its module.
     """
-    if not name.startswith("rlzoo.rewards."):  # which users cannot edit
+    # Users cannot edit rlzoo's own rewards, so there is no message for those.
+    if not name.startswith("rlzoo.rewards."):
         line = f"{name.rpartition('.')[2]}.{attribute} = {value}"
         log.info(f"rlzoo has guessed what the reward {name} is. Declare it, or correct it: {line}")
 
 
 def announce_choice(parts: Collection[str], chosen: str, name: str) -> None:
-    """The same for the choice of the deciding part, whose function has this name."""
-    if not sys.warnoptions:  # Python hides deprecations that arise in a library
+    """Warns that rlzoo has guessed which part of a reward decides correctness.
+
+    `chosen` is that part, and `name` is the name of its function.
+    """
+    # By default, Python hides deprecation warnings that arise in a library.
+    if not sys.warnoptions:
         warnings.simplefilter("default", GuessedVerdictWarning)
     warnings.warn(
         "Several parts of the reward could decide whether a response is correct:"
@@ -137,28 +151,28 @@ def announce_choice(parts: Collection[str], chosen: str, name: str) -> None:
 
 
 def is_for_swift(reward: object) -> bool:
-    """Whether a reward is an object of ms-swift: its class derives from `ORM` or takes `args`."""
+    """Returns whether a reward is from ms-swift: its class derives from `ORM` or takes `args`."""
     init = getattr(type(reward).__init__, "__code__", None)
     has_args = init is not None and "args" in init.co_varnames[: init.co_argcount]
     return has_args or any(x.__name__ in ("ORM", "AsyncORM") for x in type(reward).__mro__)
 
 
 def name_words(reward: Any) -> set[str]:
-    """The words in the name of a function or class, in lower case."""
+    """Returns the words in the name of a function or class, in lower case."""
     reward = reward.func if isinstance(reward, partial) else reward
     name = str(getattr(reward, "__name__", type(reward).__name__))
     return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
 
 
 def code_of(function: Any) -> CodeType | None:
-    """The code of a function, or of an object's `__call__`; None if it is written in C."""
+    """Returns the code object of a function or of `__call__`, or None if it is written in C."""
     function = inspect.unwrap(function.func if isinstance(function, partial) else function)
     called = function if inspect.isroutine(function) else type(function).__call__
     return getattr(called, "__code__", None)
 
 
 def nested_codes(code: CodeType | None) -> Iterator[CodeType]:
-    """The code of a function, and that of the functions in it."""
+    """Yields a function's code object, and those of the functions nested in it."""
     if code is not None:
         yield code
         for constant in code.co_consts:
@@ -166,8 +180,11 @@ def nested_codes(code: CodeType | None) -> Iterator[CodeType]:
 
 
 def variables_read(code: CodeType) -> Iterator[tuple[str, str]]:
-    """Each variable that code reads, with the key in `kwargs["answer"]` and `kwargs.get("answer")`,
-    or `ANY_COLUMN` if no text follows."""
+    """Yields each variable that the code reads, with the string key that it looks up.
+
+    The key is "answer" for `kwargs["answer"]` and `kwargs.get("answer")`. It is `ANY_COLUMN` if no
+    string constant follows the variable.
+    """
     instructions = [*dis.get_instructions(code)]
     for i, load in enumerate(instructions):
         if load.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):

@@ -1,4 +1,6 @@
-"""Moves the values of old keys to today's, in overrides and in configurations."""
+"""Moves the values of old configuration keys to the current keys, in overrides and
+configurations.
+"""
 
 import re
 from collections.abc import Mapping, MutableMapping, Sequence
@@ -16,18 +18,19 @@ from rlzoo.compatibility.old_names import (
     UNUSED,
 )
 
-WITH_ATTRIBUTES = "rlzoo.compatibility.with_attributes"  # as saved configurations name it
+# The path under which saved configurations name `with_attributes`.
+WITH_ATTRIBUTES = "rlzoo.compatibility.with_attributes"
 
 
 def is_old_key(key: str) -> bool:
-    """Whether `update_settings` moves the value of a key."""
+    """Returns whether `update_settings` moves the value of a key."""
     return bool(re.match(r"sampler\.(allocator|callback)\b", key)) or any(
         f"{key}.".startswith(f"{old}.") for old in OLD_KEYS
     )
 
 
 def accept_old_keys(overrides: Sequence[str]) -> list[str]:
-    """Overrides that Hydra takes although the configuration has no such key any more.
+    """Rewrites the overrides of old keys so that Hydra accepts them, although the keys are gone.
 
     `update_settings` then moves their values.
     """
@@ -44,25 +47,27 @@ def accept_old_keys(overrides: Sequence[str]) -> list[str]:
 
 
 def upgrade_config(config: MutableMapping[str, Any]) -> None:
-    """Gives a saved configuration today's keys, in place. A second call changes nothing.
+    """Upgrades a saved configuration to the current keys, in place; safe to call twice.
 
-    Nobody is warned, since it is no file that a user wrote.
+    There is no warning, because the user did not write this file.
     """
     update_settings(config)
 
 
 def update_settings(config: MutableMapping[str, Any]) -> list[str]:
-    """Moves the values of old keys to today's, in place.
+    """Moves the values of old keys to the current keys, in place.
 
     Returns:
-        A sentence for each key that was found.
+        A message to the user for each old key that was found.
     """
     wrap_math_reward(config)
     messages = merge_sampler(config)
     for old in OLD_KEYS:
         path, _, name = old.rpartition(".")
         node = node_at(config, path)
-        if node is None or name not in [*node]:  # `in` is false for a reference to nothing
+        # Tests a list of the keys, because OmegaConf's `in` is false for a key whose reference
+        # cannot be resolved.
+        if node is None or name not in [*node]:
             continue
         if old in UNUSED:
             del node[name]
@@ -71,7 +76,9 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
         value = node[name]
         new, for_true = SWITCHES.get(old, (SETTINGS.get(old, ""), None))
         target = node_at(config, new.rpartition(".")[0])
-        if target is None:  # a class of the user's own that takes an argument of this name
+        # The new key has no parent node, so this is a user's own class that takes an argument of
+        # this name.
+        if target is None:
             continue
         del node[name]
         if old in SWITCHES and value is False:
@@ -84,7 +91,7 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
 
 
 def node_at(config: MutableMapping[str, Any], path: str) -> MutableMapping[str, Any] | None:
-    """The mapping at a dotted key; None if there is none."""
+    """Returns the mapping at a dotted key, or None if there is none."""
     node: Any = config
     for name in path.split("."):
         node = node.get(name) if isinstance(node, MutableMapping) else None
@@ -92,7 +99,7 @@ def node_at(config: MutableMapping[str, Any], path: str) -> MutableMapping[str, 
 
 
 def unresolved(node: Mapping[str, Any]) -> dict[str, Any]:
-    """A node's values as they are written: OmegaConf would resolve references such as ${seed}."""
+    """Returns a node's values as written, without resolving references such as ${seed}."""
     items_ex = getattr(node, "items_ex", None)
     return dict(node if items_ex is None else items_ex(resolve=False))
 
@@ -112,7 +119,7 @@ def wrap_math_reward(config: MutableMapping[str, Any]) -> None:
 
 
 def is_gvm(node: Mapping[str, Any]) -> bool:
-    """Whether a node names rlzoo's GVM, by any of the paths that it has had."""
+    """Returns whether a node names rlzoo's GVM, by any of the paths that it has had."""
     return bool(re.fullmatch(r"rlzoo\..*\bGVM(Budgets)?", str(node.get("_target_"))))
 
 
@@ -122,10 +129,10 @@ def is_auto(node: Mapping[str, Any]) -> bool:
 
 
 def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
-    """Makes one node of a sampler's two, `allocator` and `callback`.
+    """Merges a sampler's two old nodes, `allocator` and `callback`, into one.
 
     Returns:
-        A sentence if there were two.
+        A list with one message to the user if the nodes were merged, else an empty list.
     """
     sampler = node_at(config, "sampler")
     if sampler is None or not {"allocator", "callback"} & {*sampler}:
@@ -135,11 +142,13 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     callback = unresolved(sampler.get("callback") or {})
     kind = callback.get("_target_", "").rpartition(".")[2]
     if kind not in ("", "Replan", *DEFAULT_PILOTS):
-        return []  # a class of the user's own, which the check of the settings reports
+        # The callback is a user's own class. The check of the settings reports it.
+        return []
     merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
     merged |= allocator
     if merged.get("_target_", "").rpartition(".")[2] in RATE_SAMPLERS:
-        merged = {"n_max": None, "pilots": 0} | merged  # their defaults then
+        # These were the defaults of these samplers in older releases.
+        merged = {"n_max": None, "pilots": 0} | merged
     if is_gvm(allocator):
         merged = RELEASED_GVM | merged
     if kind in DEFAULT_PILOTS:
@@ -156,7 +165,10 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
 
 
 def with_attributes(sampler: Any, **attributes: Any) -> Any:
-    """A custom sampler whose class does not take the settings of its released callback."""
+    """Sets attributes on a custom sampler, and returns it.
+
+    They are the settings of its former callback, which its constructor does not accept.
+    """
     for name, value in attributes.items():
         setattr(sampler, name, value)
     return sampler

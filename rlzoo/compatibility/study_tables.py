@@ -1,4 +1,4 @@
-"""What the scripts of released studies import, with the results that they had.
+"""Functions that the scripts of older releases' studies import, with unchanged results.
 
 `cost_ratios` counts a run that misses the target with its whole cost. Use `rlzoo.compare` instead.
 """
@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 from scipy.optimize import isotonic_regression
 
-LAST = 3  # validations whose mean is the target
+# The target score is the mean of this many final validations.
+LAST = 3
 Curve = tuple[list[float], list[float]]  # scores and costs
 
 
@@ -22,7 +23,7 @@ def markdown(rows: Sequence[Sequence[str]]) -> str:
 def curves_by_variant(
     points: Sequence[Mapping[str, Any]], axes: Sequence[str], k: int | None, cost: str
 ) -> dict[tuple[str, ...], dict[str, Curve]]:
-    """Rows of `curves.csv` as curves by variant and seed."""
+    """Groups the rows of `curves.csv` into curves, by variant and seed."""
     curves: dict[tuple[str, ...], dict[str, Curve]] = defaultdict(dict)
     for point in points:
         seeds = curves[tuple(point[axis] for axis in axes)]
@@ -35,8 +36,11 @@ def curves_by_variant(
 def cost_ratios(
     baseline: Mapping[str, Curve], variant: Mapping[str, Curve]
 ) -> tuple[list[float], int]:
-    """The baseline's cost to its final score over the variant's, for each common seed, and the
-    number of the variant's runs that reach it."""
+    """Returns the cost ratio of baseline to variant for each seed that both have.
+
+    The cost is what a run needs to reach the baseline's final score. The second result is the
+    number of the variant's runs that reach that score.
+    """
     target = float(np.mean([np.mean(scores[-LAST:]) for scores, _ in baseline.values()]))
     ratios = []
     num_reached = 0

@@ -1,4 +1,4 @@
-"""The memory that a run needs, estimated before it starts.
+"""Estimates the memory that a run needs, before the run starts.
 
 Begin with `forecast.py`. `offload.py` moves the trainer to host memory while the engine generates.
 """

@@ -1,8 +1,9 @@
-"""Measures a model's activations: its layers run as in training, on tensors without values.
+"""Measures a model's activation memory by running its layers on tensors without values.
 
-This needs the configuration alone, and no GPU. A pass has two rows of the run's longest sequence,
-since some families store a weight for each pair of tokens. Tensors with the shape of a weight, such
-as gradients and autocast's copies, are left to `rlzoo.memory.formulas`.
+This needs only the model's config, and no GPU. The measured pass has two rows of the run's longest
+sequence, because some model families store an attention weight for each pair of tokens. Tensors
+with the shape of a weight, such as gradients and autocast's copies, are not counted here but in
+`rlzoo.memory.formulas`.
 """
 
 import copy
@@ -41,23 +42,30 @@ from rlzoo.types import BatchRow, collate
 
 log = logging.getLogger(__name__)
 
-ROWS = 2  # of a pass; with one, some reshapes would copy nothing
-MAX_OPERATIONS = 20_000  # of a pass, about a second; layers that loop over tokens get shorter rows
-SHORT_ROW = 64  # tokens; such rows are not shortened
+# The measured pass has this many rows. With a single row, some reshapes would not copy their input.
+ROWS = 2
+# The most tensor operations in a measured pass, which take about a second. Layers that loop over
+# tokens exceed it, and are measured with shorter rows.
+MAX_OPERATIONS = 20_000
+# Rows are never shortened to fewer tokens than this.
+SHORT_ROW = 64
 
 
 @dataclass(frozen=True)
 class Layers:
-    """A run's model and sequences, as far as activations depend on them."""
+    """The properties of a run's model and sequences that determine its activation memory."""
 
-    key: str  # equal for equal configurations and adapters
+    # The cache key, which is equal for equal configs and LoRA settings.
+    key: str
     shape: Shape
-    attention: str  # model.attention
-    longest: int  # tokens of a sequence
+    attention: str  # the setting model.attention
+    longest: int  # tokens in the longest sequence
     config: PretrainedConfig = field(compare=False)
-    lora: Mapping[str, Any] = field(compare=False)  # of a setting that has adapters
+    # The LoRA settings, which are only used if the `Setting` has adapters.
+    lora: Mapping[str, Any] = field(compare=False)
     has_remote_code: bool = False
-    fuses_bfloat16_norms: bool = True  # A run of a released version does not.
+    # False for a run that was started with an older rlzoo version, which did not fuse these norms.
+    fuses_bfloat16_norms: bool = True
 
 
 def layers_of(
@@ -82,12 +90,15 @@ def layers_of(
 
 
 def measure_activations(layers: Layers, setting: Setting, gradient: bool = True) -> Activations:
-    """The activations of a model; those of a Llama with its shape if its layers need data.
+    """Measures a model's activations.
+
+    If its layers cannot run without real values, a Llama of the same shape is measured instead.
 
     Args:
-        gradient: whether the pass is one of training.
+        gradient: whether to measure a training pass, as opposed to a pass without gradients.
     """
-    # Without peft, the advice to use LoRA counts the activations of full training.
+    # If peft is not installed, the estimate for a suggested LoRA run uses the activations of full
+    # training.
     has_adapters = setting.adapters is not None and find_spec("peft") is not None
     relevant = Setting(
         compute_dtype=setting.compute_dtype,
@@ -105,7 +116,8 @@ def cached_activations(layers: Layers, setting: Setting, gradient: bool) -> Acti
     with isolate_rng(include_cuda=False), torch.inference_mode(False):
         try:
             return measure_model(layers, setting, gradient)
-        except Exception as error:  # a family's code may raise anything
+        except Exception as error:
+            # A model family's code may raise any exception.
             log.debug("The layers do not run without data: %s", one_line(error), exc_info=True)
         return measure_model(as_llama(layers), setting, gradient)._replace(is_measured=False)
 
@@ -119,7 +131,9 @@ def as_llama(layers: Layers) -> Layers:
         num_attention_heads=1,
         max_position_embeddings=2 * layers.longest,
     )
-    config.update(  # afterwards, since the constructor wants a width that the heads divide
+    # Set after construction, because the constructor requires a width that is divisible by the
+    # number of heads.
+    config.update(
         {
             "hidden_size": shape.width,
             "intermediate_size": shape.inner,
@@ -133,7 +147,7 @@ def as_llama(layers: Layers) -> Layers:
 
 
 def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activations:
-    """Measures packed rows if the family takes them, else padded ones."""
+    """Measures a pass with packed rows if the model family supports them, else with padded rows."""
     model = build_model(layers, setting)
     targets = [] if setting.adapters is None else target_names(model, layers.lora["target_modules"])
     distinct = DistinctLayers(model, {model.get_submodule(name) for name in targets})
@@ -149,7 +163,9 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
     with fast_paths(model, setting):
         if layers.attention in (AUTO, PACKED) and may_pack(model):
             padded = model.config._attn_implementation
-            with suppress(Exception):  # as in `rlzoo.models.checks.switch_to_packing`
+            # Any error means that packing is not supported, as in
+            # `rlzoo.models.checks.switch_to_packing`.
+            with suppress(Exception):
                 model.set_attn_implementation(PACKED)
                 return measure()
             model.set_attn_implementation(padded)
@@ -160,11 +176,12 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
 
 
 def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
-    """A model on the meta device, as `load_model` returns it."""
+    """Builds a model on the meta device, set up as `load_model` would return it."""
     config = copy.deepcopy(layers.config)
     disable_noise(config)
     is_half = setting.compute_dtype == "half" or setting.bytes_per_weight == 2
-    # Kernels from other packages need data, and store what sdpa stores.
+    # Attention kernels from other packages need real values. sdpa stands in for them, since it
+    # stores the same tensors.
     attention = "eager" if layers.attention == "eager" else None
     with torch.device("meta"):
         model: PreTrainedModel = auto_class(config, images=True).from_config(
@@ -173,7 +190,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
             attn_implementation=attention,
             trust_remote_code=layers.has_remote_code,
         )
-    if setting.compute_dtype != "half":  # which converts all weights after loading
+    # With the compute dtype "half", all weights are converted after loading, so none stays float32.
+    if setting.compute_dtype != "half":
         keep_in_float32(model)
     freeze_other_modalities(model)
     trained: PreTrainedModel = model.train()
@@ -181,7 +199,7 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
 
 
 def keep_in_float32(model: PreTrainedModel) -> None:
-    """Converts the weights that `from_pretrained` loads in float32, whatever the dtype."""
+    """Converts to float32 those weights that `from_pretrained` always loads in float32."""
     for name, weight in model.named_parameters():
         if any(part in name for part in model._keep_in_fp32_modules_strict or ()):
             weight.data = weight.data.float()
@@ -190,7 +208,7 @@ def keep_in_float32(model: PreTrainedModel) -> None:
 def add_adapters(model: PreTrainedModel, lora: Mapping[str, Any], setting: Setting) -> None:
     """Adds adapters to a model on the meta device.
 
-    A layer in 4 bits stores no activations, like any frozen one. But its adapter takes peft's own
+    A 4-bit layer stores no activations, like any frozen layer. But its adapter uses peft's own
     `forward`, which under autocast does not convert the input to float32.
     """
     with torch.device("meta"):
@@ -199,7 +217,8 @@ def add_adapters(model: PreTrainedModel, lora: Mapping[str, Any], setting: Setti
         if setting.compute_dtype == "half":
             layer.bfloat16()
         if setting.quantized:
-            del layer.forward  # uncovers the method of the class
+            # Deleting the instance attribute restores peft's own `forward`.
+            del layer.forward
             layer.cast_input_dtype_enabled = setting.compute_dtype != "autocast"
 
 
@@ -214,7 +233,8 @@ def remove_values(model: nn.Module) -> None:
 
 
 def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
-    def contexts() -> tuple[AbstractContextManager[None], ...]:  # of forward pass and recomputation
+    # Returns the contexts for the forward pass and for the recomputation.
+    def contexts() -> tuple[AbstractContextManager[None], ...]:
         return nullcontext(), device_kernels(setting)
 
     model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": contexts})
@@ -222,11 +242,12 @@ def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
 
 @contextmanager
 def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
-    """Context in which a model has those paths of `rlzoo.models.fast_paths` that change memory."""
+    """Enables, inside the context, the paths of `rlzoo.models.fast_paths` that affect memory."""
     has_cpu_paths = setting.device == "cpu" and setting.linear_bytes == 2 and is_wide(model)
     use_block_attention(model, has_cpu_paths)
     with ExitStack() as stack:
-        for family in families_of(model):  # whose functions other models of the process share
+        # The rotary functions are restored on exit, because other models in the process share them.
+        for family in families_of(model):
             for name in ROTARY.keys() & vars(family).keys():
                 stack.enter_context(replaced_attribute(family, name, vars(family)[name]))
         if setting.device == "cuda" or has_cpu_paths:
@@ -235,9 +256,10 @@ def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
 
 
 def may_pack(model: PreTrainedModel) -> bool:
-    """Whether a family can pass `rlzoo.models.checks.packing_obstacle`, which needs data.
+    """Returns whether a model's rows can probably be packed.
 
-    A convolution passes a state from one row to the next.
+    The real check, `rlzoo.models.checks.packing_obstacle`, needs real values. A convolution rules
+    packing out, because it carries state from one row to the next.
     """
     has_state = any(isinstance(module, nn.Conv1d) for module in model.get_decoder().modules())
     return model._supports_flash_attn and model._supports_attention_backend and not has_state
@@ -255,9 +277,9 @@ def device_kernels(setting: Setting) -> AbstractContextManager[None]:
 def measure_rows(
     model: PreTrainedModel, distinct: DistinctLayers, setting: Setting, gradient: bool, length: int
 ) -> Activations:
-    """Measures a pass over rows of about this length, or shorter ones if it takes too long."""
+    """Measures a pass over rows of about `length` tokens, or shorter rows if it takes too long."""
     shapes = {tuple(weight.shape) for weight in model.parameters()}
-    shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}  # transposed
+    shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}  # Adds the transposed shapes.
     while True:
         length = unique_length(length, shapes, longest_sequence(model.config))
         counter = ByteCounter(shapes, MAX_OPERATIONS if length > 2 * SHORT_ROW else math.inf)
@@ -270,7 +292,7 @@ def measure_rows(
 
 
 def unique_length(length: int, shapes: set[tuple[int, ...]], limit: int | None) -> int:
-    """A length near this one with which no activation has the shape of a weight."""
+    """Returns a length near `length` at which no activation has the shape of a weight."""
     sizes = {size for shape in shapes for size in shape if size}
     limit = limit or 2 * length + SHORT_ROW
     length = min(length, limit)
@@ -286,7 +308,7 @@ def run_pass(
     counter: ByteCounter,
     count_layers: Callable[[ByteCounter], AbstractContextManager[None]],
 ) -> int:
-    """Runs forward and backward pass; returns the bytes between them."""
+    """Runs a forward and a backward pass, and returns the bytes allocated between the two."""
     batch = collate(
         [BatchRow((i,), torch.zeros(length - 1, dtype=torch.long)) for i in range(ROWS)]
     )

@@ -1,4 +1,7 @@
-"""Estimates how long GPUs exchange weights, gradients and activations. Nothing was measured."""
+"""Estimates how long GPUs take to exchange weights, gradients and activations.
+
+None of these figures was measured.
+"""
 
 from typing import NamedTuple
 
@@ -9,15 +12,16 @@ from rlzoo.models.flops import Gpu
 NVLINK_EFFICIENCY = 0.8
 # Bytes per second between GPUs without NVLink (github.com/NVIDIA/nccl-tests/issues/178).
 PCIE_BANDWIDTH = 20e9
-# Bytes per second between machines. This assumes one adapter of 400 Gbit/s in each, used to 80%.
+# Bytes per second between machines. This assumes one 400 Gbit/s adapter per machine, running at
+# 80%.
 NETWORK_BANDWIDTH = 40e9
-# Bytes per second between a GPU and host memory that is not pinned; assumed.
+# The assumed bytes per second between a GPU and host memory that is not pinned.
 HOST_BANDWIDTH = 10e9
-# Seconds of an all-reduce of a few bytes within a machine; both are assumed.
+# The assumed latency, in seconds, of an all-reduce of a few bytes within a machine.
 NVLINK_LATENCY = 8e-6
 PCIE_LATENCY = 25e-6
-# DDP and FSDP communicate while they compute, and are assumed to hide this share of the shorter of
-# the two. DeepSpeed hides nothing, since `rlzoo.DeepSpeed` turns `overlap_comm` off.
+# DDP and FSDP overlap communication with computation. This share of whichever is shorter is assumed
+# to be hidden. DeepSpeed hides nothing, because `rlzoo.DeepSpeed` turns `overlap_comm` off.
 OVERLAP = 0.8
 
 
@@ -35,13 +39,15 @@ def link_bandwidth(gpu: Gpu) -> float:
 
 
 def ring_seconds(size: float, ranks: int, bandwidth: float) -> float:
-    """Returns the seconds to gather or to scatter a tensor of so many bytes."""
+    """Returns the seconds to gather or scatter a tensor of `size` bytes over a ring of ranks."""
     return size * (ranks - 1) / ranks / bandwidth
 
 
 def engine_exchange_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> float:
-    """Returns the seconds of the all-reduces in a pass of an engine over several GPUs. Each layer
-    sums its hidden states twice, in bfloat16 (arXiv:1909.08053 section 3)."""
+    """Returns the seconds of the all-reduces in one forward pass of a tensor-parallel engine.
+
+    Each layer sums its hidden states twice, in bfloat16 (arXiv:1909.08053 section 3).
+    """
     if devices == 1:
         return 0
     latency = PCIE_LATENCY if gpu.nvlink is None else NVLINK_LATENCY
@@ -50,10 +56,10 @@ def engine_exchange_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float)
 
 
 def trainer_traffic(shape: Shape, setting: Setting) -> Traffic:
-    """Returns what a strategy exchanges for one model (arXiv:1910.02054 section 7).
+    """Returns the bytes that a strategy exchanges for one model (arXiv:1910.02054 section 7).
 
-    DeepSpeed's stage 2 all-reduces gradients (`use_multi_rank_bucket_allreduce`), where the paper
-    scatters them. DDP and FSDP sum gradients in the type of the weights that they keep.
+    DeepSpeed's stage 2 all-reduces gradients (`use_multi_rank_bucket_allreduce`), whereas the paper
+    scatters them. DDP and FSDP sum gradients in the dtype in which they store the weights.
     """
     trained = shape.parameters if setting.adapters is None else setting.adapters
     weights = setting.linear_bytes * shape.parameters

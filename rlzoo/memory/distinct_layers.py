@@ -1,4 +1,4 @@
-"""Lets a model run one layer of each kind, and computes what the other layers would store."""
+"""Speeds up a measurement by running only one layer of each kind, and extrapolating to the rest."""
 
 from collections import Counter
 from collections.abc import Hashable, Iterator
@@ -14,45 +14,47 @@ from rlzoo.memory.empty_tensors import ByteCounter
 
 
 class DistinctLayers:
-    """The layers of a model: those that run, and those that repeat one of them.
+    """Divides a model's layers into those that run and those that are skipped as duplicates.
 
-    The first and the last layer always run, since their inputs and outputs live longer than those
-    of the others. Between them the last of each kind runs.
+    The first and the last layer always run, because their inputs and outputs live longer than those
+    of the others. Of the layers between them, the last one of each kind runs.
 
     Args:
         adapted: the modules that will get an adapter.
 
     Attributes:
-        twins: for the index of each skipped layer, that of an equal layer that runs.
+        twins: maps the index of each skipped layer to the index of an equal layer that runs.
     """
 
     def __init__(self, model: PreTrainedModel, adapted: set[nn.Module]) -> None:
         self.name, self.layers = layer_stack(model)
         types = getattr(model.config.get_text_config(), "layer_types", None) or ()
         inner = range(1, len(self.layers) - 1)
-        # Layers before the first adapter store nothing.
+        # Layers before the first adapter store no activations, so they count as a different kind.
         first = next((i for i, x in enumerate(self.layers) if adapted & {*x.modules()}), -1)
         kinds = {
             i: (i > first, *types[i : i + 1], layer_kind(self.layers[i], adapted)) for i in inner
         }
         last = {kind: i for i, kind in kinds.items()}
         self.twins = {i: last[kind] for i, kind in kinds.items() if i != last[kind]}
-        self.starts: list[tuple[int, int]] = []  # of each call: the layer, and the bytes before it
-        self.output: Any = None  # of the last layer that ran
+        # For each call of a layer: its index, and the bytes allocated before the call.
+        self.starts: list[tuple[int, int]] = []
+        self.output: Any = None  # the output of the last layer that ran
 
     def skips(self, name: str) -> bool:
-        """Whether the module with this name is part of a skipped layer."""
+        """Returns whether the module with this name is part of a skipped layer."""
         return name.startswith(tuple(f"{self.name}.{i}." for i in self.twins))
 
     def skip_repeated(self) -> None:
         """Makes each repeated layer return the output of the layer before it."""
         for i in self.twins:
             self.layers[i].forward = lambda *_, **__: self.output
-            self.layers[i].eval()  # so that it is not checkpointed
+            # Evaluation mode keeps gradient checkpointing away from the skipped layer.
+            self.layers[i].eval()
 
     @contextmanager
     def count(self, counter: ByteCounter) -> Iterator[None]:
-        """Context of a forward pass."""
+        """Records the bytes allocated before each layer of a forward pass in the context."""
 
         def before(index: int, *_: Any) -> None:
             self.starts.append((index, counter.allocated))
@@ -69,7 +71,7 @@ class DistinctLayers:
             yield
 
     def skipped_bytes(self) -> int:
-        """What the skipped layers would have added in the last forward pass."""
+        """Returns the bytes that the skipped layers would have added in the last forward pass."""
         added: Counter[int] = Counter()
         for (index, start), (_, end) in pairwise(self.starts):
             added[index] += end - start
@@ -77,7 +79,7 @@ class DistinctLayers:
 
 
 def layer_stack(model: PreTrainedModel) -> tuple[str, nn.ModuleList]:
-    """The list of a model's layers with its name; an empty one if the model has no such list."""
+    """Returns the name and the ModuleList of a model's layers, or an empty list if unclear."""
     count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     decoder = set(model.get_decoder().modules())
     lists = [(name, x) for name, x in model.named_modules() if isinstance(x, nn.ModuleList)]
@@ -87,7 +89,10 @@ def layer_stack(model: PreTrainedModel) -> tuple[str, nn.ModuleList]:
 
 
 def layer_kind(layer: nn.Module, adapted: set[nn.Module]) -> Hashable:
-    """Equal for layers with the same modules, shapes and options, such as a sliding window."""
+    """Returns a key that is equal for layers with the same modules, shapes and options.
+
+    A sliding window is an example of such an option.
+    """
     modules = tuple((type(x), x in adapted, *options_of(x)) for x in layer.modules())
     return modules, tuple(weight.shape for weight in layer.parameters())
 

@@ -1,8 +1,8 @@
 """Runs PyTorch code on tensors that have shapes and no values, and counts their bytes.
 
-The tensors report the CPU as their device, since the meta device has no autocast. Whatever is small
-and does not depend on them keeps its values, so that code can branch on positions and lengths. With
-PyTorch's fake tensors it cannot, and transformers takes other paths for those.
+The tensors report the CPU as their device, because the meta device has no autocast. Small tensors
+that do not depend on them keep their values, so that code can branch on positions and lengths.
+PyTorch's fake tensors do not allow that, and transformers takes other code paths for them.
 """
 
 import math
@@ -17,19 +17,21 @@ from torch.utils._python_dispatch import TorchDispatchMode
 aten = torch.ops.aten
 
 CPU = torch.device("cpu")
-MAX_VALUES = 2**20  # elements of a tensor that keeps its values
-CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)  # return values and indices
+# Only tensors with at most this many elements keep their values.
+MAX_VALUES = 2**20
+# Operations that return values and indices, with which routers choose experts.
+CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)
 
 
 class TooManyOperations(Exception):
-    """The code has used up the operations of a `ByteCounter`."""
+    """The code has run more operations than its `ByteCounter` allows."""
 
 
 class EmptyTensor(Tensor):
     """A tensor without values, for use within a `ByteCounter`.
 
     Attributes:
-        meta: the same on the meta device.
+        meta: an equivalent tensor on the meta device.
     """
 
     meta: Tensor
@@ -53,16 +55,16 @@ class EmptyTensor(Tensor):
 
 
 class ByteCounter(TorchDispatchMode):
-    """Context that computes with `EmptyTensor`s, and counts each new storage while it lives.
+    """A context that computes with `EmptyTensor`s, and counts the bytes of live storages.
 
-    What a kernel takes within one operation is not seen.
+    Temporary memory that a kernel uses within one operation is not counted.
 
     Args:
         ignored: shapes of tensors that do not count.
-        max_operations: after which it raises `TooManyOperations`.
+        max_operations: the number of operations after which it raises `TooManyOperations`.
 
     Attributes:
-        allocated, peak: bytes.
+        allocated, peak: the current and the largest number of bytes.
     """
 
     def __init__(self, ignored: Collection[tuple[int, ...]], max_operations: float) -> None:
@@ -107,7 +109,7 @@ def storage_of(tensor: Tensor) -> torch.UntypedStorage:
 
 
 def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Whether an operation on tensors with values makes a large one, such as an attention mask."""
+    """Returns whether an operation on real tensors creates a large one, such as a causal mask."""
     if func.is_view or func._schema.is_mutable:
         return False
     sizes = [x.numel() for x in tensors_in(args)]
@@ -115,16 +117,18 @@ def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> 
         return False
     try:
         outputs = tensors_in(on_meta(func, args, kwargs))
-    except (NotImplementedError, RuntimeError):  # the result depends on the values
+    except (NotImplementedError, RuntimeError):
+        # The shape of the result depends on the values, so it cannot be computed on the meta
+        # device.
         return False
     return any(x.numel() > MAX_VALUES for x in outputs)
 
 
 def without_values(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """The result of an operation on tensors of which some have no values.
+    """Returns the result of an operation on tensors of which some have no values.
 
-    A condition on them, such as a test for NaN, is false. A router chooses all experts equally
-    often: every choice takes the same memory in total.
+    A condition on such tensors, such as a test for NaN, is false. A router is made to choose all
+    experts equally often, which is valid because every choice takes the same memory in total.
     """
     if func is aten._local_scalar_dense.default and args[0].dtype == torch.bool:
         return False
@@ -138,7 +142,7 @@ def without_values(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> An
 
 
 def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Whether one of `CHOICES` is along the last dimension."""
+    """Returns whether a call of one of `CHOICES` works along the last dimension."""
     names = [argument.name for argument in func._schema.arguments]
     dim = (dict(zip(names, args, strict=False)) | kwargs).get("dim", -1)
     return dim in (-1, args[0].ndim - 1)
@@ -146,11 +150,12 @@ def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool
 
 # Shapes of results
 
-layouts: dict[Any, Any] = {}  # of results, by operation and arguments; meta kernels are slow
+# Caches the layouts of results by operation and arguments, because meta kernels are slow.
+layouts: dict[Any, Any] = {}
 
 
 def on_meta(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """The result of an operation on the meta device."""
+    """Returns the result of an operation on the meta device."""
     if "device" in kwargs:
         kwargs = kwargs | {"device": torch.device("meta")}
     kernel = grouped_product if func is aten._grouped_mm.default else func
@@ -165,7 +170,7 @@ def on_meta(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 
 
 class Layout:
-    """All of a tensor that the shapes of results depend on."""
+    """A tensor's shape, stride and dtype: everything that the shapes of results depend on."""
 
     def __init__(self, tensor: Tensor) -> None:
         self.shape = tuple(tensor.shape)
@@ -184,13 +189,19 @@ def to_meta(tensor: Tensor) -> Tensor:
 
 
 def grouped_product(one: Tensor, other: Tensor, offs: Tensor, *_: Any, **__: Any) -> Tensor:
-    """The result of `grouped_mm` or its gradients. PyTorch's meta kernel takes only bfloat16."""
+    """Returns an empty result for `grouped_mm` or its gradients, in any dtype.
+
+    PyTorch's own meta kernel accepts only bfloat16.
+    """
     groups = (len(offs),) if one.ndim == other.ndim else ()
     return one.new_empty(*groups, one.shape[-2], other.shape[-1])
 
 
 def map_tensors(function: Callable[[Any], Any], value: Any, kind: type = Tensor) -> Any:
-    """Arguments or results of an operation with other tensors; `pytree` takes ten times as long."""
+    """Applies `function` to each tensor in an operation's nested arguments or results.
+
+    PyTorch's `pytree` takes ten times as long.
+    """
     if isinstance(value, kind):
         return function(value)
     if isinstance(value, list | tuple):

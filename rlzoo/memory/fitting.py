@@ -1,4 +1,4 @@
-"""Settings that fit: for a run that exceeds its devices, and for an engine alone on a device."""
+"""Finds settings that fit into memory, for a run that is too large and for an engine on its own."""
 
 from collections.abc import Iterator
 from typing import Any, Literal
@@ -38,7 +38,7 @@ from rlzoo.utils.targets import Node
 
 
 def explain(error: DoesNotFit) -> str:
-    """What does not fit, by how much, and which settings would fit."""
+    """Returns a message that says what does not fit, by how much, and which settings would fit."""
     forecast = error.forecast
     phase = error.phase
     inputs = error.forecast.inputs
@@ -75,7 +75,7 @@ def engine_message(forecast: Forecast) -> str:
 
 
 def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
-    """Settings that need less memory, as on the command line, and the inputs with them."""
+    """Yields settings that need less memory, each as command-line text and as changed inputs."""
     engine = inputs.engine
     automatic = inputs._replace(tokens=None, engine=engine._replace(share=None, rows=None))
     configured = {
@@ -102,7 +102,7 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
 
 
 def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
-    """Changes of a `Setting` that need less memory, by their text on the command line."""
+    """Returns changes to a `Setting` that save memory, keyed by their command-line text."""
     setting = inputs.setting
     changes: dict[str, dict[str, Any]] = {"": {}}
     if setting.ranks > 1 and not setting.quantized and not inputs.offload_trainer:
@@ -125,7 +125,7 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
 
 
 def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
-    """The part of `smaller_settings` that changes the trainer, all with gradient checkpointing."""
+    """Yields the `smaller_settings` that change the trainer; all use gradient checkpointing."""
     setting = inputs.setting
     for text, change in trainer_changes(inputs).items():
         is_chosen = setting.recompute or inputs.auto_recompute
@@ -135,7 +135,8 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
             # A sharded trainer stays on the GPUs while the engine generates.
             smaller = smaller._replace(can_offload=False)
         if smaller.setting.quantized and holds_whole_copy(inputs):
-            text += "engine=transformers "  # which shares the trainer's weights in 4 bits
+            # This engine shares the trainer's 4-bit weights instead of holding a full copy.
+            text += "engine=transformers "
             decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest_generated)
             smaller = smaller._replace(engine=decoder, step=None)
         if text or recompute:
@@ -143,13 +144,18 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
 
 
 def holds_whole_copy(inputs: MemoryInputs) -> bool:
-    """Whether the engine takes turns with the trainer on a GPU, with a copy of its weights."""
+    """Returns whether the engine has its own copy of the weights on the trainer's GPU.
+
+    Only an engine that sleeps during training counts.
+    """
     engine = inputs.engine
     return engine.weights > 0 and engine.sleeps and engine.host is None and not engine.shared
 
 
 def resolve_engine_auto(cfg: Node) -> None:
-    """Replaces `auto` in the settings of an engine that shares a device with a reward model alone.
+    """Resolves the `auto` settings of an engine that runs without a trainer.
+
+    The engine shares its device with at most a reward model.
 
     Args:
         cfg: has `model`, `engine`, `reward`, `trainer` and the maximum lengths in `datamodule`.
@@ -172,7 +178,8 @@ def resolve_engine_auto(cfg: Node) -> None:
         free -= SLACK["cpu"] * total
     room = free - SLACK[device] * total - CONTEXT[device]
     takes_vllm = why_not_vllm(cfg["trainer"]["accelerator"]) is None
-    for vllm in (True, False) if takes_vllm else (False,):  # for engine=auto
+    # Resolves the settings of both engines between which engine=auto chooses.
+    for vllm in (True, False) if takes_vllm else (False,):
         engine = engine_memory(cfg["engine"], hardware, shape, setting, longest, vllm=vllm)
         rows = int((room - engine.fixed) // engine.row) if engine.row else MAX_ROWS
         share = engine.auto_share(free, total)

@@ -31,16 +31,24 @@ from rlzoo.utils.targets import Node
 from rlzoo.utils.values import value_at
 
 FILE = "forecast.json"
-MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}  # of a microbatch; larger ones are not faster
-WIDE_CPU_TOKENS = 2_048  # the same for a wide model on a CPU, whose caches favour small ones
-ENOUGH_TOKENS = 8_192  # of a microbatch that keeps a GPU busy
-# A sharded trainer needs no gradient checkpointing if this share of the memory stays free without
-# it. Its ranks cannot repeat a pass that has run out of memory.
+# The most tokens in an automatic microbatch, by device type. Larger microbatches are not faster.
+MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}
+# The same limit for a wide model on a CPU, whose caches favour small microbatches.
+WIDE_CPU_TOKENS = 2_048
+# A microbatch with this many tokens is enough to keep a GPU busy.
+ENOUGH_TOKENS = 8_192
+# A sharded trainer goes without gradient checkpointing only if this share of the memory then stays
+# free. It needs this margin because its ranks cannot repeat a pass that has run out of memory.
 FREE_SHARE = 0.2
-TOKENS_STEP = 1_024  # an automatic microbatch is a multiple of this
-MAX_ROWS = 1_024  # that engine=transformers decodes at once; more are not faster
-MIN_PART = 5e7  # bytes; smaller parts are not printed
-SWAP = 1.5  # times a machine's memory above which a CPU run is refused; below it may swap
+# The tokens of an automatic microbatch are a multiple of this number.
+TOKENS_STEP = 1_024
+# The most responses that engine=transformers decodes at once. More are not faster.
+MAX_ROWS = 1_024
+# Parts of the forecast with fewer bytes than this are not printed.
+MIN_PART = 5e7
+# A CPU run is refused if it needs more than this multiple of the machine's memory. Up to that, it
+# may swap.
+SWAP = 1.5
 PHASES = ("training", "sampling", "syncing", "planning")
 TENSOR_PARALLEL = ("engine.tensor_parallel", "engine.vllm.tensor_parallel")
 UNKNOWN_TEACHER = "algo.teacher as large as the policy, since its size is unknown"
@@ -54,47 +62,54 @@ NAMES = {
 
 
 class Forecast(NamedTuple):
-    """Memory of a rank's device by phase and part, with the values for `auto`."""
+    """The estimated memory of a rank's device by phase and part, and the values for `auto`."""
 
     inputs: MemoryInputs
-    tokens: int  # of a microbatch
-    share: float | None  # of the device, for vLLM
-    rows: int | None  # that engine=transformers decodes at once
+    tokens: int  # tokens per microbatch
+    share: float | None  # vLLM's share of the device's memory
+    rows: int | None  # responses that engine=transformers decodes at once
     training: dict[str, float]  # bytes by part
     sampling: dict[str, float]
     syncing: dict[str, float]
     planning: dict[str, float]
     available: float = 0  # bytes that the trainer leaves to the engine
     offloaded: float = 0  # bytes of the trainer in host memory during generation
-    offload_times: OffloadTimes | None = None  # if the run fits either way, and they were compared
+    # The times with and without `offload_trainer`, if the run fits both ways and they were
+    # compared.
+    offload_times: OffloadTimes | None = None
     layout_line: str = ""  # For `plan=`: what `auto` has chosen, and why.
 
     @property
     def cache(self) -> float:
-        """Bytes of vLLM's cache, over all GPUs of an engine."""
+        """The bytes of vLLM's KV cache, summed over all GPUs of an engine."""
         engine = self.inputs.engine
         return engine.parallel * (self.sampling.get("engine", 0) - engine.weights - ENGINE_WORK)
 
     @property
     def largest(self) -> int:
-        """Tokens of the largest microbatch, which may be a single long sequence."""
+        """The tokens in the largest microbatch, which may be a single long sequence."""
         return largest_microbatch(self.inputs, self.tokens)
 
     @property
     def phases(self) -> dict[str, float]:
-        """Bytes of each phase that the run has."""
+        """The total bytes of each phase that the run has."""
         return {name: sum(parts.values()) for name in PHASES if (parts := getattr(self, name))}
 
 
 def largest_microbatch(inputs: MemoryInputs, tokens: int) -> int:
-    """Its tokens, if microbatches may have `tokens`: no more than an update has, and at least those
-    of a sequence."""
+    """Returns the tokens in the largest microbatch if `tokens` is the limit per microbatch.
+
+    A microbatch is never larger than an update, and never smaller than one sequence.
+    """
     return int(max(min(tokens, inputs.update_tokens), inputs.unsplit))
 
 
 def forecast_memory(inputs: MemoryInputs) -> Forecast:
-    """Forecasts a run. `offload_trainer=auto` is on if the run fits only with it, or if vLLM's
-    larger cache saves clearly more time than moving the trainer costs."""
+    """Forecasts a run's memory, and decides `offload_trainer=auto`.
+
+    The trainer is offloaded if the run fits only that way, or if vLLM's larger cache saves clearly
+    more time than moving the trainer costs.
+    """
     if inputs.offload_trainer is not None or not inputs.can_offload:
         return forecast_phases(inputs, offloads=inputs.offload_trainer is True)
     resident = forecast_phases(inputs, offloads=False)
@@ -116,14 +131,14 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
 
 
 def offloading_seconds(forecast: Forecast) -> float:
-    """Returns the estimated seconds of a rollout step that `offload_trainer` costs."""
+    """Returns the estimated seconds that `offload_trainer` adds to a rollout step."""
     engine = forecast.inputs.engine
     weights = engine.parallel * engine.weights
     return moving_seconds(forecast.offloaded, weights) if forecast.offloaded else 0
 
 
 def generation_seconds(forecast: Forecast, work: GenerationWork, gpu: Gpu) -> float:
-    """Estimated seconds of vLLM, with the cache that a forecast gives it."""
+    """Returns vLLM's estimated seconds of generation, with the cache that a forecast gives it."""
     engine = forecast.inputs.engine
     return decoding_seconds(
         work,
@@ -145,11 +160,14 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     largest = largest_microbatch(inputs, tokens)
     train = formulas.training(shape, setting, inputs.activations, largest)
     rest = formulas.idle_bytes(shape, setting)
-    parameter = max(4.0 * shape.largest, engine.converted)  # gathered to be sent to the engine
+    # A weight sync needs room for the largest parameter, which is gathered to be sent to the
+    # engine.
+    parameter = max(4.0 * shape.largest, engine.converted)
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
     resident = rest - offloaded + (engine.shared if offloads else 0)
-    # Weights from host memory pass through the memory that a prefill needs later.
+    # With offloading, the weights from host memory pass through the engine's working memory, which
+    # a prefill needs only later. So these bytes are not counted twice.
     lent = min(engine.work, ENGINE_WORK, parameter) if offloads else 0
     available = tensor_bytes(inputs) - resident - (parameter - lent) - concurrent
     share = engine.share
@@ -192,7 +210,7 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
 
 
 def usable_bytes(inputs: MemoryInputs) -> float:
-    """Bytes of a rank's device that a run can use."""
+    """Returns the bytes of a rank's device that a run can use."""
     slack = SLACK["cpu" if inputs.is_integrated else inputs.setting.device]
     return (1 - slack) * inputs.total
 
@@ -203,8 +221,11 @@ def tensor_bytes(inputs: MemoryInputs) -> float:
 
 
 def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
-    """Turns `gradient_checkpointing=auto` off where a run needs none, since it costs a quarter of
-    an update. It stays on beside an engine that never sleeps, which needs the memory."""
+    """Turns `gradient_checkpointing=auto` off if the run fits without it.
+
+    Checkpointing costs a quarter of an update's time. It stays on if the engine never sleeps,
+    because that engine needs the memory.
+    """
     setting = inputs.setting
     is_sharded = setting.sharding != "ddp"
     if not (inputs.auto_recompute and setting.recompute and inputs.engine.sleeps):
@@ -216,24 +237,26 @@ def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
     )
     if not fits_training(without, largest_microbatch(inputs, inputs.tokens or ENOUGH_TOKENS)):
         return inputs
-    # Shards are exchanged for each microbatch, so over a slow link smaller ones can cost more.
+    # Shards are exchanged for each microbatch. Over a slow link, the smaller microbatches without
+    # checkpointing can therefore cost more time than checkpointing does.
     if is_sharded and inputs.gpu is not None:
         return min(without, inputs, key=token_seconds)
     return without
 
 
 def token_seconds(inputs: MemoryInputs) -> float:
-    """Returns the estimated seconds to train on a token, in the largest microbatches that fit."""
+    """Returns the estimated training seconds per token, in the largest microbatches that fit."""
     assert inputs.gpu is not None
     tokens = largest_microbatch(inputs, inputs.tokens or fitting_tokens(inputs))
     return microbatch_seconds(inputs.shape, inputs.setting, inputs.gpu, tokens) / tokens
 
 
 def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
-    """Whether microbatches of so many tokens fit."""
+    """Returns whether microbatches of `tokens` tokens fit into memory."""
     engine = inputs.engine
     engine_bytes = engine.asleep
-    if not engine.sleeps:  # the configured size, or the minimum
+    # An engine that stays awake keeps its configured size during training, or else its minimum.
+    if not engine.sleeps:
         engine_bytes = engine.fixed + (engine.rows or 1) * engine.row if engine.host is None else 0
         if engine.share is not None:
             engine_bytes = engine.share * inputs.total
@@ -244,8 +267,9 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
 
 
 def fitting_tokens(inputs: MemoryInputs) -> int:
-    """The largest microbatch that fits, but never smaller than a sequence."""
-    # Memory does not always grow with the tokens, since logits are kept up to some number of them.
+    """Returns the tokens of the largest microbatch that fits, but at least one sequence's."""
+    # Sizes are tried from the largest down. Memory does not always grow with the size, because
+    # logits are stored only up to a limit.
     device = inputs.setting.device
     is_wide_on_cpu = device == "cpu" and inputs.shape.width >= MIN_WIDTH
     sizes = range(WIDE_CPU_TOKENS if is_wide_on_cpu else MAX_TOKENS[device], 0, -TOKENS_STEP)
@@ -261,7 +285,7 @@ def replace_auto(cfg: Node, values: Mapping[str, Any]) -> None:
 
 
 def device_bytes(hardware: Hardware) -> float:
-    """Bytes of a rank's device: a GPU, or an equal part of the machine's memory."""
+    """Returns the bytes of a rank's device: a GPU, or an equal share of the machine's memory."""
     devices = hardware.devices
     if hardware.on_gpu:
         gpus = range(min(devices, torch.cuda.device_count()))
@@ -300,8 +324,11 @@ def check_host_memory(forecast: Forecast, hardware: Hardware) -> None:
 
 
 def exceeding_phase(forecast: Forecast, limit: float | None = None) -> str | None:
-    """The first phase that needs more than `limit` bytes, by default what the device has to spare;
-    "engine" if its share is too small."""
+    """Returns the first phase that needs more than `limit` bytes, or None if all fit.
+
+    By default, the limit is the usable memory of the device. The result is "engine" if the engine's
+    `gpu_memory_share` is too small.
+    """
     share = forecast.share
     inputs = forecast.inputs
     limit = usable_bytes(inputs) if limit is None else limit
@@ -322,7 +349,7 @@ def format_parts(sizes: Mapping[str, float]) -> str:
 
 
 def offload_note(forecast: Forecast) -> str:
-    """What an offloaded trainer needs, and the time that it saves if that is the reason."""
+    """Returns a log note on the memory that offloading moves, and on any time that it saves."""
     note = (
         f"While the engine generates, {gb(forecast.offloaded)} GB of the trainer move from each GPU"
         " to host memory (offload_trainer)."
@@ -339,7 +366,10 @@ def offload_times_note(times: OffloadTimes) -> str:
 
 
 def queue_note(inputs: MemoryInputs) -> str:
-    """A sentence if the responses to later rollout steps take memory worth naming; else empty."""
+    """Returns a log note on the host memory for responses to later rollout steps, or "".
+
+    The note is left out if that memory is negligible.
+    """
     if inputs.queued < MIN_PART:
         return ""
     return (
@@ -349,7 +379,7 @@ def queue_note(inputs: MemoryInputs) -> str:
 
 
 def average_note(inputs: MemoryInputs) -> str:
-    """A sentence if an averaged teacher takes host memory worth naming; else empty."""
+    """Returns a log note on the host memory of an averaged teacher, or "" if negligible."""
     size = formulas.host_average(inputs.shape, inputs.setting)
     if size < MIN_PART:
         return ""
@@ -360,7 +390,7 @@ def average_note(inputs: MemoryInputs) -> str:
 
 
 def quantization_note(inputs: MemoryInputs) -> str:
-    """A sentence if the engine gains nothing from a trainer in 4 bits; else empty."""
+    """Returns a log note if the trainer has 4 bits but the engine's copy does not, else ""."""
     engine = inputs.engine
     is_whole = engine.parallel * engine.weights >= 2 * inputs.shape.parameters
     if not (inputs.setting.quantized and is_whole):
@@ -372,7 +402,7 @@ def quantization_note(inputs: MemoryInputs) -> str:
 
 
 def assumptions(inputs: MemoryInputs) -> list[str]:
-    """What a forecast assumes in place of what it does not know."""
+    """Lists the assumptions that a forecast makes about things it does not know."""
     applies = {
         UNKNOWN_OPTIMIZER: inputs.is_estimate,
         UNKNOWN_LAYERS: not inputs.activations.is_measured,
@@ -382,7 +412,7 @@ def assumptions(inputs: MemoryInputs) -> list[str]:
 
 
 def forecast_line(forecast: Forecast) -> str:
-    """The forecast in one line for the log."""
+    """Formats the forecast as one line for the log."""
     inputs = forecast.inputs
     phases = forecast.phases
     device = "GPU" if inputs.setting.device == "cuda" else "process"
@@ -428,8 +458,8 @@ def write_forecast(
 def measured_line(forecast: Forecast, measured: Mapping[str, float]) -> str:
     """Compares the memory of the first rollout step with the forecast, in one line.
 
-    A process returns no memory to the system. On a CPU the peak of a phase includes that of earlier
-    phases, so only the phase with the largest forecast is compared.
+    On a CPU, a process returns no memory to the system, so the peak of a phase includes that of
+    earlier phases. Only the phase with the largest forecast is compared there.
     """
     phases = {name: size for name, size in forecast.phases.items() if name in measured}
     kind = "tensors on the fullest GPU"

@@ -8,10 +8,11 @@ A float32 element has 4 bytes, a bfloat16 element 2. `ComputeDtype` is one of:
 - `float32`: `32-true`;
 - `autocast`: `bf16-mixed` under DDP or on one rank. Weights, residual stream and norms are float32,
   linear layers and attention bfloat16;
-- `half`: `bf16-true`, and `bf16-mixed` under DeepSpeed and FSDP. All except sums is bfloat16.
+- `half`: `bf16-true`, and `bf16-mixed` under DeepSpeed and FSDP. Everything except sums is
+  bfloat16.
 
-`rlzoo bench peak` compares the estimates with measured tensors, `rlzoo bench
-memory` those of `states` on several ranks.
+`rlzoo bench peak` compares the estimates with measured tensors. `rlzoo bench memory` does so for
+the estimates of `states` on several ranks.
 """
 
 import math
@@ -26,48 +27,58 @@ from rlzoo.engines.transformers.states import num_layers_without_keys, state_ele
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 
 ComputeDtype = Literal["float32", "autocast", "half"]
-Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]  # ddp: also a single rank
+Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]  # "ddp" includes a single rank.
 PARTS = ("weights", "gradients", "optimizer")
-BUCKET = 500_000_000  # elements that DeepSpeed exchanges at once by default
+# The number of elements that DeepSpeed exchanges at once by default.
+BUCKET = 500_000_000
 TILE = {device: 4 * n for device, n in TILE_ELEMENTS.items()}  # bytes of a tile of logits
-PACKED_BYTES = 0.5  # of a weight in 4 bits
-SCALE_BYTES = 4 / 64  # its share of the float32 scale of its block
-EXPERTS = re.compile("experts|moe")  # in the name of a weight that joins those of all experts
-TILES = 4  # at once: logits, probabilities, their gradient, and a temporary
-DIVERGENCE_TILES = 10  # at once, in the backward pass of the Jensen-Shannon divergence
+PACKED_BYTES = 0.5  # bytes of a 4-bit weight
+# The bytes per 4-bit weight for scales: one float32 for each block of 64 weights.
+SCALE_BYTES = 4 / 64
+# Matches the name of a tensor that stacks the weights of all experts.
+EXPERTS = re.compile("experts|moe")
+# This many tiles of logits exist at once: logits, probabilities, their gradient, and a temporary.
+TILES = 4
+# This many tiles exist at once in the backward pass of the Jensen-Shannon divergence.
+DIVERGENCE_TILES = 10
 
 
 class Shape(NamedTuple):
     """Sizes of a causal language model, in elements."""
 
     parameters: int
-    linear: int  # parameters of linear layers except the head, which autocast casts
+    # The parameters of all linear layers except the head. Autocast casts these.
+    linear: int
     largest: int  # parameters of the largest tensor
     layers: int
-    width: int  # of the residual stream
+    width: int  # hidden size of the residual stream
     queries: int  # heads times head size
     keys: int  # key-value heads times head size
     heads: int
     inner: int  # width of the MLP, or of all active experts of a token
     vocabulary: int
-    tied: bool = True  # the head is the embedding
-    row_states: int = 0  # recurrent and convolution states of a sequence, over all layers
-    state_layers: int = 0  # of the layers, those without keys and values
-    experts: int = 0  # parameters of the routed experts of a mixture
-    expert_share: float = 1.0  # of these experts, that a token uses
+    tied: bool = True  # whether the head shares the embedding's weight
+    # The elements of one sequence's recurrent and convolution states, summed over all layers.
+    row_states: int = 0
+    state_layers: int = 0  # number of layers without keys and values
+    experts: int = 0  # parameters of the routed experts of a mixture of experts
+    expert_share: float = 1.0  # share of the routed experts that a token uses
 
     @property
     def active(self) -> float:
-        """Parameters that a token uses."""
+        """The number of parameters that one token uses."""
         return self.used_by(1)
 
     def used_by(self, tokens: float) -> float:
-        """Expected parameters that some of so many tokens use, if they choose experts at random."""
+        """Returns the expected number of parameters that any of `tokens` tokens uses.
+
+        Each token is assumed to choose its experts at random.
+        """
         return self.parameters - self.experts * math.pow(1 - self.expert_share, tokens)
 
     @property
     def key_heads(self) -> int:
-        """The number of heads of keys and values."""
+        """The number of key-value heads."""
         return self.keys * self.heads // self.queries
 
     @property
@@ -88,38 +99,41 @@ class Setting(NamedTuple):
     sharding: Sharding = "ddp"
     ranks: int = 1
     compute_dtype: ComputeDtype = "float32"
-    bytes_per_weight: int = 4  # as loaded
-    recompute: bool = False  # gradient checkpointing
+    bytes_per_weight: int = 4  # in the dtype in which the model is loaded
+    recompute: bool = False  # whether gradient checkpointing is on
     adapters: int | None = None  # parameters of LoRA; None trains all weights
-    critic: bool = False  # PPO's, with its own backbone
-    reference: bool = False  # a frozen copy of the policy
+    critic: bool = False  # whether PPO trains a critic with its own backbone
+    reference: bool = False  # whether there is a frozen copy of the policy
     teachers: tuple[Shape, ...] = ()  # other frozen models
-    offload: bool = False  # ZeRO's states in host memory
-    fused: bool = True  # the optimizer makes no temporaries
+    offload: bool = False  # whether ZeRO keeps its states in host memory
+    fused: bool = True  # whether the optimizer is fused, and so makes no temporaries
     moments: int = 8  # bytes per parameter of the optimizer's state; 8 for AdamW
     device: Literal["cpu", "cuda"] = "cuda"
-    quantized: bool = False  # the frozen linear layers have 4 bits
-    average: bool = False  # a frozen copy of the policy that is its moving average
-    distributions: bool = False  # the loss compares those of policy and teacher
-    nodes: int = 1  # The ranks are on so many machines.
+    quantized: bool = False  # whether the frozen linear layers have 4 bits
+    # Whether there is a frozen copy of the policy that follows it as a moving average.
+    average: bool = False
+    # Whether the loss compares the whole next-token distributions of policy and teacher.
+    distributions: bool = False
+    nodes: int = 1  # number of machines that the ranks are on
 
     @property
     def models(self) -> int:
-        """Trained models of the policy's size."""
+        """The number of trained models that have the policy's size."""
         return 2 if self.critic else 1
 
     @property
     def linear_bytes(self) -> int:
-        """Bytes of an element in linear layers."""
+        """The bytes per element in the matrix products of linear layers."""
         return 4 if self.compute_dtype == "float32" else 2
 
 
 class Activations(NamedTuple):
-    """Bytes per token of a pass through a model's layers."""
+    """The activation memory of a pass through a model's layers, in bytes per token."""
 
-    stored: float  # at the end of the forward pass
-    peak: float  # in the forward or the backward pass
-    is_measured: bool = True  # False: they are those of a Llama with the model's shape
+    stored: float  # still allocated at the end of the forward pass
+    peak: float  # maximum during the forward and backward pass
+    # False if a Llama with the model's shape was measured instead of the model itself.
+    is_measured: bool = True
 
 
 def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
@@ -128,7 +142,8 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
     Defaults for missing keys: heads of 128 elements, and an MLP of four times the width.
     """
     text = config.get_text_config()
-    if getattr(text, "is_heterogeneous", False):  # such as Gemma 4, whose heads differ by layer
+    # In some models, such as Gemma 4, the heads differ by layer. The first layer stands for all.
+    if getattr(text, "is_heterogeneous", False):
         text = text.per_layer_config[0]
     sizes = [p.numel() for p in model.parameters()]
     output = model.get_output_embeddings()
@@ -170,11 +185,11 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
 def states(
     sharding: Sharding, parameters: int, ranks: int, half: bool, moments: int = 8
 ) -> dict[str, float]:
-    """Weights, gradients and optimizer states by name (arXiv:1910.02054 section 3.1).
+    """Returns a rank's bytes of weights, gradients and optimizer states, by name.
 
-    docs/scale.md has the table. DeepSpeed's float32 copy of the weights counts as optimizer state.
-    The paper has all gradients for zero1, which holds during the backward pass; the step only needs
-    a rank's shard.
+    The formulas follow arXiv:1910.02054 section 3.1, and docs/scale.md has the table. DeepSpeed's
+    float32 copy of the weights counts as optimizer state. For zero1 the paper counts all gradients,
+    which is true during the backward pass; the optimizer step only needs a rank's shard.
     """
     local = {part: parameters / ranks for part in PARTS}  # parameters on this rank
     if sharding == "ddp":
@@ -189,11 +204,11 @@ def states(
 
 
 def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
-    """Bytes for the log-probs of a microbatch.
+    """Returns the bytes that computing a microbatch's log-probs in the output head needs.
 
-    These are tiles of logits, hidden states with their float32 gradient, and the new gradient of
-    the head. Few logits are stored; they are freed before the layers' backward pass, so that only
-    the excess over its memory counts.
+    These are the tiles of logits, the hidden states with their float32 gradient, and the new
+    gradient of the head. If there are few logits, they are also stored. They are freed before the
+    layers' backward pass, so only their excess over that pass's memory counts.
     """
     hidden = tokens * shape.width * (4 + setting.linear_bytes)
     weight = 2 if setting.compute_dtype == "half" else 4
@@ -205,7 +220,7 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
 
 
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
-    """Bytes beyond `head` for a divergence of distributions.
+    """Returns the bytes, beyond `head`, for a divergence between policy and teacher.
 
     These are further tiles, the hidden states of both models, the float32 sum of the head's
     gradients, and the heads that are gathered or cast as a whole.
@@ -223,11 +238,12 @@ def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
 
 
 def exchange(shape: Shape, setting: Setting) -> float:
-    """Bytes of the buffers for communication between ranks during the backward pass.
+    """Returns the bytes of the buffers for communication between ranks in the backward pass.
 
-    DDP's buckets hold the gradients, except those of an update's first microbatches, which the last
-    one adds. FSDP gathers two layers, or embedding and head, and reduces a layer's gradient in
-    float32. ZeRO-3 gathers up to 1e9 elements.
+    Under DDP, the gradients of an update's earlier microbatches accumulate outside of the buckets
+    until the last microbatch adds them, so they take memory twice. FSDP gathers two layers, or
+    embedding and head, and reduces a layer's gradient in float32. ZeRO-3 gathers up to 1e9
+    elements.
     """
     if setting.ranks == 1:
         return 0
@@ -241,7 +257,7 @@ def exchange(shape: Shape, setting: Setting) -> float:
 
 
 def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> dict[str, float]:
-    """Peak bytes by part in an update of several microbatches with `tokens` tokens each."""
+    """Returns the peak bytes by part in an update of several microbatches of `tokens` each."""
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     parts["casts"] = setting.models * casts(shape, setting)
     parts["exchange"] = setting.models * exchange(shape, setting)
@@ -258,11 +274,11 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
 
 
 def casts(shape: Shape, setting: Setting) -> float:
-    """Bytes of the bfloat16 copies that autocast makes of the weights of linear layers.
+    """Returns the bytes of autocast's bfloat16 copies of the weights of linear layers.
 
-    Lightning turns autocast's cache off, so a copy serves one call and its backward pass: with
-    gradient checkpointing, only those of one layer exist at once. Weights in 4 bits are dequantized
-    for one call, in any precision.
+    Lightning turns autocast's cache off, so a copy lives for one call and its backward pass. With
+    gradient checkpointing, only one layer's copies exist at once. 4-bit weights are dequantized for
+    each call, in any precision.
     """
     if setting.quantized:
         return (setting.bytes_per_weight + setting.linear_bytes) * shape.width * shape.inner
@@ -273,19 +289,24 @@ def casts(shape: Shape, setting: Setting) -> float:
 
 
 def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
-    """Weights, gradients and optimizer states of the trained module, with its frozen weights."""
+    """Returns the bytes of the trained module's weights, gradients and optimizer states.
+
+    The weights include those that LoRA leaves frozen.
+    """
     half = setting.compute_dtype != "float32"
     sharding = setting.sharding
     trained = shape.parameters if setting.adapters is None else setting.adapters
     parts = states(sharding, setting.models * trained, setting.ranks, half, setting.moments)
-    if setting.adapters is not None:  # the frozen policy
+    # With LoRA, the frozen base weights are added.
+    if setting.adapters is not None:
         ranks = setting.ranks if sharding in ("fsdp", "zero3") else 1
         element = 2 if half and sharding.startswith("zero") else setting.bytes_per_weight
         packed = shape.linear if setting.quantized else 0
         weights = element * (shape.parameters - packed) + (PACKED_BYTES + SCALE_BYTES) * packed
         parts["weights"] += setting.models * weights / ranks
     elif setting.bytes_per_weight == 2 and not sharding.startswith("zero"):
-        parts = {part: size / 2 for part, size in parts.items()}  # all bfloat16
+        # With bfloat16 weights, the gradients and optimizer states are bfloat16 too.
+        parts = {part: size / 2 for part, size in parts.items()}
     if setting.offload:
         parts["optimizer"] = 0
         parts["weights"] *= sharding != "zero3"
@@ -293,7 +314,10 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
 
 
 def frozen_models(shape: Shape, setting: Setting) -> dict[str, float]:
-    """The reference, which with LoRA is the policy without adapters, and the teachers."""
+    """Returns the bytes of the reference model and of the teachers.
+
+    With LoRA the reference takes none, because it is the policy without adapters.
+    """
     has_copy = setting.reference and setting.adapters is None
     teachers = (*setting.teachers, shape) if setting.average else setting.teachers
     return {
@@ -303,8 +327,9 @@ def frozen_models(shape: Shape, setting: Setting) -> dict[str, float]:
 
 
 def frozen(shape: Shape, setting: Setting) -> float:
-    """Bytes of a frozen model, in the precision of the policy's forward pass."""
-    if setting.compute_dtype == "autocast":  # embeddings and norms stay float32
+    """Returns the bytes of a frozen model, in the precision of the policy's forward pass."""
+    # Under autocast, embeddings and norms stay float32.
+    if setting.compute_dtype == "autocast":
         halved = shape.linear + (0 if shape.tied else shape.head)
         return 2 * halved + 4 * (shape.parameters - halved)
     ranks = setting.ranks if setting.sharding in ("fsdp", "zero3") else 1
@@ -312,13 +337,16 @@ def frozen(shape: Shape, setting: Setting) -> float:
 
 
 def host_average(shape: Shape, setting: Setting) -> float:
-    """Most bytes of rank 0's host memory for the float32 average of a teacher in half precision."""
+    """Returns the most host memory, in bytes, for a teacher's float32 moving average.
+
+    Rank 0 keeps that average if the teacher's weights are in half precision.
+    """
     is_half = setting.compute_dtype != "float32" or setting.bytes_per_weight == 2
     return 4 * shape.parameters if setting.average and is_half else 0
 
 
 def idle_bytes(shape: Shape, setting: Setting) -> float:
-    """Bytes that stay allocated between updates.
+    """Returns the bytes that stay allocated between updates.
 
     Gradients are freed after each update unless they are in communication buffers.
     """
@@ -329,44 +357,55 @@ def idle_bytes(shape: Shape, setting: Setting) -> float:
 
 
 def offloaded_bytes(shape: Shape, setting: Setting) -> float:
-    """The part of `idle_bytes` that `offload_trainer` moves: all but DDP's buckets and scales."""
+    """Returns the part of `idle_bytes` that `offload_trainer` moves to host memory.
+
+    DDP's gradient buckets and the scales of 4-bit weights stay on the GPU.
+    """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     scales = setting.models * SCALE_BYTES * shape.linear if setting.quantized else 0
     return sum(parts.values()) - parts["gradients"] - scales
 
 
 def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
-    """Bytes beyond `idle_bytes` for GVM's gradient norms: a pass without gradient, and tiles."""
+    """Returns the bytes, beyond `idle_bytes`, that GVM's gradient norms need.
+
+    They take a forward pass without gradients, and tiles of logits.
+    """
     tiles = TILES * TILE[setting.device]
-    copies = casts(shape, setting._replace(recompute=True))  # no backward pass keeps them
+    # Without a backward pass, only one layer's casts exist at once, as with gradient checkpointing.
+    copies = casts(shape, setting._replace(recompute=True))
     return tokens * (layers.peak + 2 * 4 * shape.width) + copies + tiles
 
 
 def state_bytes(shape: Shape) -> int:
-    """Bytes of a response's recurrent and convolution states, in float32."""
+    """Returns the bytes of a response's recurrent and convolution states, in float32."""
     return 4 * shape.row_states
 
 
 def cached_states(shape: Shape) -> float:
-    """Peak bytes of a response's float32 states in engine=transformers, at any length.
+    """Returns the peak bytes of a response's recurrent states in engine=transformers.
 
-    They are in memory twice while a prompt's are copied to its rows. A pass makes four copies of
-    one layer's, and about half of the layers or more have states.
+    The states are float32, and their size does not depend on the length. They are in memory twice
+    while a prompt's states are copied to its responses. A pass makes four copies of one layer's
+    states, and about half of the layers or more have states.
     """
     return (2 + 4 / (shape.layers / 2)) * state_bytes(shape)
 
 
 def cached_token(shape: Shape, element: int) -> int:
-    """Bytes of a token's keys and values in an engine's cache, over all layers."""
+    """Returns the bytes of a token's keys and values in an engine's cache, over all layers."""
     return 2 * shape.layers * shape.keys * element
 
 
 def paged_token(shape: Shape, element: int) -> int:
-    """The same in vLLM's cache, over the layers that have keys and values."""
+    """Returns the bytes of a token in vLLM's cache, over the layers with keys and values."""
     return cached_token(shape._replace(layers=shape.layers - shape.state_layers), element)
 
 
 def paged_response(shape: Shape, tokens: int, element: int) -> int:
-    """Peak bytes of a response in vLLM's cache. With prefix caching, vLLM reserves two copies of
-    its states (`MambaSpec.max_memory_usage_bytes`)."""
+    """Returns the peak bytes of a response in vLLM's cache.
+
+    With prefix caching, vLLM reserves two copies of a response's recurrent states
+    (`MambaSpec.max_memory_usage_bytes`).
+    """
     return tokens * paged_token(shape, element) + 2 * state_bytes(shape)

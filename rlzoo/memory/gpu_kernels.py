@@ -1,4 +1,4 @@
-"""Makes tensors without values, which report the CPU, take the memory that they take on a GPU.
+"""Makes tensors without values take the memory that they would on a GPU, though they run on a CPU.
 
 A GPU differs in the operations that autocast computes in float32, and in its fused kernels for RMS
 norms and attention. `python -m tests.simulated_gpu.activations` checks this module.
@@ -19,7 +19,8 @@ from rlzoo.models.checks import replaced_attribute
 from rlzoo.models.vocabulary import product_dtype
 
 IS_CUDA = Tensor.is_cuda.__get__  # type: ignore[attr-defined]
-FLOAT32 = {  # functions that autocast computes in float32 on a GPU, and not on a CPU
+# Autocast computes these functions in float32 on a GPU, but not on a CPU.
+FLOAT32 = {
     *("exp", "expm1", "log", "log1p", "log2", "log10", "softplus", "logsumexp"),
     *("pow", "__pow__", "__rpow__", "square", "rsqrt", "reciprocal", "__rtruediv__", "__rdiv__"),
     *("softmax", "log_softmax", "sum", "prod", "cumsum", "cumprod"),
@@ -29,11 +30,12 @@ FLOAT32 = {  # functions that autocast computes in float32 on a GPU, and not on 
 
 @contextmanager
 def as_on_gpu(compute_dtype: ComputeDtype) -> Iterator[None]:
-    """Context of a pass on a GPU. One that computes in bfloat16 has flash attention too."""
+    """Simulates a GPU inside the context; it has flash attention if it computes in bfloat16."""
     capability = (7, 5) if compute_dtype == "float32" else (8, 0)
     with ExitStack() as stack:
         stack.callback(torch.set_autocast_enabled, "cuda", torch.is_autocast_enabled("cuda"))
-        torch.set_autocast_enabled("cuda", compute_dtype == "autocast")  # some families ask for it
+        # Some model families check whether CUDA's autocast is enabled.
+        torch.set_autocast_enabled("cuda", compute_dtype == "autocast")
         stack.enter_context(
             replaced_attribute(torch.cuda, "get_device_capability", lambda *_: capability)
         )
@@ -42,13 +44,14 @@ def as_on_gpu(compute_dtype: ComputeDtype) -> Iterator[None]:
 
 
 class GpuKernels(TorchFunctionMode):
-    """Context in which PyTorch's functions store what they store on a GPU."""
+    """A context in which PyTorch's functions store the tensors that they store on a GPU."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func == IS_CUDA:  # by which rlzoo chooses its attention
+        # Tensors claim to be on a GPU, because rlzoo chooses its attention kernel by `is_cuda`.
+        if func == IS_CUDA:
             return True
         name = getattr(func, "__name__", "")
         if name in FLOAT32 and torch.is_autocast_enabled("cpu") and kwargs.get("dtype") is None:
@@ -67,7 +70,10 @@ def to_float32(value: Any) -> Any:
 
 
 class FusedKernel(torch.autograd.Function):
-    """A kernel that stores its inputs, a float32 for each row of its output, and maybe that."""
+    """Imitates the memory use of a fused kernel.
+
+    It saves its inputs, one float32 for each row of its output, and optionally the output itself.
+    """
 
     @staticmethod
     def forward(ctx: Any, width: int, stores_output: bool, *inputs: Tensor) -> Tensor:
@@ -92,7 +98,7 @@ def fused_kernel(width: int, stores_output: bool, *inputs: Tensor | None) -> Ten
 def fused_rms_norm(
     x: Tensor, shape: Sequence[int], weight: Tensor | None = None, eps: float | None = None
 ) -> Tensor:
-    """`torch.nn.functional.rms_norm`, which is one kernel if input and weight have one dtype."""
+    """Imitates `F.rms_norm` on a GPU, which is one kernel if input and weight have one dtype."""
     if weight is not None and weight.dtype != x.dtype:
         return F.rms_norm(x, list(shape), weight, eps)
     return fused_kernel(x.shape[-1], False, x.contiguous(), weight)
@@ -101,7 +107,10 @@ def fused_rms_norm(
 def fused_attention(
     query: Tensor, key: Tensor, value: Tensor, attn_mask: Tensor | None = None, *_: Any, **__: Any
 ) -> Tensor:
-    """`scaled_dot_product_attention`. No fused kernel takes fewer heads of keys in float32."""
+    """Imitates the memory use of `scaled_dot_product_attention` on a GPU.
+
+    No fused kernel supports grouped-query attention in float32.
+    """
     dtype = product_dtype(query)
     query, key, value = (x.to(dtype) for x in (query, key, value))
     if attn_mask is not None:

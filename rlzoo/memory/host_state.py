@@ -1,8 +1,8 @@
 """Moves weights, buffers and optimizer states from a GPU to host memory, and back.
 
-A parameter keeps its identity and its device, and only loses its data: with another device, PyTorch
-would drop its gradient accumulator, on which DDP has its hooks. Meanwhile its modules hold a copy
-in host memory instead, so they can be read and saved at any time.
+A parameter keeps its identity and its device, and only loses its data. If its device changed,
+PyTorch would drop its gradient accumulator, on which DDP has its hooks. While the data is away, the
+modules hold a copy in host memory instead, so they can be read and saved at any time.
 """
 
 from collections.abc import Iterable, Iterator, MutableMapping
@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 
 class Slot(NamedTuple):
-    """Where a module or an optimizer holds a tensor."""
+    """A dictionary and a key under which a module or an optimizer holds a tensor."""
 
     holder: MutableMapping[str, Any]
     key: str
@@ -24,18 +24,19 @@ class Slot(NamedTuple):
 class MovedTensor(NamedTuple):
     original: Tensor  # on the GPU, without data
     host: Tensor
-    slots: list[Slot]  # several if it is tied
+    slots: list[Slot]  # several if the tensor is tied
 
 
 class HostState:
-    """The tensors that are in host memory.
+    """Tracks the tensors that have been moved to host memory, and moves them back.
 
     Frozen weights are copied each time too, since a callback may have changed them.
     """
 
     def __init__(self) -> None:
         self.moved: list[MovedTensor] = []
-        # By the id of a tensor. They are used again, since new memory is several times slower.
+        # The host copy of each tensor, by its `id`. The buffers are reused, because copying into
+        # new memory is several times slower.
         self.host_buffers: dict[int, Tensor] = {}
 
     @property
@@ -43,7 +44,7 @@ class HostState:
         return sum(tensor.host.nbytes for tensor in self.moved)
 
     def move_out(self, modules: Iterable[nn.Module], optimizers: Iterable[Optimizer]) -> None:
-        """Frees the GPU of their tensors."""
+        """Moves the GPU tensors of these modules and optimizers to host memory."""
         for tensor, slots in gpu_tensors(holders(modules, optimizers)).items():
             host = self.host_buffer(tensor).copy_(tensor.detach())
             self.moved.append(MovedTensor(tensor, host, slots))
@@ -58,12 +59,14 @@ class HostState:
         return torch.empty_like(tensor, device="cpu")
 
     def bring_back(self, device: torch.device | None = None) -> None:
-        """Gives each tensor its data and its slots again.
+        """Restores each tensor's data, and puts the tensor back into its modules or optimizer.
 
         Args:
-            device: None is the tensor's own. Any other ends the training under DDP.
+            device: where to put the data; None is the tensor's own device. After a move to any
+                other device, training under DDP cannot continue.
         """
-        while self.moved:  # an error or Ctrl-C leaves each tensor either moved or back
+        # One tensor at a time, so that an error or Ctrl-C leaves each one either moved or restored.
+        while self.moved:
             original, host, slots = self.moved[-1]
             original.data = host.to(device or original.device)
             fill(slots, original)
@@ -71,11 +74,12 @@ class HostState:
 
 
 def stand_in(tensor: Tensor, host: Tensor) -> Tensor:
-    """What a module or an optimizer holds while the data of a tensor is in host memory."""
+    """Returns the object that replaces a tensor in its holder while its data is in host memory."""
     if not isinstance(tensor, nn.Parameter):
         return host
     parameter = nn.Parameter(host, tensor.requires_grad)
-    if hasattr(tensor, "quant_state"):  # the scales of a weight in 4 bits stay on the GPU
+    # The scales of a 4-bit weight stay on the GPU.
+    if hasattr(tensor, "quant_state"):
         vars(parameter)["quant_state"] = tensor.quant_state
     return parameter
 
@@ -83,7 +87,7 @@ def stand_in(tensor: Tensor, host: Tensor) -> Tensor:
 def holders(
     modules: Iterable[nn.Module], optimizers: Iterable[Optimizer]
 ) -> Iterator[MutableMapping[str, Any]]:
-    """The dictionaries with the parameters and buffers of modules and the states of optimizers."""
+    """Yields the dictionaries of modules' parameters and buffers, and of optimizers' states."""
     for root in modules:
         for module in root.modules():
             yield module._parameters
@@ -93,8 +97,10 @@ def holders(
 
 
 def gpu_tensors(holders: Iterable[MutableMapping[str, Any]]) -> dict[Tensor, list[Slot]]:
-    """Each tensor on a GPU with its slots, except those whose data is in inner tensors, such as
-    quantized ones."""
+    """Maps each tensor on a GPU to the slots that hold it.
+
+    Tensor subclasses whose data is in inner tensors, such as quantized ones, are left out.
+    """
     slots: dict[Tensor, list[Slot]] = {}
     for holder in holders:
         for key, value in holder.items():

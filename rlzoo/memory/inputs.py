@@ -1,4 +1,4 @@
-"""Reads from a workload and its model what the memory forecast is computed from."""
+"""Collects the inputs of the memory forecast from a workload and its model."""
 
 import math
 from collections.abc import Callable, Iterable
@@ -36,18 +36,26 @@ from rlzoo.models.quantization import check_not_sharded
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
 
-# Bytes of a process besides tensors: CUDA's context, NCCL, graphs, a sleeping vLLM; code.
+# The bytes that a process needs besides tensors. On a GPU these are CUDA's context, NCCL, CUDA
+# graphs and a sleeping vLLM; on a CPU, the program's code.
 CONTEXT = {"cuda": 4.0e9, "cpu": 0.7e9}
-# Share of memory left free: for fragmentation on a GPU; for the system, its page cache and verifier
-# workers on a CPU, and on a GPU that shares its memory with them.
+# The share of memory that is left free. On a GPU it allows for fragmentation. On a CPU, and on a
+# GPU that shares the host's memory, it is for the system, its page cache and verifier workers.
 SLACK = {"cuda": 0.05, "cpu": 0.25}
-MAX_ENGINE_SHARE = 0.9  # of a GPU
-MAX_NUM_SEQS = 512  # vLLM's default on a GPU; rlzoo/engines/vllm/engine.py
-ENGINE_WORK = 3.0e9  # bytes of vLLM besides weights and cache: a prefill of 16,384 tokens
-CACHE_OVERHEAD = 1.25  # allocated by used columns of the cache of engine=transformers
-SAMPLING_TILES = 3  # logits, their distribution, and its sums in float64
-QUEUED_TOKEN = 16  # bytes of a token that waits for its step: its id, log-prob and age
-MOMENTS = {  # bytes per parameter of an optimizer's state, by class name
+# An engine gets at most this share of a GPU's memory.
+MAX_ENGINE_SHARE = 0.9
+# vLLM's default of `max_num_seqs` on a GPU; see rlzoo/engines/vllm/engine.py.
+MAX_NUM_SEQS = 512
+# The bytes that vLLM needs besides weights and cache, for a prefill of 16,384 tokens.
+ENGINE_WORK = 3.0e9
+# The KV cache of engine=transformers allocates this many positions for each one that it uses.
+CACHE_OVERHEAD = 1.25
+# Sampling holds this many tiles of logits: the logits, their distribution, and its sums in float64.
+SAMPLING_TILES = 3
+# The bytes of a generated token that waits for its rollout step: its id, log-prob and age.
+QUEUED_TOKEN = 16
+# The bytes of optimizer state per parameter, by the optimizer's class name.
+MOMENTS = {
     "AdamW": 8,
     "Adam": 8,
     "SGD": 0,  # 4 with momentum
@@ -57,28 +65,37 @@ MOMENTS = {  # bytes per parameter of an optimizer's state, by class name
 
 
 class EngineMemory(NamedTuple):
-    """Memory of an inference engine on a rank's device: a fixed share, or bytes per response."""
+    """The memory of an inference engine on a rank's device.
 
-    weights: float = 0  # bytes on a device
+    An engine takes either a fixed share of the device, or a number of bytes for each response.
+    """
+
+    weights: float = 0  # bytes of the weights on each device
     work: float = 0  # bytes besides weights and cache
-    row: float = 0  # bytes of the cache of a response at the maximum length
-    key: str = "engine"  # where the engine's settings are
+    row: float = 0  # bytes of cache for one response of the maximum length
+    key: str = "engine"  # config key of the engine's settings
     parallel: int = 1  # devices per engine
-    max_parallel: int = 1  # devices of a machine
+    max_parallel: int = 1  # devices per machine
     is_parallel_auto: bool = False  # Whether `tensor_parallel` is "auto".
     has_share: bool = False
     share: float | None = None  # gpu_memory_share; None: auto
     rows: int | None = None  # max_rows; None: auto
     max_num_seqs: int = 0  # responses that vLLM decodes at once; 0 for all but vLLM on a GPU
-    converted: float = 0  # bytes of a layer in both layouts, while a sync gives it to vLLM
+    # The bytes of one layer in both weight layouts, which exist while a weight sync sends it to
+    # vLLM.
+    converted: float = 0
     asleep: float = 0  # bytes that stay allocated during training
-    sleeps: bool = True  # whether the rest is freed during training
-    host: float | None = None  # bytes of host memory, if the engine is on the CPU beside a GPU
-    shared: float = 0  # bytes of the trainer's weights that it reads, or copies from host memory
+    sleeps: bool = True  # whether all other bytes are freed during training
+    # The bytes of host memory available to an engine that runs on the CPU while the trainer is on a
+    # GPU.
+    host: float | None = None
+    # The bytes of the trainer's weights that the engine reads directly. With offloading, it copies
+    # them from host memory.
+    shared: float = 0
 
     @property
     def fixed(self) -> float:
-        """Bytes without the cache."""
+        """The bytes that the engine needs without its cache."""
         return self.weights + self.work
 
     @property
@@ -87,9 +104,10 @@ class EngineMemory(NamedTuple):
         return self.fixed + self.row
 
     def auto_share(self, available: float, total: float) -> float:
-        """The share for `gpu_memory_share=auto`: what is available, up to what responses can fill.
+        """Returns the share for `gpu_memory_share=auto`: all that is available and useful.
 
-        vLLM keeps an object for each block of its cache: a tiny policy would get millions.
+        The share is capped at what responses can fill, because vLLM keeps an object for each block
+        of its cache, and a tiny policy would get millions of blocks.
 
         Args:
             available: bytes that the engine may use.
@@ -101,44 +119,54 @@ class EngineMemory(NamedTuple):
 
 
 class MemoryInputs(NamedTuple):
-    """What a forecast is computed from."""
+    """The sizes and settings from which a memory forecast is computed."""
 
     shape: Shape
     layers: Layers
     setting: Setting
     total: float  # bytes of a rank's device
-    longest: int  # tokens of the longest prompt and response of training
-    unsplit: int  # tokens that always share a microbatch: the longest sequence, or a pair of them
-    tokens: int | None  # of a microbatch; None: auto
+    longest: int  # tokens in the longest prompt plus response in training
+    # The tokens that cannot be split across microbatches: the longest sequence, or a pair of such
+    # sequences.
+    unsplit: int
+    tokens: int | None  # tokens per microbatch; None: auto
     engine: EngineMemory
     has_norms: bool  # whether the sampler computes gradient norms
     is_estimate: bool = False  # whether the optimizer is unknown and counted as AdamW
-    unknown_teachers: int = 0  # counted as large as the policy
+    unknown_teachers: int = 0  # teachers of unknown size, counted as large as the policy
     reward_model: float = 0  # bytes of classifiers and reward models beside the policy
-    update_tokens: float = math.inf  # of a rank's largest update
-    responses: float = math.inf  # of a rank, generated at once
-    auto_recompute: bool = False  # gradient checkpointing is off if microbatches fit without
+    update_tokens: float = math.inf  # tokens in a rank's largest update
+    responses: float = math.inf  # responses that a rank generates at once
+    # Whether gradient checkpointing is `auto`, and so turned off if microbatches fit without it.
+    auto_recompute: bool = False
     offload_trainer: bool | None = False  # None: auto
-    can_offload: bool = False  # whether strategy and engine allow it
+    can_offload: bool = False  # whether strategy and engine allow `offload_trainer`
     tower: float = 0  # bytes of the unsharded copy of the vision tower that encodes images
     has_agent: bool = False  # see `Workload`
-    step: GenerationWork | None = None  # of an engine in a typical rollout step, if it is vLLM
-    gpu: Gpu | None = None  # The choices of `auto` assume its speed; with None they ignore time.
-    spare_host: float = math.inf  # bytes of host memory that a rank may take only to save time
-    queued: float = 0  # most bytes of host memory for a rank's responses to later rollout steps
+    # The work of one engine in a typical rollout step. It is None unless the engine is vLLM on a
+    # GPU.
+    step: GenerationWork | None = None
+    # The GPU whose speed is assumed when `auto` settings are chosen. With None, the choices ignore
+    # time.
+    gpu: Gpu | None = None
+    # The bytes of host memory that a rank may use for offloading if that only saves time.
+    spare_host: float = math.inf
+    # The most bytes of host memory that a rank's responses to later rollout steps take.
+    queued: float = 0
     is_integrated: bool = False  # see `Hardware`
-    longest_validated: int = 0  # tokens of the longest prompt and response of validation
-    free_share: float = 0  # Microbatches without gradient checkpointing leave this share free.
+    longest_validated: int = 0  # tokens in the longest prompt plus response in validation
+    # Without gradient checkpointing, microbatches must leave this share of the memory free.
+    free_share: float = 0
     parallel_sizes: tuple[int, ...] = ()  # The values that `tensor_parallel=auto` may take.
 
     @property
     def longest_generated(self) -> int:
-        """Tokens of the longest sequence in the engine."""
+        """The tokens in the longest sequence that the engine generates."""
         return max(self.longest, self.longest_validated)
 
     @property
     def activations(self) -> Activations:
-        """Of a training pass in this setting."""
+        """The activation memory of a training pass with these settings."""
         return measure_activations(self.layers, self.setting)
 
 
@@ -150,14 +178,14 @@ def memory_inputs(
     size: DataSize | None = None,
     read_config: Callable[..., PretrainedConfig] = load_config,
 ) -> MemoryInputs:
-    """The inputs of a workload's forecast.
+    """Collects the inputs of a workload's memory forecast.
 
     Args:
-        model: of the policy; may be on the meta device.
+        model: the policy's model, which may be on the meta device.
         total: bytes of a rank's device.
         vllm: whether engine=auto is vLLM.
-        size: of the data, if it is known.
-        read_config: called for each teacher.
+        size: the size of the data, if it is known.
+        read_config: loads the config of each teacher.
     """
     algo = workload.algo
     shape = formulas.shape_of(model.config, model)
@@ -194,11 +222,12 @@ def memory_inputs(
 
 
 def longest_validated(workload: Workload, longest_prompt: int, config: PretrainedConfig) -> int:
-    """Tokens of a validation's longest sequence. Suites are read later, so their questions count
-    as `max_prompt_tokens`.
+    """Returns the tokens in the longest sequence of a validation.
+
+    Evaluation suites are read later, so their questions count as `max_prompt_tokens` long.
 
     Args:
-        longest_prompt: of the data, tokens.
+        longest_prompt: tokens in the longest prompt of the data.
     """
     prompt = workload.max_prompt_tokens if workload.has_suites else longest_prompt
     tokens = prompt + workload.val_response_tokens
@@ -213,11 +242,13 @@ def with_generation(
     vllm: bool,
     size: DataSize | None,
 ) -> MemoryInputs:
-    """Adds engine, reward model and the sizes of a rollout step."""
+    """Adds the engine, the reward model and the sizes of a rollout step to the inputs."""
     hardware = workload.hardware
     ranks = inputs.setting.ranks
     trained = generation.responses_per_step
-    if generation.partial_rollout_tokens:  # the responses of so many steps may run and end together
+    # With partial rollouts a response takes several steps, so the responses of that many steps may
+    # run, and end, together.
+    if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling
     responses = math.inf
@@ -273,7 +304,7 @@ def typical_step(generation: Generation, workload: Workload, num_engines: float)
 
 
 def with_tensor_parallel(inputs: MemoryInputs, size: int) -> MemoryInputs:
-    """Returns the inputs of the same run with so many GPUs for each vLLM engine."""
+    """Returns the inputs of the same run with `size` GPUs for each vLLM engine."""
     engine = inputs.engine
     if inputs.step is None or size == engine.parallel:
         return inputs
@@ -285,7 +316,7 @@ def with_tensor_parallel(inputs: MemoryInputs, size: int) -> MemoryInputs:
 
 
 def engine_obstacle(node: Node | None, engine: EngineMemory) -> str | None:
-    """Why an engine's settings keep the trainer from being offloaded; None if they do not."""
+    """Returns why an engine's settings rule out offloading the trainer, or None if they do not."""
     if engine.host is not None or (
         node is not None and capabilities(target_of(node)).runs_in_own_process
     ):
@@ -294,7 +325,7 @@ def engine_obstacle(node: Node | None, engine: EngineMemory) -> str | None:
 
 
 def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
-    """How a workload trains."""
+    """Returns the training settings of a workload that memory depends on."""
     algo = workload.algo
     hardware = workload.hardware
     options = workload.policy_options
@@ -335,8 +366,7 @@ def optimizer_arguments(algo: Trainable) -> dict[str, Any]:
 
 
 def optimizer_name(algo: Trainable) -> str:
-    """Returns the name of the optimizer's class; an empty one for a subclass with its own
-    `configure_optimizers`."""
+    """Returns the name of the optimizer's class, or "" if `configure_optimizers` is overridden."""
     if overrides(algo, "configure_optimizers"):
         return ""
     factory = algo.optimizer_factory
@@ -352,14 +382,15 @@ def optimizer_moments(algo: Trainable) -> int | None:
 def teacher_shapes(
     teachers: Iterable[Any], read_config: Callable[..., PretrainedConfig]
 ) -> list[Shape | None]:
-    """Shapes of the teachers in memory; None for one whose configuration cannot be read."""
+    """Returns the shapes of the local teachers, with None where a config cannot be read."""
     shapes: list[Shape | None] = []
     for teacher in teachers:
         if is_address(teacher):
             continue
         shape = None
         if isinstance(teacher, str):
-            with suppress(UserError):  # loading it reports the error
+            # Loading the teacher reports this error later.
+            with suppress(UserError):
                 config = read_config(teacher, key="algo.teacher")
                 shape = formulas.shape_of(config, empty_model(config))
         shapes.append(shape)
@@ -367,7 +398,7 @@ def teacher_shapes(
 
 
 def reward_model_bytes(reward: Node | None, on_gpu: bool) -> float:
-    """Bytes of the reward's models on a rank's device; see `Classifier.device_bytes`."""
+    """Returns the bytes of the reward's models on a device; see `Classifier.device_bytes`."""
     if reward is None:
         return 0
     total = 0.0
@@ -379,7 +410,7 @@ def reward_model_bytes(reward: Node | None, on_gpu: bool) -> float:
 
 
 def count_adapters(model: PreTrainedModel, lora: Any) -> int:
-    """Parameters of LoRA's adapters."""
+    """Counts the parameters that LoRA's adapters would have."""
     settings = lora_settings(lora)
     modules = dict(model.named_modules())
     layers = (modules[name] for name in target_names(model, settings["target_modules"]))
@@ -400,14 +431,16 @@ def engine_memory(
     vllm: bool,
     is_ahead: bool = False,
 ) -> EngineMemory:
-    """The memory of the engine with these settings; nothing if it is a server on other devices.
+    """Returns the memory of the engine that `node` configures; 0 for a server on other devices.
 
     Args:
-        is_ahead: whether later rollout steps are under way during updates. An engine in its own
-            process then keeps generating; one in the trainer's stops and frees its cache.
+        is_ahead: whether later rollout steps are being generated during updates. An engine in its
+            own process then keeps generating; one in the trainer's process stops and frees its
+            cache.
     """
     key = "engine"
-    if "vllm" in node and "transformers" in node:  # engine=auto
+    # Only engine=auto has the settings of both engines.
+    if "vllm" in node and "transformers" in node:
         key = "engine.vllm" if vllm else "engine.transformers"
         node = node["vllm"] if vllm else node["transformers"]
     if "max_rows" in node:
@@ -448,13 +481,14 @@ def engine_memory(
 def transformers_memory(
     node: Node, hardware: Hardware, shape: Shape, setting: Setting, longest: int
 ) -> EngineMemory:
-    """The memory of engine=transformers, in the trainer's process or in its own on the CPU."""
+    """Returns the memory of engine=transformers, in the trainer's process or its own CPU one."""
     has_own_process = capabilities(target_of(node)).runs_in_own_process
     on_cpu = has_own_process or node.get("device") == "cpu"
     host = None
     if on_cpu and setting.device == "cuda":
         per_rank = machine_bytes() // hardware.devices
-        host = (1 - SLACK["cpu"]) * per_rank - 2 * CONTEXT["cpu"]  # two processes
+        # Each rank then has two processes: the trainer's and the engine's.
+        host = (1 - SLACK["cpu"]) * per_rank - 2 * CONTEXT["cpu"]
     engine = decoder_memory(shape, setting, longest, host, has_own_process)
     return engine._replace(rows=None if node["max_rows"] == "auto" else int(node["max_rows"]))
 
@@ -466,7 +500,9 @@ def decoder_memory(
     host: float | None = None,
     has_own_process: bool = False,
 ) -> EngineMemory:
-    """`transformers_memory` with max_rows=auto, by default on the trainer's device.
+    """Returns the memory of engine=transformers with max_rows=auto.
+
+    By default the engine is on the trainer's device.
 
     Args:
         host: see `EngineMemory`.
@@ -474,14 +510,18 @@ def decoder_memory(
     device = setting.device if host is None else "cpu"
     size = setting.bytes_per_weight if setting.compute_dtype == "float32" else 2
     weights: float = size * shape.parameters
-    packed = weights if device == "cpu" else 0  # a copy: rlzoo/engines/transformers/decoding.py
+    # On a CPU the engine keeps a second, packed copy of the weights; see
+    # rlzoo/engines/transformers/decoding.py.
+    packed = weights if device == "cpu" else 0
     shared = 0.0
     if setting.quantized and not has_own_process:
         weights, shared = shared_model_bytes(shape, setting, size)
         packed = formulas.casts(shape, setting) + (size * shape.head if device == "cpu" else 0)
-        if host is not None:  # on another device than the trainer
+        # An engine on the CPU cannot share the weights of a trainer on a GPU.
+        if host is not None:
             weights, shared = weights + shared, 0
-    key_size = 4 if device == "cpu" and shape.width >= MIN_WIDTH else size  # `TransposedKVLayer`
+    # For a wide model on a CPU, `TransposedKVLayer` caches the keys in float32.
+    key_size = 4 if device == "cpu" and shape.width >= MIN_WIDTH else size
     token = (formulas.cached_token(shape, key_size) + formulas.cached_token(shape, size)) / 2
     return EngineMemory(
         weights=weights,
@@ -495,10 +535,11 @@ def decoder_memory(
 
 
 def shared_model_bytes(shape: Shape, setting: Setting, size: int) -> tuple[float, float]:
-    """What engine=transformers copies of a policy in 4 bits, and what it shares with the trainer.
+    """Returns the bytes of a 4-bit policy that engine=transformers copies, and that it shares.
 
     Args:
-        size: bytes of the engine's dtype. Embeddings and head of another dtype are copied.
+        size: bytes per element of the engine's dtype. Embeddings and head are copied if they have
+            another dtype.
     """
     adapters = size * (setting.adapters or 0)
     packed = formulas.PACKED_BYTES * shape.linear

@@ -1,6 +1,7 @@
 """The rules by which `strategy=auto` and `engine.tensor_parallel=auto` choose among layouts.
 
-The estimates behind them were not measured, so a layout that is less simple must be clearly faster.
+A layout says how the trainer and the inference engine are spread over the GPUs. The time estimates
+behind the rules were not measured, so a more complex layout must be clearly faster to be chosen.
 """
 
 from collections.abc import Sequence
@@ -9,14 +10,15 @@ from typing import NamedTuple
 from rlzoo.memory.formulas import Sharding
 from rlzoo.memory.inputs import MemoryInputs
 
-# A layout is clearly faster than one whose rollout step takes more than so many times as long.
+# Layouts count as equally fast if their rollout steps take at most this many times as long as the
+# fastest.
 NEARLY_EQUAL = 1.1
-# Tensor parallelism has to make generation so many times as fast.
+# Tensor parallelism is chosen only if it makes generation at least this many times as fast.
 MIN_GENERATION_GAIN = 1.5
-# The strategies that `auto` may choose, from the simplest on.
+# The strategies that `auto` may choose, the simplest first.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
-# What has trained and resumed with tensor parallelism under each of these strategies, in
-# tests/simulated_gpu/test_tensor_parallel.py. With any other feature of
+# The features that are tested to train and resume with tensor parallelism under each of these
+# strategies, in tests/simulated_gpu/test_tensor_parallel.py. With any other feature of
 # `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU for each engine.
 RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
 
@@ -30,7 +32,7 @@ class Layout(NamedTuple):
 
     @property
     def strategy(self) -> str:
-        """The name of its file in conf/strategy."""
+        """The name of the strategy's file in conf/strategy."""
         name = self.sharding.replace("zero", "deepspeed_zero")
         return f"{name}_offload" if self.offload and self.sharding == "zero3" else name
 
@@ -39,7 +41,7 @@ class Layout(NamedTuple):
         return self.tensor_parallel or 1
 
     def __str__(self) -> str:
-        """Returns it as on the command line."""
+        """Returns the layout as command-line settings."""
         settings = [f"strategy={self.strategy}"]
         if self.offload and self.sharding != "zero3":
             settings.append("strategy.offload=true")
@@ -53,7 +55,7 @@ class Candidate(NamedTuple):
 
     layout: Layout
     generation: float
-    step: float  # It includes generation.
+    step: float  # the whole step, including generation
 
 
 def layout_of(inputs: MemoryInputs) -> Layout:
@@ -62,16 +64,22 @@ def layout_of(inputs: MemoryInputs) -> Layout:
 
 
 def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
-    """Returns the powers of two that split a machine's GPUs, the heads of keys and values, and the
-    MLP evenly."""
+    """Returns the possible values of `tensor_parallel`.
+
+    These are the powers of two that divide a machine's GPUs, the key-value heads and the MLP's
+    width.
+    """
     counts = (inputs.engine.max_parallel, inputs.shape.key_heads, inputs.shape.inner)
     sizes = (2**power for power in range(inputs.engine.max_parallel.bit_length()))
     return tuple(size for size in sizes if not any(count % size for count in counts))
 
 
 def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
-    """Returns the simplest layout that no other beats clearly. An engine gets several GPUs only if
-    it does not fit on one, or if they have NVLink and generate much faster."""
+    """Returns the simplest layout that no other layout beats clearly.
+
+    An engine gets several GPUs only if it does not fit on one, or if they have NVLink and generate
+    much faster.
+    """
     if not any(x.layout.engine_gpus == 1 for x in candidates):
         return simplest(candidates)
 
@@ -84,8 +92,11 @@ def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
 
 
 def simplest(candidates: Sequence[Candidate]) -> Candidate:
-    """Returns, of the nearly fastest: DeepSpeed before FSDP, then the fewest GPUs for an engine,
-    and then the lowest stage of ZeRO."""
+    """Returns the simplest of the layouts that are nearly the fastest.
+
+    It prefers DeepSpeed to FSDP, then the fewest GPUs for an engine, and then the lowest ZeRO
+    stage.
+    """
 
     def complexity(candidate: Candidate) -> tuple[bool, int, str]:
         layout = candidate.layout
@@ -96,8 +107,11 @@ def simplest(candidates: Sequence[Candidate]) -> Candidate:
 
 
 def generation_gain(candidate: Candidate, candidates: Sequence[Candidate]) -> float:
-    """Returns how many times as fast a layout generates as without tensor parallelism: with its own
-    strategy, or with the one that `auto` would then choose if that generates faster."""
+    """Returns a layout's speedup in generation over running without tensor parallelism.
+
+    The baseline has the same strategy, or the strategy that `auto` would choose without tensor
+    parallelism, whichever generates faster.
+    """
     single = [x for x in candidates if x.layout.engine_gpus == 1]
     same_strategy = [x for x in single if x.layout.sharding == candidate.layout.sharding]
     return min(x.generation for x in [simplest(single), *same_strategy]) / candidate.generation

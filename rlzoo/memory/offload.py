@@ -1,8 +1,9 @@
 """`offload_trainer`: trainer and inference engine use a GPU alternately.
 
 A weight sync first moves the trainer's models and optimizer states to host memory, and the engine
-gets its weights from there. They return when the engine sleeps, before any hook of a callback.
-Reward models stay on the GPU, since they score during generation, and so do DDP's buckets.
+gets its weights from there. They return to the GPU when the engine sleeps, before any callback hook
+runs. Reward models stay on the GPU, since they score during generation. DDP's gradient buckets stay
+too.
 """
 
 import logging
@@ -24,13 +25,15 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-MAX_HELD = 2e8  # of the moved bytes, that the GPU may not get back, in blocks that others share
+# Up to this many of the moved bytes may stay reserved on the GPU without a warning, because they
+# lie in blocks that other tensors share.
+MAX_HELD = 2e8
 ENGINE_ELSEWHERE = "the engine does not generate on the trainer's GPU"
 ENGINE_STAYS_AWAKE = "the engine does not free the GPU during training (engine.sleep_level=0)"
 
 
 def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
-    """Why the trainer cannot be offloaded, whatever the engine; None if it can."""
+    """Returns why the trainer cannot be offloaded, whatever the engine, or None if it can."""
     if not hardware.on_gpu:
         return "the policy trains on the CPU, so it is in host memory already"
     if hardware.is_integrated:
@@ -54,7 +57,7 @@ def cannot_offload(obstacle: str) -> CannotOffload:
 
 
 class NoOffload:
-    """The trainer stays on its device; see `Offload`."""
+    """A stand-in for `Offload` that does nothing: the trainer stays on its device."""
 
     def move_out(self) -> None: ...
 
@@ -75,7 +78,7 @@ class Offload(NoOffload):
         prefetch: whether the engine generates during training.
 
     Raises:
-        UserError: the Trainer or the engine does not allow it.
+        UserError: the Trainer or the engine does not allow offloading.
     """
 
     def __init__(self, algo: Any, engine: Engine, prefetch: bool) -> None:
@@ -84,10 +87,11 @@ class Offload(NoOffload):
         self.engine = engine
         self.state = HostState()
         self.warn_once = WarnOnce(log)
-        engine.sleep()  # engine=transformers is built on the GPU
+        # engine=transformers is built on the GPU, so it must free the GPU first.
+        engine.sleep()
 
     def move_out(self) -> None:
-        """Leaves the GPU to the engine, unless it has it."""
+        """Moves the trainer to host memory, unless it is there, to free the GPU for the engine."""
         if self.state.moved:
             return
         with self.algo.ledger.phase("offload"):
@@ -99,11 +103,13 @@ class Offload(NoOffload):
     def move_to_host(self) -> None:
         algo = self.algo
         self.state.move_out([algo, *algo.frozen.values()], algo.trainer.optimizers)
-        torch.clear_autocast_cache()  # Lightning validates within autocast, which keeps its casts
-        torch.cuda.empty_cache()  # vLLM allocates outside of PyTorch's cache
+        # Lightning validates inside autocast, which caches its casts of the weights on the GPU.
+        torch.clear_autocast_cache()
+        # Releases PyTorch's cached memory, because vLLM allocates outside of that cache.
+        torch.cuda.empty_cache()
 
     def check_freed(self, freed: int) -> None:
-        """Warns once if the GPU still holds what was moved."""
+        """Warns once if moving the trainer freed much less GPU memory than was moved."""
         moved = self.state.num_bytes
         if moved - freed > MAX_HELD:
             gaps = "" if has_expandable_segments() else f" Or set {USE_EXPANDABLE}."
@@ -115,7 +121,7 @@ class Offload(NoOffload):
             )
 
     def bring_back(self) -> None:
-        """Puts the engine to sleep and gives the GPU to the trainer, unless it has it."""
+        """Puts the engine to sleep and moves the trainer back to the GPU, unless it is there."""
         if not self.state.moved:
             return
         self.engine.sleep()
@@ -126,7 +132,10 @@ class Offload(NoOffload):
 
     @contextmanager
     def trainer_on_device(self) -> Iterator[None]:
-        """For passes of the trainer while the engine is awake. It then gets its weights again."""
+        """Brings the trainer back to the GPU inside the context, while the engine is in use.
+
+        The engine sleeps meanwhile. On exit it wakes up and gets its weights again.
+        """
         version = self.engine.version
         self.bring_back()
         yield
@@ -135,19 +144,23 @@ class Offload(NoOffload):
         self.engine.load_weights(engine_weights(self.algo, self.engine.dtype), version)
 
     def release(self) -> None:
-        """Makes all tensors ordinary ones of the CPU, before and after the strategy uses them.
+        """Turns all tensors into ordinary CPU tensors, before and after the strategy uses them.
 
-        Before, since transformers loads a model into one block of the GPU, which cannot be freed
-        once a tensor that stays, such as a bucket, is in it. After, since vLLM needs the GPU to
-        shut down, and after an error the engine may still fill it.
+        It is called before, because transformers loads a model into one block of GPU memory. That
+        block cannot be freed once it holds a tensor that stays on the GPU, such as a DDP bucket. It
+        is called after, because vLLM needs GPU memory to shut down, and after an error the engine
+        may still fill the GPU.
         """
         try:
             with self.algo.ledger.phase("offload"):
                 self.move_to_host()
-        except RuntimeError as error:  # after an error of CUDA, which is the one to show
+        except RuntimeError as error:
+            # The move fails after an earlier CUDA error. That error is the one to show, so this is
+            # only a warning.
             log.warning(f"The trainer could not be moved to host memory: {first_line(error)}")
         self.state.bring_back(torch.device("cpu"))
-        self.state = HostState()  # its buffers are the weights now
+        # The old state's host buffers have become the weights, so they must not be reused.
+        self.state = HostState()
 
 
 def check_supported(trainer: Trainer, engine: Engine, prefetch: bool) -> None:

@@ -1,6 +1,7 @@
-"""What a run gives up when it has less memory than the forecast assumed, and in which order:
-smaller microbatches, then gradient checkpointing, then the trainer in host memory. A sharded run
-that began without gradient checkpointing turns it on first.
+"""The settings that a run reduces when it has less memory than the forecast assumed.
+
+The order is: smaller microbatches, then gradient checkpointing, then moving the trainer to host
+memory. A sharded run that began without gradient checkpointing turns it on first.
 
 Only settings that are `auto` change. `rlzoo.loop.out_of_memory` applies the reductions.
 """
@@ -20,7 +21,8 @@ from rlzoo.utils.own_files import reserve
 from rlzoo.utils.ranks import world
 
 FILE = "out_of_memory.json"
-MIN_TOKENS = 256  # of a microbatch, if the longest sequence is unknown
+# The fewest tokens in a microbatch, if the length of the longest sequence is unknown.
+MIN_TOKENS = 256
 
 
 @dataclass(frozen=True)
@@ -30,10 +32,10 @@ class Reductions:
     tokens_per_microbatch: PositiveInt | None = None
     gradient_checkpointing: bool = False
     offload_trainer: bool = False
-    max_rows: PositiveInt | None = None  # of engine=transformers
+    max_rows: PositiveInt | None = None  # responses that engine=transformers decodes at once
 
     def __str__(self) -> str:
-        """As on the command line."""
+        """Returns the reductions as command-line settings."""
         settings = {
             "algo.tokens_per_microbatch": self.tokens_per_microbatch,
             "model.gradient_checkpointing": self.gradient_checkpointing,
@@ -44,7 +46,7 @@ class Reductions:
 
 
 def combine(reductions: Iterable[Reductions]) -> Reductions:
-    """Of each setting, the value that needs the least memory."""
+    """Combines reductions by taking, for each setting, the value that needs the least memory."""
     reductions = list(reductions)
     tokens = filter(None, (x.tokens_per_microbatch for x in reductions))
     rows = filter(None, (x.max_rows for x in reductions))
@@ -57,20 +59,22 @@ def combine(reductions: Iterable[Reductions]) -> Reductions:
 
 
 class Leeway(NamedTuple):
-    """Which settings of a run are `auto`, and the sizes between which its microbatches lie."""
+    """What a run may reduce: which of its settings are `auto`, and its microbatches' bounds."""
 
     auto_tokens: bool = False
     auto_checkpointing: bool = False
     auto_offload: bool = False
     auto_rows: bool = False
     longest: int | None = None  # tokens of the longest sequence; None without a forecast
-    min_tokens: int = MIN_TOKENS  # that always share a microbatch: a sequence, or a pair
-    update_tokens: float = math.inf  # of a rank's largest update
-    has_agent: bool = False  # whose prompts are not those of the data
+    # The tokens that cannot be split across microbatches: one sequence, or a pair.
+    min_tokens: int = MIN_TOKENS
+    update_tokens: float = math.inf  # tokens in a rank's largest update
+    # Whether the run has an agent, which writes its own prompts instead of using those of the data.
+    has_agent: bool = False
     checkpoints_first: bool = False  # Whether checkpointing comes before smaller microbatches.
 
     def allowed(self, reductions: Reductions) -> Reductions:
-        """The reductions without those of settings that the user has set."""
+        """Returns the reductions without those of settings that the user has fixed."""
         return replace(
             reductions,
             tokens_per_microbatch=reductions.tokens_per_microbatch if self.auto_tokens else None,
@@ -80,7 +84,7 @@ class Leeway(NamedTuple):
         )
 
     def shortened(self, longest: int) -> "Leeway":
-        """The same for data whose sequences have at most so many tokens, if these are shorter."""
+        """Returns a copy for sequences of at most `longest` tokens, if that is shorter."""
         if self.longest is None or longest >= self.longest or self.has_agent:
             return self
         return self._replace(
@@ -90,8 +94,10 @@ class Leeway(NamedTuple):
         )
 
     def microbatch_sizes(self, tokens_per_microbatch: int) -> list[int]:
-        """Tokens of the largest microbatch that a setting gives, then half as many each time, down
-        to `min_tokens`."""
+        """Returns the microbatch sizes to try, in tokens, halving down to `min_tokens`.
+
+        The first is the largest microbatch that `tokens_per_microbatch` gives.
+        """
         sizes = []
         tokens = int(min(tokens_per_microbatch, self.update_tokens))
         while tokens > self.min_tokens:
@@ -116,12 +122,12 @@ def leeway_of(forecast: Forecast) -> Leeway:
 
 
 def write_reductions(run_dir: Path, reductions: Reductions) -> None:
-    """Leaves them for the next start of a run that has to end."""
+    """Saves the reductions of a run that has to exit, so that its next start uses them."""
     write_json(reserve(run_dir, FILE), asdict(reductions), rank=world()[0])
 
 
 def read_reductions(run_dir: Path) -> Reductions:
-    """What `write_reductions` has left, if anything; a UserError if the file is damaged."""
+    """Reads what `write_reductions` saved, if anything; raises a UserError if it is damaged."""
     path = run_dir / FILE
     if not path.exists():
         return Reductions()

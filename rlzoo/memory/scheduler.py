@@ -1,8 +1,9 @@
-"""Follows vLLM's scheduler through a call, to count its decoding steps and recomputed tokens.
+"""Simulates vLLM's scheduler for one engine call, to count decoding steps and recomputed tokens.
 
 vLLM runs requests in their order of arrival while the cache has room. When the cache is full, it
-preempts the last one, and later computes again those of its tokens that others have overwritten.
-`python -m experiments.layouts.scheduler` compares this module with the real scheduler.
+preempts the newest request. Later it recomputes those tokens of that request whose cache blocks
+were overwritten. `python -m experiments.layouts.scheduler` compares this module with the real
+scheduler.
 """
 
 import functools
@@ -29,17 +30,20 @@ class Request(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """What an engine does for the requests of a call."""
+    """The work that an engine does for the requests of one call."""
 
-    steps: Counter[int]  # Decoding steps by the number of responses in them.
-    recomputed: int  # Tokens that it computes again after preemptions.
+    # Counts the decoding steps by their batch size.
+    steps: Counter[int]
+    # Tokens that are computed again after preemptions.
+    recomputed: int
 
 
 @functools.lru_cache(maxsize=64)
 def response_lengths(count: int, mean: float, limit: int) -> tuple[int, ...]:
-    """Returns the assumed lengths of responses: with this mean, and cut off at the limit.
+    """Returns `count` assumed response lengths that have this mean and are cut off at `limit`.
 
-    Their quantiles are the multiples of the golden ratio, so that any run of them is a fair sample.
+    Their quantiles are the multiples of the golden ratio modulo 1, so that any consecutive lengths
+    are a fair sample.
     """
     quantiles = (0.5 + GOLDEN_RATIO * np.arange(count)) % 1
     factors = np.exp(LENGTH_SPREAD * np.array([NormalDist().inv_cdf(x) for x in quantiles]))
@@ -58,7 +62,7 @@ def schedule(requests: Sequence[Request], capacity: float, rows: int) -> Schedul
     """Runs all requests to their end.
 
     Args:
-        capacity: tokens of the cache. It is raised to what the largest request needs.
+        capacity: the size of the cache in tokens. It is raised to what the largest request needs.
         rows: the largest number of requests in a decoding step.
     """
     scheduler = Scheduler(requests, capacity, rows)
@@ -69,12 +73,13 @@ def schedule(requests: Sequence[Request], capacity: float, rows: int) -> Schedul
 
 
 class Scheduler:
-    """The state of `schedule`, which jumps from one end or preemption to the next.
+    """The state of the simulation, which jumps from one finished or preempted request to the next.
 
     Attributes:
-        waiting: the indices of the requests that do not run, the next one last.
+        waiting: the indices of the requests that are not running; the next one to start is last.
         running: the step at which each running request ends, by index, in order of arrival.
-        ends: a heap of these steps and indices, which keeps the entries of preempted requests.
+        ends: a heap of pairs (end step, index). Entries of preempted requests stay in it until
+            `decode` drops them.
         remaining: the tokens that each request had yet to generate when it last stopped running.
         reusable: the tokens of the next waiting request that are still in free blocks of the cache.
     """

@@ -1,5 +1,8 @@
-"""Estimates from data sheets how long vLLM decodes with a cache of some size, how long the trainer
-computes, and how long it takes to make room for a larger cache. Nothing was measured."""
+"""Estimates from data sheets how long generation, training and offloading the trainer take.
+
+vLLM's time depends on the size of its cache, which offloading enlarges. None of the estimates was
+measured.
+"""
 
 import functools
 import math
@@ -17,23 +20,31 @@ from rlzoo.memory.formulas import Setting, Shape, paged_token, state_bytes
 from rlzoo.memory.scheduler import Request, Schedule, response_lengths, schedule
 from rlzoo.models.flops import GPUS, Gpu
 
-# These two reproduce a decoding step of Llama-3.1-8B on an H100 in vLLM's blog of 2026-04-22:
-# 6.44 ms, and 43.7 ns for each token in the cache.
-MEMORY_EFFICIENCY = 0.9  # The share of the data sheet's bandwidth.
-LAYER_SECONDS = 45e-6  # The fixed cost of a layer's kernels, which more GPUs do not divide.
-# The rest is assumed.
-ENGINE_EFFICIENCY = 0.6  # The share of the data sheet's operations in the engine's products.
-TRAINING_EFFICIENCY = 0.4  # The same share in the trainer's whole passes.
-GENERATION_MARGIN = 1.5  # Seeds, log-probs and Python make a run so much slower than a benchmark.
+# These two constants reproduce a decoding step of Llama-3.1-8B on an H100 in vLLM's blog of
+# 2026-04-22: 6.44 ms, and 43.7 ns for each token in the cache.
+MEMORY_EFFICIENCY = 0.9  # achieved share of the data sheet's memory bandwidth
+# The fixed time of one layer's kernels, which does not shrink with more GPUs.
+LAYER_SECONDS = 45e-6
+# The remaining constants are assumptions.
+ENGINE_EFFICIENCY = 0.6  # achieved share of peak FLOPs in the engine's matrix products
+TRAINING_EFFICIENCY = 0.4  # achieved share of peak FLOPs in the trainer's whole passes
+# Seeds, log-probs and Python make generation in a run this many times slower than in a benchmark.
+GENERATION_MARGIN = 1.5
 PROMPT_LENGTH = 0.25  # The mean length of a prompt, as a share of the maximum length.
-RESPONSE_LENGTH = 0.5  # The same for a response, where a single estimate is needed.
-# A response wastes one of vLLM's blocks: half at the end of its prompt, and half at its own end.
+# The mean length of a response as a share of its maximum, where a single estimate is needed.
+RESPONSE_LENGTH = 0.5
+# The tokens in a block of vLLM's cache. A response wastes one block on average: half at the end of
+# its prompt, and half at its own end.
 BLOCK_TOKENS = 16
-# The scheduler is followed for at most so many responses. Each further one adds an equal time.
+# The scheduler is simulated for at most this many responses. The time for more is extrapolated
+# linearly.
 MAX_SCHEDULED = 2048
-# Offloading is a clear gain if it saves at least
-MIN_SAVING_PER_MOVING = 2.0  # times the seconds that it costs,
-MIN_SAVED_SHARE = 0.1  # and, net, this share of the seconds of decoding.
+# Offloading the trainer is a clear gain if both of the following conditions hold.
+# The decoding time that it saves is at least this multiple of the time that moving the trainer
+# takes.
+MIN_SAVING_PER_MOVING = 2.0
+# The net saving is at least this share of the decoding time.
+MIN_SAVED_SHARE = 0.1
 
 
 class GenerationWork(NamedTuple):
@@ -44,14 +55,14 @@ class GenerationWork(NamedTuple):
     mean: float  # mean tokens of a response
     longest: int  # tokens of the longest response
     segment: int | None = None  # See `segment_length`; None generates whole responses.
-    group: float = 1  # So many responses share a prompt in the cache.
+    group: float = 1  # number of responses that share a prompt in the cache
 
 
 class OffloadTimes(NamedTuple):
-    """Estimated seconds of a rollout step."""
+    """The estimated seconds in a rollout step, with and without `offload_trainer`."""
 
-    resident: float  # of decoding beside the trainer
-    offloaded: float  # of decoding with the trainer in host memory
+    resident: float  # decoding while the trainer stays on the GPU
+    offloaded: float  # decoding while the trainer is in host memory
     moving: float
 
     @property
@@ -62,17 +73,20 @@ class OffloadTimes(NamedTuple):
 
 
 def with_known_speed(gpu: Gpu) -> Gpu:
-    """Gives a GPU without a data sheet the speed of an H100, without NVLink. It is a fast one, so
-    that the time which a larger cache saves is not overrated."""
+    """Returns the GPU, or an H100 without NVLink if its speed is unknown.
+
+    A fast GPU is assumed so that the time which a larger cache saves is not overestimated.
+    """
     return GPUS["h100"]._replace(nvlink=None) if gpu.peak is None else gpu
 
 
 def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
-    """Returns the tokens of a response that one rollout step has to wait for. With `max_staleness`,
-    a response is decoded during all the steps for which it is under way.
+    """Returns how many tokens of a response one rollout step has to wait for.
+
+    With `max_staleness`, the decoding of a response is spread over all steps during which it runs.
 
     Args:
-        limit: tokens of a response.
+        limit: the most tokens in a response.
     """
     return partial_rollout_tokens or math.ceil(limit / (max_staleness + 1))
 
@@ -84,8 +98,10 @@ def responses_at_once(work: GenerationWork, shape: Shape, cache: float, rows: in
 
 
 def segments(work: GenerationWork) -> list[Request]:
-    """Returns what a typical rollout step generates, without prompts: each response from its start,
-    and from each of its cuts."""
+    """Returns the pieces of responses that a typical rollout step generates, without prompts.
+
+    Responses are cut into segments of `work.segment` tokens, and each segment is one request.
+    """
     size = work.segment or work.longest
     lengths = response_lengths(math.ceil(work.responses), work.mean, work.longest)
     starts = reversed(range(0, work.longest, size))
@@ -94,7 +110,7 @@ def segments(work: GenerationWork) -> list[Request]:
 
 @functools.lru_cache(maxsize=256)
 def engine_schedule(work: GenerationWork, shape: Shape, cache: float, rows: int) -> Schedule:
-    """Returns the decoding steps and recomputed tokens of vLLM with so many bytes of cache."""
+    """Returns vLLM's decoding steps and recomputed tokens with `cache` bytes of cache."""
     token_bytes = max(1, paged_token(shape, 2))
     fixed = round(work.prompt / work.group + state_bytes(shape) / token_bytes) + BLOCK_TOKENS
     requests = [Request(fixed + x.cached, x.new) for x in segments(work)]
@@ -117,7 +133,7 @@ def decoding_seconds(
         seconds_of = functools.partial(decoding_seconds, devices=devices, cache=cache, rows=rows)
         half, whole = (seconds_of(work._replace(responses=x), shape, gpu) for x in (most / 2, most))
         return whole + (work.responses - most) * (whole - half) / (most / 2)
-    # More GPUs than heads of keys and values hold copies of these heads.
+    # With more GPUs than key-value heads, the heads and their cache are replicated.
     copies = max(1.0, devices / shape.key_heads)
     steps, recomputed = engine_schedule(work, shape, cache / copies, rows)
     seconds = sum(count * batch_seconds(shape, gpu, devices, x) for x, count in steps.items())
@@ -136,9 +152,10 @@ def decoding_seconds(
 
 
 def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
-    """Returns the seconds of a decoding step for so many responses, without reading their cache."""
+    """Returns the seconds of a decoding step for `batch` responses, without reading the cache."""
     assert gpu.bandwidth is not None
-    weights = shape.used_by(batch) - (0 if shape.tied else shape.head)  # without the embedding
+    # The embedding is only looked up, so it is not among the weights that are read.
+    weights = shape.used_by(batch) - (0 if shape.tied else shape.head)
     reading = 2 * weights / devices / (MEMORY_EFFICIENCY * gpu.bandwidth)
     layers = shape.layers * LAYER_SECONDS + max(
         reading, product_seconds(shape, gpu, devices, batch)
@@ -148,7 +165,7 @@ def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
 
 
 def product_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> float:
-    """Returns the seconds that an engine multiplies so many tokens with the weights."""
+    """Returns the seconds that an engine takes to multiply `tokens` tokens with the weights."""
     assert gpu.peak is not None
     return 2 * shape.active * tokens / devices / (ENGINE_EFFICIENCY * gpu.peak)
 
@@ -160,13 +177,13 @@ def passing_seconds(operations: float, gpu: Gpu, devices: int) -> float:
 
 
 def update_passes(setting: Setting) -> int:
-    """Returns the operations of an update, as a multiple of the policy's forward pass."""
+    """Returns the FLOPs of an update, as a multiple of those of the policy's forward pass."""
     backward = 2 if setting.adapters is None else 1  # Frozen weights have no gradient.
     return setting.models * (1 + backward + setting.recompute)
 
 
 def microbatch_seconds(shape: Shape, setting: Setting, gpu: Gpu, tokens: int) -> float:
-    """Returns the seconds of a rank's passes over a microbatch, with their communication."""
+    """Returns the seconds of a rank's passes over a microbatch, including communication."""
     computing = passing_seconds(2 * shape.active * tokens * update_passes(setting), gpu, 1)
     traffic = trainer_traffic(shape, setting)
     size = setting.models * (traffic.forward + traffic.backward)
@@ -174,6 +191,9 @@ def microbatch_seconds(shape: Shape, setting: Setting, gpu: Gpu, tokens: int) ->
 
 
 def moving_seconds(offloaded: float, weights: float) -> float:
-    """Seconds to move so many bytes of the trainer to host memory and back, and to send the engine
-    so many bytes of weights from there."""
+    """Returns the seconds that offloading takes in a rollout step.
+
+    It moves `offloaded` bytes of the trainer to host memory and back, and sends `weights` bytes
+    from host memory to the engine.
+    """
     return (2 * offloaded + weights) / HOST_BANDWIDTH

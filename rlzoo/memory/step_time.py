@@ -1,4 +1,4 @@
-"""Estimates the seconds that the trainer takes of a rollout step, with a forecast's layout."""
+"""Estimates the trainer's seconds in a rollout step, for the layout of a forecast."""
 
 import math
 from typing import NamedTuple
@@ -19,19 +19,20 @@ class StepSize(NamedTuple):
     """The responses of a rollout step, over all ranks."""
 
     responses: float
-    group: int  # Responses to a prompt.
+    group: int  # responses per prompt
     prompt: float  # Mean tokens of a prompt.
     mean: float  # Mean tokens of a response.
 
 
 class TrainerWork(NamedTuple):
-    """What the trainer computes in a rollout step, in any layout, if all responses train."""
+    """The trainer's work in a rollout step if all responses train, independent of the layout."""
 
     sequences: float
     length: float  # Mean tokens of a sequence.
     forward: float  # Operations of the policy's forward pass over a sequence.
     scoring_passes: float  # Forward passes of the policy's size over all sequences.
-    teacher_passes: float  # The same for teachers, each weighted by its size beside the policy's.
+    # The same for teachers, each weighted by its size relative to the policy's.
+    teacher_passes: float
     epochs: int  # Training passes over all sequences.
     updates: int  # Optimizer steps of an epoch.
 
@@ -42,14 +43,15 @@ def trainer_work(
     """Counts the passes of an algorithm.
 
     Args:
-        model: of the policy; may be on the meta device.
+        model: the policy's model, which may be on the meta device.
     """
     setting = inputs.setting
     active = inputs.shape.active
     length = step.prompt + step.mean
     training = policy_flops(model, torch.tensor([length]), torch.tensor([step.mean]))
     sequences = step.responses
-    if algo.traits.responses_per_unit > 1:  # One pair of each prompt trains.
+    # An algorithm that trains on pairs uses only one pair of each prompt's responses.
+    if algo.traits.responses_per_unit > 1:
         sequences *= algo.traits.responses_per_unit / step.group
     elif (added := algo.estimate_added()) and added.trains:
         sequences *= 1 + added.number
@@ -86,7 +88,10 @@ def trainer_seconds(forecast: Forecast, gpu: Gpu, work: TrainerWork) -> dict[str
 
 
 def exchanged_bytes(forecast: Forecast, work: TrainerWork) -> float:
-    """Returns the `Traffic` of a rollout step, in which smaller microbatches cost more."""
+    """Returns the bytes that the ranks exchange in a rollout step.
+
+    Smaller microbatches cost more, since shards are exchanged for each one.
+    """
     setting = forecast.inputs.setting
     traffic = trainer_traffic(forecast.inputs.shape, setting)
     update_tokens = work.sequences * work.length / setting.ranks / work.updates

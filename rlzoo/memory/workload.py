@@ -22,13 +22,14 @@ class Hardware(NamedTuple):
     """The devices of a Trainer, and how it uses them."""
 
     on_gpu: bool
-    devices: int  # of a machine
+    devices: int  # per machine
     num_nodes: int
     precision: str
     sharding: Sharding = "ddp"
-    offload: bool = False  # whether weights and optimizer are in host memory
-    saves_asynchronously: bool = False  # from a copy of the trainer on its device
-    is_integrated: bool = False  # whether the GPU's memory is that of the host
+    offload: bool = False  # whether ZeRO keeps weights and optimizer in host memory
+    # Whether checkpoints are saved in a thread, from a copy of the trainer on its device.
+    saves_asynchronously: bool = False
+    is_integrated: bool = False  # whether the GPU shares the host's memory
 
     @property
     def accelerator(self) -> str:
@@ -40,8 +41,10 @@ class Generation(NamedTuple):
 
     responses_per_step: int
     val_responses: int
-    engine: Node | None  # its settings; None if the program has built the engine
-    reward: Node | None  # likewise
+    # The engine's settings; None if the user's program has built the engine.
+    engine: Node | None
+    # The reward's settings; None if the user's program has built the reward.
+    reward: Node | None
     has_pilots: bool
     prefetch: bool
     partial_rollout_tokens: int | None = None
@@ -49,13 +52,13 @@ class Generation(NamedTuple):
     max_staleness: int = 0
     max_oversampling: int = 1  # see `Sampler`
     responses_per_prompt: int = 1
-    # The value that `engine.tensor_parallel=auto` has taken, and those that it may take.
+    # The value that `engine.tensor_parallel=auto` has resolved to, and the values that it may take.
     tensor_parallel: int = 1
     parallel_sizes: tuple[int, ...] = (1,)
 
 
 class ScoringPasses(Protocol):
-    """What the forecast reads of `LogprobPasses`."""
+    """The members of `LogprobPasses` that the forecast reads."""
 
     @property
     def read_scores(self) -> tuple[str, ...]: ...
@@ -64,7 +67,7 @@ class ScoringPasses(Protocol):
 
 
 class Trainable(Described, Protocol):
-    """What the forecast reads of a `PolicyAlgorithm`."""
+    """The members of a `PolicyAlgorithm` that the forecast reads."""
 
     optimizer_factory: OptimizerFactory
     has_auto_microbatches: bool
@@ -82,22 +85,26 @@ class Trainable(Described, Protocol):
 
 
 class Workload(NamedTuple):
-    """A run, as the memory forecast sees it."""
+    """Everything about a run that its memory forecast needs."""
 
-    algo: Trainable  # constructed; its models are not built
-    policy_options: Mapping[str, Any]  # arguments of `load_policy`; defaults for missing ones
+    algo: Trainable  # constructed, but its models are not built yet
+    # The arguments of `load_policy`. Missing ones have their defaults.
+    policy_options: Mapping[str, Any]
     hardware: Hardware
     max_prompt_tokens: int
     max_response_tokens: int
     generation: Generation | None  # None: supervised training
     has_suites: bool = False  # whether validation has prompts from outside the data
-    val_response_tokens: int = 0  # the highest length limit that a validation has of its own
-    has_agent: bool = False  # which writes its own prompts, and any number of sequences
+    # The largest response length limit that any validation sets for itself.
+    val_response_tokens: int = 0
+    # Whether the run has an agent, which writes its own prompts and any number of sequences.
+    has_agent: bool = False
 
 
 def trainer_hardware(trainer: Trainer) -> Hardware:
     strategy = trainer.strategy
-    zero = (getattr(strategy, "config", None) or {}).get("zero_optimization", {})  # of DeepSpeed
+    # Only DeepSpeed's strategy has such a config.
+    zero = (getattr(strategy, "config", None) or {}).get("zero_optimization", {})
     return Hardware(
         on_gpu=not isinstance(trainer.accelerator, CPUAccelerator),
         devices=trainer.num_devices,
@@ -110,14 +117,17 @@ def trainer_hardware(trainer: Trainer) -> Hardware:
 
 
 def saves_asynchronously(trainer: Trainer) -> bool:
-    """Whether Lightning's plugin or rlzoo's `Checkpoint`, which wraps it, saves in a thread."""
+    """Returns whether checkpoints are saved in a thread.
+
+    Lightning's plugin may do that, or rlzoo's `Checkpoint`, which wraps it.
+    """
     io = trainer.strategy.checkpoint_io
     by_callback = any(getattr(x, "asynchronous", False) for x in trainer.checkpoint_callbacks)
     return by_callback or isinstance(getattr(io, "plugin", io), AsyncCheckpointIO)
 
 
 def sharding(strategy: object, stage: int) -> Sharding:
-    """How a class of strategy shards; `stage` is DeepSpeed's."""
+    """Returns how a strategy class shards the model; `stage` is DeepSpeed's ZeRO stage."""
     if is_kind(strategy, DeepSpeedStrategy):
         return ZERO_STAGES.get(stage, "ddp")
     return "fsdp" if is_kind(strategy, ModelParallelStrategy) else "ddp"
@@ -135,7 +145,7 @@ def sharding_of(cfg: Node) -> Sharding:
 
 
 def configured_hardware(cfg: Node) -> Hardware:
-    """The hardware of a run, or that of an evaluation, which has no strategy."""
+    """Returns the hardware in the settings of a run, or of an evaluation without a strategy."""
     hardware = Hardware(
         on_gpu=on_gpu(cfg),
         devices=cfg["trainer"]["devices"],
