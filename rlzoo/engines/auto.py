@@ -21,12 +21,13 @@ def auto_engine(
     pad_token_id: int,
     accelerator: Literal["auto", "cpu", "gpu", "cuda"] = "gpu",
 ) -> Engine:
-    """The fastest engine for this machine and model.
+    """Returns the fastest engine that works for this machine and model.
 
     Args:
-        vllm, transformers: build either engine; see conf/engine.
-        eos_token_ids, pad_token_id: of the tokenizer.
-        accelerator: the trainer's. A policy that trains on the CPU is sampled from there.
+        vllm, transformers: the factories that build the two engines; see conf/engine.
+        eos_token_ids, pad_token_id: the ids of the tokenizer's end and padding tokens.
+        accelerator: the trainer's accelerator. A policy that trains on the CPU also generates on
+            the CPU.
     """
     check_arguments(auto_engine, auto_engine, {"accelerator": accelerator})
     reason = why_not_vllm(accelerator)
@@ -42,7 +43,7 @@ def auto_engine(
 
 
 def why_not_vllm(accelerator: str = "gpu") -> str | None:
-    """Why vLLM is not used on this machine with this trainer.accelerator; None if it is."""
+    """Returns why vLLM is not used with this machine and `trainer.accelerator`, or None."""
     if not torch.cuda.is_available():
         return "no CUDA device"
     if accelerator == "cpu":
@@ -55,16 +56,23 @@ def why_not_vllm(accelerator: str = "gpu") -> str | None:
 
 
 def has_bfloat16() -> bool:
-    """Whether the GPU computes in bfloat16, without which vLLM refuses it: not before Ampere."""
+    """Returns whether the GPU has native bfloat16 support, which came with Ampere.
+
+    vLLM refuses to run in bfloat16 on older GPUs.
+    """
     return bool(torch.cuda.is_bf16_supported(including_emulation=False))
 
 
 def missing_build_tools() -> str | None:
-    """What a machine lacks to compile vLLM's Triton kernels, and how to install it."""
+    """Returns a message if this machine lacks a tool to compile vLLM's Triton kernels.
+
+    The message says how to install the tool. The result is None if nothing is missing.
+    """
     compiler = os.environ.get("CC") or "gcc"
     if shutil.which(compiler) is None and (compiler != "gcc" or shutil.which("clang") is None):
         return f"there is no C compiler {compiler}, which Triton needs. Install gcc, or set CC."
-    scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")  # as Triton
+    # Looks for Python's headers in the same install scheme as Triton does.
+    scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")
     include = sysconfig.get_paths(scheme)["include"]
     folders = [include, *os.environ.get("CPATH", "").split(os.pathsep)]
     if any(Path(folder, "Python.h").is_file() for folder in folders):

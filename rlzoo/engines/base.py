@@ -1,4 +1,8 @@
-"""The engine protocol: token ids in, sampled responses out, weights by name and version."""
+"""The `Engine` protocol, with its requests, responses and shared helper functions.
+
+An engine takes token ids and returns sampled responses. It receives new weights as named tensors
+with a version number.
+"""
 
 import logging
 import zlib
@@ -20,9 +24,9 @@ log = logging.getLogger(__name__)
 
 
 class Prefix(NamedTuple):
-    """The tokens that a response has from earlier rollout steps."""
+    """Describes the part of an unfinished response that earlier rollout steps generated."""
 
-    seed: int  # that the response started with
+    seed: int  # the seed with which the response was started
     length: int
 
 
@@ -30,41 +34,51 @@ class Request(NamedTuple):
     """A prompt with one seed for each of its responses."""
 
     token_ids: tuple[int, ...]
-    seeds: tuple[int, ...]  # non-negative, below 2**63
-    expected: float = 0.0  # tokens of a response; 0 if unknown
-    max_tokens: int | None = None  # of a response, up to `SamplingParams.max_response_tokens`
-    # (request, index in it) of the response that `token_ids` end with, before what a tool replied:
-    # an engine may still have its keys and values
+    seeds: tuple[int, ...]  # Each seed is non-negative and below 2**63.
+    expected: float = 0.0  # the expected length of a response in tokens; 0 if unknown
+    # The token limit for this request's responses, at most `SamplingParams.max_response_tokens`.
+    max_tokens: int | None = None
+    # For a later turn of a conversation: (request index, response index) of the previous turn's
+    # response. `token_ids` end with that response and the tool's reply to it, so the engine may be
+    # able to reuse the response's KV cache.
     continues: tuple[int, int] | None = None
-    # The unfinished response that `token_ids` end with. An engine that can continue its random
-    # numbers uses these instead of `seeds`, and so samples what it would have without the cut.
+    # Set if `token_ids` end with an unfinished response that this request continues. An engine that
+    # can resume that response's random number stream does so instead of using `seeds`. It then
+    # samples the same tokens as if the response had never been interrupted.
     prefix: Prefix | None = None
-    # See `Prompt`. What an engine has cached for equal tokens holds only if this is equal too.
+    # The hash of the prompt's images; see `Prompt`. An engine may reuse its cache for the same
+    # tokens only if this hash is the same too.
     media_hash: str = ""
-    stop: StopStrings | None = None  # of this request, beside those of `SamplingParams`
-    images: Images | None = None  # of the prompt that `token_ids` begin with
-    # An engine that cannot serve all requests at once takes those with lower values first.
+    # Stop strings for this request only. They apply in addition to those of `SamplingParams`.
+    stop: StopStrings | None = None
+    images: Images | None = None  # the images of the prompt at the start of `token_ids`
+    # An engine that cannot serve all requests at once starts with the lowest `priority` values.
     priority: int = 0
-    is_training: bool = False  # False in a validation or an evaluation; an agent may read it
+    # False for requests of a validation or an evaluation. A user's agent may read this flag.
+    is_training: bool = False
 
 
 class Response(NamedTuple):
     token_ids: Tensor  # [L] int64, with the end-of-sequence token if one was sampled
     logprobs: Tensor  # [L] float32 nats, of the sampled tokens after temperature
-    truncated: bool  # ended by the token limit, or by an interruption (see `FollowUps`)
-    near_ties: int  # tokens that rounding may have decided
-    per_token: Mapping[str, Tensor] = {}  # name of a further field of `Rollouts` -> [L]
+    # Whether the token limit or an interruption (see `FollowUps`) cut the response off.
+    truncated: bool
+    # The number of tokens whose sampling was so close that rounding may have changed the token.
+    near_ties: int
+    # Extra per-token values, each [L], by the name of the field of `Rollouts` that they fill.
+    per_token: Mapping[str, Tensor] = {}
 
 
-OnResponse = Callable[[int, int, Response], None]  # (index of request, index in it, response)
+# A callback that gets (request index, index of the response within that request, response).
+OnResponse = Callable[[int, int, Response], None]
 
 
 class SamplingParams(NamedTuple):
-    temperature: float = 1.0  # 0 is greedy
+    temperature: float = 1.0  # 0 means greedy decoding.
     max_response_tokens: int = 128
-    top_p: float = 1.0  # 1 excludes no token
-    top_k: int = 0  # 0 excludes no token
-    stop: StopStrings | None = None  # texts that end a response, as an end token does
+    top_p: float = 1.0  # 1 turns top-p filtering off.
+    top_k: int = 0  # 0 turns top-k filtering off.
+    stop: StopStrings | None = None  # strings that end a response, like an end-of-sequence token
 
     @property
     def is_greedy(self) -> bool:
@@ -72,14 +86,14 @@ class SamplingParams(NamedTuple):
 
 
 def stop_strings_of(request: Request, params: SamplingParams) -> StopStrings | None:
-    """All texts that end the responses to a request."""
+    """Returns the request's own stop strings together with those of `params`."""
     if request.stop is None or params.stop is None:
         return request.stop or params.stop
     return params.stop | request.stop
 
 
 def cut_at_stop(response: Response, stop: StopStrings | None) -> Response:
-    """The response up to the token that completes its first stop string, if it has one."""
+    """Cuts a response after the token that completes its first stop string, if it has one."""
     end = None if stop is None else stop.end(response.token_ids.tolist())
     if end is None:
         return response
@@ -92,7 +106,7 @@ def cut_at_stop(response: Response, stop: StopStrings | None) -> Response:
 
 
 def join_responses(parts: Sequence[Response]) -> Response:
-    """One response from its segments or turns."""
+    """Concatenates the segments or turns of a response into one `Response`."""
     sizes = [len(part.token_ids) for part in parts]
     per_token = collect_per_token([part.per_token for part in parts], sizes)
     return Response(
@@ -105,12 +119,13 @@ def join_responses(parts: Sequence[Response]) -> Response:
 
 
 def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:
-    """[R, V] logits, -inf for tokens outside of top-k and top-p."""
+    """Returns the [R, V] logits with -inf for the tokens that top-k or top-p excludes."""
     if not 0 < params.top_k < logits.shape[-1] and params.top_p >= 1:
         return logits
     ordered, order = logits.sort(-1, descending=True)
     probs = ordered.softmax(-1)
-    excluded = probs.cumsum(-1) - probs >= params.top_p  # mass of likelier tokens
+    # A token is excluded if the more likely tokens already have a total probability of `top_p`.
+    excluded = probs.cumsum(-1) - probs >= params.top_p
     if params.top_k:
         excluded[:, params.top_k :] = True
     excluded[:, 0] = False
@@ -118,40 +133,47 @@ def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:
 
 
 class ServerError(UserError, RuntimeError):
-    """The servers cannot continue. It is also a RuntimeError, as in earlier versions."""
+    """An error of the inference servers that the run cannot recover from.
+
+    It is also a RuntimeError, for code that was written for earlier versions of rlzoo.
+    """
 
 
 class FollowUps(Protocol):
-    """Requests that come while an engine generates, such as the next turns of conversations.
+    """A source of new requests during generation, such as the next turns of conversations.
 
     Attributes:
-        is_open: whether a conversation has not ended, so that further requests may come.
-        is_interrupted: optional, and read by the function of this name about once a decoding step.
-            Once true, it stays true for the call of `generate`. The engine then reports each
-            running response that has a token as truncated, drops the others, and returns with
-            nothing left running. An engine that ignores it finishes its responses instead.
-            Follow-ups with this attribute may be taken at any time, not only at repeatable ones.
-        has_episodes: optional. False says that no request continues an earlier response, so the
-            engine need not keep finished ones in its cache.
+        is_open: whether any conversation is still unfinished, so that more requests may arrive.
+        is_interrupted: an optional attribute that tells the engine to stop early. The engine reads
+            it about once per decoding step, through the function `is_interrupted`. Once true, it
+            stays true for this call of `generate`. The engine then reports every running response
+            that has at least one token as truncated, drops the others, and returns with nothing
+            left running. An engine that ignores the attribute finishes its responses instead. If
+            the attribute exists, the engine may call `take` at any time, not only at points that
+            are the same in every run.
+        has_episodes: an optional attribute. False means that no request continues an earlier
+            response, so the engine need not keep finished responses in its cache.
     """
 
     @property
     def is_open(self) -> bool: ...
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> Sequence[Request]:
-        """The requests that became ready since the last call.
+        """Returns the requests that have become ready since the last call.
 
-        Their responses are reported under the indices that follow those of all earlier requests.
-        An engine may start without requests. It ends when it has none, and waiting gives none.
+        The new requests are numbered after all earlier ones, and their responses are reported under
+        these indices. An engine may start without any request. It stops when it has no request left
+        and waiting yields no new one.
 
         Args:
-            wait_for: "any" returns no empty list while a response is being answered. "all" returns
-                when none is being answered, in an order that does not depend on timing.
+            wait_for: how long to block. "no" returns at once. "any" waits for at least one request
+                as long as an environment is still replying to a response. "all" waits for all such
+                replies, and returns the requests in an order that does not depend on timing.
         """
 
 
 def is_interruptible(follow_ups: FollowUps | None) -> bool:
-    """Whether the caller may interrupt the call of `generate` that has these follow-ups."""
+    """Returns whether the caller may interrupt a `generate` call that has these follow-ups."""
     return hasattr(follow_ups, "is_interrupted")
 
 
@@ -164,10 +186,12 @@ def has_episodes(follow_ups: FollowUps | None) -> bool:
 
 
 class EngineSetup(NamedTuple):
-    """What a run knows before it loads its models. An engine with a method `start_early` gets it
-    then, on every rank."""
+    """The facts about a run that are known before its models are loaded.
 
-    trainer_gpus: Sequence[int]  # of this machine, as PyTorch counts them
+    If an engine has a method `start_early`, every rank calls it with this object at that point.
+    """
+
+    trainer_gpus: Sequence[int]  # the trainer's GPUs on this machine, as PyTorch device indices
     num_nodes: int
     has_images: bool
     has_episodes: bool
@@ -176,14 +200,14 @@ class EngineSetup(NamedTuple):
 class Engine(Protocol):
     """Generates the responses of a rollout step.
 
-    An engine in another process than the trainer's sets `runs_in_own_process = True`: its
-    `generate` may run in a thread while the policy trains (`pipeline=one_step`).
+    An engine that runs outside the trainer's process sets `runs_in_own_process = True`. Its
+    `generate` may then run in a thread while the policy trains (`pipeline=one_step`).
     `rlzoo.engines.capabilities.Capabilities` lists all optional attributes.
     """
 
-    version: int  # policy version of the weights; -1 before the first load
-    dtype: str  # that it computes in: float32, bfloat16 or float16
-    asleep: bool  # whether `load_weights` must first allocate memory that `sleep` freed
+    version: int  # the policy version of the loaded weights; -1 before the first load
+    dtype: str  # the dtype that the engine computes in: float32, bfloat16 or float16
+    asleep: bool  # True if `sleep` has freed memory that `load_weights` must allocate again
 
     def generate(
         self,
@@ -193,13 +217,13 @@ class Engine(Protocol):
         on_response: OnResponse | None = None,
         follow_ups: FollowUps | None = None,
     ) -> list[list[Response]]:
-        """One list of responses for each request, in order.
+        """Generates and returns one list of responses per request, in the requests' order.
 
         Args:
-            on_response: called once for each response as it finishes, in the calling thread. The
-                engine waits for it.
-            follow_ups: further requests, which the engine takes while it generates. If they
-                interrupt it, the lists lack the responses that have no token yet.
+            on_response: called in the calling thread for each response as it finishes. The engine
+                waits for the callback to return.
+            follow_ups: a source of more requests, which the engine takes while it generates. If it
+                interrupts the engine, the returned lists omit the responses that have no token yet.
 
         Raises:
             RuntimeError: the engine's weights are not `expected_version`.
@@ -208,10 +232,13 @@ class Engine(Protocol):
     def load_weights(self, named_tensors: Iterable[tuple[str, Tensor]], version: int) -> None: ...
 
     def checksum(self) -> int | None:
-        """`weights_checksum` of the engine's weights; None if they cannot be read."""
+        """Returns the `weights_checksum` of the engine's weights, or None if unreadable."""
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
-        """Log-probs at temperature 1, nats, of every token but the first of each sequence."""
+        """Returns the log-probs of every token but the first of each sequence.
+
+        They are in nats, at temperature 1.
+        """
 
     def sleep(self) -> None:
         """Frees GPU memory until the next `load_weights`."""
@@ -235,23 +262,29 @@ class Responses:
         self.on_response = on_response or (lambda request, index, response: None)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        if request < len(self.sizes):  # else it is of a follow-up, which `generate` does not return
+        # Higher indices belong to follow-up requests, whose responses `generate` does not return.
+        if request < len(self.sizes):
             self.finished[request][index] = response
         self.on_response(request, index, response)
 
     def groups(self) -> list[list[Response]]:
-        """The result of `generate`, without follow-ups; a KeyError if a response is missing."""
+        """Returns the responses grouped by request, without those to follow-up requests.
+
+        Raises a KeyError if a response is missing.
+        """
         return [[self.finished[i][k] for k in range(size)] for i, size in enumerate(self.sizes)]
 
     def incomplete_groups(self) -> list[list[Response]]:
-        """The result of an interrupted `generate`."""
+        """Returns the responses that arrived before an interruption, grouped by request."""
         groups = [self.finished[i] for i in range(len(self.sizes))]
         return [[group[k] for k in sorted(group)] for group in groups]
 
 
 def longest_first(requests: Sequence[Request]) -> list[tuple[int, int]]:
-    """(request, index in it) of all responses, the longest expected ones first, so that none of
-    them is generated alone at the end."""
+    """Returns (request index, response index) of all responses, longest expected first.
+
+    In this order, no long response is left to be generated alone at the end.
+    """
     order = sorted(range(len(requests)), key=lambda i: -requests[i].expected)
     return [(i, k) for i in order for k in range(len(requests[i].seeds))]
 
@@ -286,7 +319,8 @@ class BaseEngine:
     ) -> list[list[Response]]:
         check_version(self, expected_version)
         responses = Responses(requests, on_response)
-        # An engine that does not support follow-ups has no such parameter.
+        # The argument is omitted if it is None, since a subclass that does not support follow-ups
+        # has no such parameter.
         further = () if follow_ups is None else (follow_ups,)
         self.sample_responses(requests, params, responses.add, *further)
         return responses.incomplete_groups() if is_interrupted(follow_ups) else responses.groups()
@@ -298,7 +332,7 @@ class BaseEngine:
         add: OnResponse,
         follow_ups: FollowUps | None = None,
     ) -> None:
-        """Calls `add` once for each response, as it finishes."""
+        """Generates the responses, and calls `add` for each one as it finishes."""
         raise NotImplementedError
 
     def sleep(self) -> None: ...
@@ -311,7 +345,10 @@ class BaseEngine:
 def empty_model(
     config: PretrainedConfig, trust_remote_code: bool = False, images: object = False
 ) -> PreTrainedModel:
-    """A model on the meta device, which needs no memory; `images` is that of `load_policy`."""
+    """Builds the model on the meta device, where it needs no memory.
+
+    `images` has the same meaning as in `load_policy`.
+    """
     with torch.device("meta"):
         model: PreTrainedModel = auto_class(config, images is True).from_config(
             config, trust_remote_code=trust_remote_code
@@ -322,7 +359,10 @@ def empty_model(
 def checked_weights(
     named_tensors: Iterable[tuple[str, Tensor]], shapes: dict[str, torch.Size]
 ) -> Iterator[tuple[str, Tensor]]:
-    """The same tensors; a RuntimeError if a name or shape is unexpected, repeated or missing."""
+    """Yields the tensors unchanged, while checking their names and shapes against `shapes`.
+
+    Raises a RuntimeError if a name or shape is unexpected, or if a weight is repeated or missing.
+    """
     missing = dict(shapes)
     for name, tensor in named_tensors:
         if missing.pop(name, None) != tensor.shape:
@@ -340,10 +380,11 @@ def checked_weights(
 def weights_checksum(
     named_tensors: Iterable[tuple[str, Tensor]], dtype: torch.dtype | None = None
 ) -> int:
-    """CRC-32 of all names and bytes, in any order of the tensors.
+    """Returns a CRC-32 of the tensors' names and bytes that does not depend on their order.
 
     Args:
-        dtype: that tensors are converted to first, to compare weights of two number formats.
+        dtype: if given, the tensors are first converted to it, so that weights in different dtypes
+            can be compared.
     """
     checksums = []
     for name, tensor in named_tensors:

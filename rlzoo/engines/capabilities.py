@@ -1,4 +1,4 @@
-"""What an engine can do beyond the protocol `Engine`."""
+"""The optional features that an engine may offer beyond the `Engine` protocol."""
 
 import inspect
 from collections.abc import Callable
@@ -12,25 +12,33 @@ from rlzoo.utils.introspection import VARIADIC
 
 
 class Capabilities(NamedTuple):
-    """The optional attributes of an engine, with the values for one that lacks them.
+    """The optional attributes of an engine, with defaults for an engine that lacks them.
 
     Attributes:
-        runs_in_own_process: whether it can generate while the policy trains.
-        asleep: whether `sleep` has freed its GPU memory; None if it does not tell.
-        tensor_parallel: the ranks that share it, and must send it the same requests.
-        max_rows: the responses that it generates at once, in order of arrival.
-        kv_cache_gb, gpu_memory_share: the settings that limit its GPU memory.
-        kv_cache_dtype: "auto" is the type of the weights.
-        speculative_method: of speculative decoding. Servers tell theirs when the engine wakes.
-        dtype: the number format that it computes in. Servers tell theirs when the engine wakes.
-        dtype_advice: what a user does if float16 overflows.
-        follow: gets the policy before the engine starts.
-        use_float32_head: gets whether logits leave the head in float32, before the engine starts.
-        start_early: starts the engine's processes while the models load; collective.
-        reserve_context: gets the tokens of a validation's longest sequence, before the start.
-        takes_follow_ups: whether it takes requests while it generates; by default, whether it has
-            the parameter `follow_ups`.
-        class_name: for messages.
+        runs_in_own_process: whether the engine can generate while the policy trains.
+        asleep: whether `sleep` has freed the engine's GPU memory; None if the engine does not
+            report it.
+        tensor_parallel: the number of ranks that share the engine. They must all send it the same
+            requests.
+        max_rows: how many responses the engine generates at once. It starts them in order of
+            arrival.
+        kv_cache_gb, gpu_memory_share: the settings that limit the engine's GPU memory.
+        kv_cache_dtype: the dtype of the KV cache; "auto" means the dtype of the weights.
+        speculative_method: the method of speculative decoding, if any. Servers report theirs when
+            the engine's `wake` is called.
+        dtype: the dtype that the engine computes in. Servers report theirs when the engine's `wake`
+            is called.
+        dtype_advice: the fix that an error message suggests if float16 overflows.
+        follow: a method that is called with the policy before the engine starts.
+        use_float32_head: a method that is told, before the engine starts, whether the output head
+            should return its logits in float32.
+        start_early: a method that starts the engine's processes while the models load. All ranks
+            must call it.
+        reserve_context: a method that is called, before the engine starts, with the length in
+            tokens of the longest validation sequence.
+        takes_follow_ups: whether the engine accepts new requests while it generates. By default,
+            this is true if it has the parameter `follow_ups`.
+        class_name: the name of the engine's class, for use in messages.
     """
 
     runs_in_own_process: bool = False
@@ -52,9 +60,10 @@ class Capabilities(NamedTuple):
 
 
 def capabilities(engine: object) -> Capabilities:
-    """The present values of an engine, or those that its class declares."""
+    """Reads the current optional attributes of an engine, or those that its class declares."""
     defaults = Capabilities(
-        runs_in_own_process=getattr(engine, "beside", False),  # its former name
+        # `beside` is the old name of this attribute.
+        runs_in_own_process=getattr(engine, "beside", False),
         takes_follow_ups=has_follow_ups_parameter(engine),
         class_name=getattr(engine, "__name__", type(engine).__name__),
     )
@@ -65,7 +74,10 @@ def capabilities(engine: object) -> Capabilities:
 
 
 def has_follow_ups_parameter(engine: object) -> bool:
-    """True also for an engine that is not built yet and has no class to ask."""
+    """Returns whether the engine's method for generation accepts `follow_ups`.
+
+    The result is also True for an engine that is not built yet and has no class to inspect.
+    """
     generate = getattr(engine, "sample_responses", None) or getattr(engine, "generate", None)
     if generate is None:
         return True
@@ -74,7 +86,7 @@ def has_follow_ups_parameter(engine: object) -> bool:
 
 
 def check_takes_episodes(engine: object) -> None:
-    """Raises a UserError if ranks share the engine, which then cannot serve further turns."""
+    """Raises a UserError if several ranks share the engine, which rules out multi-turn use."""
     if (size := capabilities(engine).tensor_parallel) > 1:
         raise UserError(
             f"engine.tensor_parallel={size}: with tools, processes that share an engine would send"

@@ -1,7 +1,8 @@
 """Stop strings: a response ends with the first token after which its text contains one.
 
-All engines compare the bytes of tokens, so they agree, and a string may begin or end inside a token
-or span tokens that hold parts of a character. The prompt is not searched.
+All engines search the bytes of the tokens, so they all stop at the same token. A stop string may
+begin or end inside a token, and may span tokens that hold only parts of a character. The prompt is
+not searched.
 """
 
 import copy
@@ -24,13 +25,16 @@ from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
 
-BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")  # of SentencePiece
-REPLACEMENT = "\ufffd"  # what a part of a character is decoded to
-ESCAPED_LINE_BREAK = re.compile(r"\\n(?![a-z])")  # and no command of LaTeX, such as \neq
+# Matches SentencePiece's tokens for single bytes, such as <0x0A>.
+BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
+# A token that holds only a part of a character is decoded to this replacement character.
+REPLACEMENT = "\ufffd"
+# Matches a literal backslash and "n", unless they begin a LaTeX command such as `neq`.
+ESCAPED_LINE_BREAK = re.compile(r"\\n(?![a-z])")
 
 
 class StopStrings:
-    """Texts that end a response, with the bytes of each token of a tokenizer."""
+    """Strings that end a response, with the table of token bytes needed to search for them."""
 
     def __init__(self, strings: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> None:
         self.strings = tuple(strings)
@@ -48,11 +52,11 @@ class StopStrings:
         return hash(self.strings)
 
     def end(self, token_ids: Sequence[int]) -> int | None:
-        """The number of tokens that complete the first stop string; None if there is none."""
+        """Returns the number of tokens up to the end of the first stop string, or None."""
         return StopSearch(self).add(token_ids)
 
     def __or__(self, other: "StopStrings") -> Self:
-        """The strings of both, which are of the same tokenizer."""
+        """Returns the union of two sets of stop strings, which must share a tokenizer."""
         both = copy.copy(self)
         both.strings = tuple(dict.fromkeys(self.strings + other.strings))
         both.patterns = [string.encode() for string in both.strings]
@@ -61,15 +65,19 @@ class StopStrings:
 
 
 class StopSearch:
-    """Searches one response while it grows. It keeps only the last bytes of the text."""
+    """Searches a growing response for stop strings, keeping only its last few bytes."""
 
     def __init__(self, stop: StopStrings) -> None:
         self.stop = stop
         self.tail = b""
 
     def add(self, token_ids: Sequence[int]) -> int | None:
-        """How many of the next tokens complete the first stop string; None if they do not."""
-        # A model's embedding may have more rows than its tokenizer has tokens.
+        """Appends tokens; returns how many of them it takes to complete a stop string.
+
+        The result is None if they complete no stop string.
+        """
+        # An id may be missing, since a model's embedding may have more rows than the tokenizer has
+        # tokens.
         pieces = [self.stop.token_bytes.get(token, b"") for token in token_ids]
         text = self.tail + b"".join(pieces)
         ends = [text.find(x) + len(x) for x in self.stop.patterns if x in text]
@@ -80,11 +88,12 @@ class StopSearch:
         return bisect_left(token_ends, min(ends))
 
 
-@weak_cache  # training and each suite need them
+# Cached, since training and every evaluation suite need the same table.
+@weak_cache
 def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
-    """The UTF-8 bytes that each token adds to a text, special tokens included."""
+    """Returns the UTF-8 bytes that each token adds to a text, special tokens included."""
     vocabulary = tokenizer.get_vocab()
-    # Each token follows another one, because decoding may strip a space from the first.
+    # Each token is decoded after another token, because decoding may strip a space from the first.
     before = tokenizer.encode("a", add_special_tokens=False)
     rows = [before, *([*before, token] for token in vocabulary.values())]
     prefix, *texts = tokenizer.batch_decode(rows, clean_up_tokenization_spaces=False)
@@ -94,7 +103,8 @@ def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
         if REPLACEMENT in text:
             if byte_token := BYTE_TOKEN.fullmatch(name):
                 return bytes.fromhex(byte_token[1])
-            if all(character in byte_of for character in name):  # of a byte-level BPE
+            # A byte-level BPE spells each byte of a token as one character of the token's name.
+            if all(character in byte_of for character in name):
                 return bytes(byte_of[character] for character in name)
         return text.removeprefix(prefix).encode()
 
@@ -105,14 +115,15 @@ def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
 def make_stop_strings(
     stop: str | Sequence[str] | None, tokenizer: PreTrainedTokenizerBase, path: str | None = None
 ) -> StopStrings | None:
-    """The stop strings of the setting `stop`; None if there are none.
+    """Builds the `StopStrings` for the setting `stop`, or returns None if there are none.
 
     Args:
-        stop: None for `stop_strings` of the model's generation_config.json.
-        path: of the model; None: that of `load_tokenizer`, if it has loaded the tokenizer.
+        stop: the stop strings. None takes `stop_strings` from the model's generation_config.json.
+        path: the model's path. None takes the path from which `load_tokenizer` loaded the
+            tokenizer, if it did.
 
     Raises:
-        UserError: one of them is empty or no text.
+        UserError: a stop string is empty or not a string.
     """
     source = "stop"
     if stop is None:

@@ -1,9 +1,10 @@
-"""The likely cause of a difference between the log-probs of engine and trainer.
+"""Finds the likely cause of a difference between the log-probs of engine and trainer.
 
-Both score the same tokens with the same weights. If they differ by more than rounding, the engine
-samples from another policy than the one in training. To find the cause, the trainer scores a few
-hundred tokens again under each hypothesis, such as without dropout: under the true one, only
-rounding is left of the difference. These forward passes are collective if weights are sharded.
+Engine and trainer score the same tokens with the same weights. If their log-probs differ by more
+than rounding, the engine samples from a different policy than the one being trained. To find the
+cause, the trainer scores a few hundred tokens again under each hypothesis, for example without
+dropout. Under the true hypothesis, the difference shrinks to rounding error. If the weights are
+sharded, all ranks must take part in these forward passes.
 """
 
 import itertools
@@ -43,14 +44,22 @@ from rlzoo.utils.ranks import all_gather, world
 
 T = TypeVar("T")
 
-MAX_RESPONSES = 8  # of a rollout step, that are scored
-MAX_TOKENS = 32  # of a response, that are scored
-MAX_REMAINDER = 1 / 3  # share of the difference that may be left under a true hypothesis
+# At most this many responses of a rollout step are scored again to test the hypotheses.
+MAX_RESPONSES = 8
+# Only this many tokens at the start of each response are scored to test the hypotheses.
+MAX_TOKENS = 32
+# A hypothesis is accepted only if it leaves at most this fraction of the log-prob difference.
+MAX_REMAINDER = 1 / 3
 PROBE_SEQUENCES = 8
-PROBE_IMAGES = 2  # prompts with images, to which the engine samples a response
-PROBE_LENGTH = 16  # tokens of each
-LONG_PROBE_LENGTH = 512  # tokens of one more sequence; bfloat16 counts positions only up to 256
-LONG_PROBE_SCORED = 96  # its last tokens, which are compared
+# To compare engine and trainer on images, the engine responds to this many prompts with images.
+PROBE_IMAGES = 2
+# The length in tokens of the short sequences on which engine and trainer are compared.
+PROBE_LENGTH = 16
+# The length in tokens of one extra sequence that tests late positions. bfloat16 represents
+# positions exactly only up to 256.
+LONG_PROBE_LENGTH = 512
+# Engine and trainer are compared on this many tokens at the end of the long sequence.
+LONG_PROBE_SCORED = 96
 OTHER_FORWARD = "the forward pass: equal weights give other log-probs in engine and trainer"
 OTHER_WEIGHTS = (
     "the weights: a weight sync did not update all of them, or the engine computes another model"
@@ -63,7 +72,7 @@ OTHER_POSITIONS = (
 
 
 class TrainedModule(Protocol):
-    """The part of `rlzoo.algos.PolicyAlgorithm` that a comparison needs."""
+    """The members of `rlzoo.algos.PolicyAlgorithm` needed to compare engine and trainer."""
 
     policy: PreTrainedModel
     temperature: float
@@ -76,11 +85,11 @@ class TrainedModule(Protocol):
 
 
 class NumberFormats(NamedTuple):
-    """What engine and trainer compute in."""
+    """The dtypes in which the trainer and the engine compute."""
 
     trainer: str = "float32"
     engine: str = "float32"
-    cache: str = "auto"  # of the engine's keys and values; auto: as the engine
+    cache: str = "auto"  # the dtype of the engine's KV cache; "auto" means the same as `engine`
 
     @property
     def names(self) -> list[str]:
@@ -91,22 +100,27 @@ class NumberFormats(NamedTuple):
         return f"the trainer computes in {self.trainer}, the engine in {self.engine}{cache}"
 
 
-class Probe(NamedTuple):  # of engine and trainer, on a few tokens that were not sampled
-    mismatch: float  # mean |trainer - engine| log-prob, nats a token
-    limit: float  # for rounding, or the one that the user has set
-    cause: str  # "" if the mismatch is within the limit on all ranks
+# The result of comparing engine and trainer on a few given tokens, rather than on rollouts.
+class Probe(NamedTuple):
+    mismatch: float  # mean absolute difference of the log-probs, nats per token
+    # The largest acceptable mismatch: the user's limit, or else the amount that rounding explains.
+    limit: float
+    cause: str  # the likely cause; "" if the mismatch is within the limit on all ranks
     formats: NumberFormats
-    in_process: bool = False  # whether the engine runs in the trainer's process, and agrees with it
+    # True if the engine runs in the trainer's process and its log-probs agree with the trainer's.
+    in_process: bool = False
 
 
 def find_cause(
     module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
 ) -> str:
-    """The likely cause of a step's mismatch, the same on every rank; collective.
+    """Returns the likely cause of a rollout step's log-prob mismatch.
+
+    All ranks must call it, and all get the same result.
 
     Args:
-        mean: difference of the step, nats a token.
-        probe: from the run's start; None without `callbacks.logprob_check`.
+        mean: the mean log-prob difference of the step, in nats per token.
+        probe: the comparison made at the start of the run; None without `callbacks.logprob_check`.
     """
     own_cause = probe.cause if probe is not None and probe.mismatch > probe.limit else ""
     causes: list[str] = [cause for cause in all_gather(own_cause) if cause]
@@ -115,7 +129,9 @@ def find_cause(
     try:
         cause = tested_cause(module, rollouts, mean, probe)
     except RuntimeError as error:
-        if not is_out_of_memory(error) or world()[1] > 1:  # other ranks may wait within the pass
+        # With several ranks, the error must be raised: other ranks may be waiting inside the
+        # forward pass.
+        if not is_out_of_memory(error) or world()[1] > 1:
             raise
         cause = "unknown, since the GPU has no memory left for the tests that find it"
     return str(all_gather(cause)[0])
@@ -124,7 +140,7 @@ def find_cause(
 def tested_cause(
     module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
 ) -> str:
-    """The cause that this rank's passes over a few responses show."""
+    """Tests the hypotheses on a few responses, and returns the cause that this rank finds."""
     cause = "unknown: check the engine's own sampling settings and the prompt's tokens"
     test = rollout_test(module, rollouts, probe)
     if test is not None:
@@ -140,7 +156,10 @@ def tested_cause(
 def rollout_test(
     module: TrainedModule, rollouts: Rollouts | None, probe: Probe | None
 ) -> "HypothesisTest | None":
-    """A test on a few responses of the current weights; None if there are none. Collective."""
+    """Builds a `HypothesisTest` on a few responses that the current weights sampled.
+
+    Returns None if there are no such responses. All ranks must call it.
+    """
     if rollouts is None:
         return None
     indices = ((rollouts.lengths > 0) & ~rollouts.is_given).nonzero()[:, 0].tolist()
@@ -152,14 +171,14 @@ def rollout_test(
 
 
 def spread(responses: Sequence[T]) -> Sequence[T]:
-    """A few of them, at equal distances, so that they are of different prompts."""
+    """Picks a few evenly spaced responses, so that they belong to different prompts."""
     return responses[:: math.ceil(len(responses) / MAX_RESPONSES)]
 
 
 def rows_test(
     module: TrainedModule, rows: Sequence[BatchRow], probe: Probe | None
 ) -> "HypothesisTest":
-    """A test on responses that the engine has sampled; collective."""
+    """Builds a `HypothesisTest` on responses that the engine sampled. All ranks must call it."""
     formats = NumberFormats() if probe is None else probe.formats
     return HypothesisTest(
         module, rows, module.temperature, formats, module.trainer.precision_plugin.forward_context
@@ -167,8 +186,11 @@ def rows_test(
 
 
 def number_formats(module: TrainedModule, engine: Engine, autocast: bool = True) -> NumberFormats:
-    """What both sides compute in. Without `autocast`, the trainer computes in the format of its
-    weights, which FSDP casts as it gathers them."""
+    """Returns the dtypes in which the trainer and the engine compute.
+
+    Without `autocast`, the trainer computes in the dtype of its weights. FSDP is an exception,
+    since it casts the weights as it gathers them.
+    """
     has_precision = autocast or isinstance(module.policy, FSDPModule)
     precision = str(module.trainer.precision) if has_precision else ""
     formats = {"bf16": "bfloat16", "16-": "float16", "transformer-engine": "float8"}
@@ -178,8 +200,11 @@ def number_formats(module: TrainedModule, engine: Engine, autocast: bool = True)
 
 
 def probe_sequences(policy: PreTrainedModel, prompts: Sequence[Prompt] = ()) -> list[list[int]]:
-    """Tokens of the first prompts, from where they begin to differ; without prompts, random ones.
-    The same on every rank."""
+    """Returns short token sequences on which to compare the engine with the trainer.
+
+    They are cut from the first prompts, starting where these begin to differ. Without prompts, the
+    tokens are random. Every rank gets the same sequences.
+    """
     token_ids = [list(prompt.token_ids) for prompt in prompts[:PROBE_SEQUENCES]]
     start = max(0, len(os.path.commonprefix(token_ids)) - 1) if len(token_ids) > 1 else 0
     sequences = [ids[start : start + PROBE_LENGTH] for ids in token_ids if len(ids) - start >= 2]
@@ -193,14 +218,17 @@ def probe_sequences(policy: PreTrainedModel, prompts: Sequence[Prompt] = ()) -> 
 def long_probe_rows(
     policy: PreTrainedModel, engine: Engine, prompts: Sequence[Prompt], max_tokens: int
 ) -> list[BatchRow]:
-    """The end of one sequence of prompts in a row, with the engine's log-probs; none if the run's
-    sequences are short.
+    """Has the engine score the end of one long sequence, to test late positions.
+
+    The sequence consists of concatenated prompts. Returns one row with the engine's log-probs, or
+    no row if the run's sequences are short.
 
     Args:
-        max_tokens: of a sequence of the run.
+        max_tokens: the maximum length of a sequence in this run.
     """
     max_tokens = min(max_tokens, longest_sequence(policy.config) or max_tokens)
-    length = min(LONG_PROBE_LENGTH, max_tokens - 1)  # vLLM generates a token when it scores
+    # Leaves room for the one token that vLLM generates when it scores a sequence.
+    length = min(LONG_PROBE_LENGTH, max_tokens - 1)
     if length <= 2 * PROBE_LENGTH:
         return []
     texts = [prompt.token_ids for prompt in prompts[:LONG_PROBE_SCORED]] or probe_sequences(policy)
@@ -212,11 +240,12 @@ def long_probe_rows(
 
 
 def image_probe_rows(engine: Engine, prompts: Sequence[Prompt], max_tokens: int) -> list[BatchRow]:
-    """Short responses to the first prompts with images, with the engine's log-probs. They are
-    sampled, since an engine scores only text.
+    """Samples short responses to the first prompts with images, with the engine's log-probs.
+
+    The tokens are sampled rather than scored because `Engine.score` accepts only text.
 
     Args:
-        max_tokens: of a sequence of the run.
+        max_tokens: the maximum length of a sequence in this run.
     """
     fitting = [p for p in prompts if p.images and len(p.token_ids) < max_tokens][:PROBE_IMAGES]
     if not fitting:
@@ -242,15 +271,17 @@ def probe_mismatch(
     on_device: Callable[[], AbstractContextManager[None]] = nullcontext,
     limit: float | None = None,
 ) -> Probe:
-    """Compares engine and trainer on tokens of a few prompts; collective.
+    """Compares the log-probs of engine and trainer on a few prompts. All ranks must call it.
 
     Args:
-        engine: awake, with the trainer's weights.
+        engine: it must be awake and hold the trainer's weights.
         autocast: see `number_formats`.
-        max_tokens: of a sequence of the run; late positions and images are compared too. 0 leaves
-            them out.
-        on_device: context in which the trainer is on its device; the engine may sleep meanwhile.
-        limit: nats a token; None: what rounding explains.
+        max_tokens: the maximum length of a sequence in this run. If given, late positions and
+            prompts with images are compared too; 0 skips them.
+        on_device: a context manager within which the trainer's model is on its device. The engine
+            may sleep during that time.
+        limit: the largest acceptable mismatch in nats per token; None allows as much as rounding
+            explains.
     """
     image_rows = []
     if reads_images(module.policy):
@@ -279,15 +310,20 @@ def compare_rows(
     autocast: bool,
     limit: float | None,
 ) -> Probe:
-    """The trainer's part of `probe_mismatch`, for rows that the engine has scored."""
+    """Has the trainer score the rows that the engine scored, and compares the log-probs.
+
+    This is the second half of `probe_mismatch`.
+    """
     formats = number_formats(module, engine, autocast)
     context = module.trainer.precision_plugin.forward_context if autocast else nullcontext
     test = HypothesisTest(module, [*rows, *long_rows], 1.0, formats, context, sampled=False)
     if limit is None:
         limit = test.limit(test.mismatch)
-    if all(all_gather(test.mismatch <= limit)):  # what follows is collective, too
+    # All ranks must take the same branch, since both branches contain collective operations.
+    if all(all_gather(test.mismatch <= limit)):
         is_exact = all(all_gather(test.mismatch <= OTHER_KERNELS))
-        # Adapters agree while they are 0, but the engine rounds them when it gets them merged.
+        # With LoRA, engine and trainer agree while the adapters are still 0. Later, a 16-bit engine
+        # rounds the adapters, since it receives them merged into the weights.
         rounds_adapters = lora_of(module.policy) is not None and "16" in formats.engine
         in_process = (
             is_exact and not rounds_adapters and not capabilities(engine).runs_in_own_process
@@ -304,13 +340,14 @@ def compare_rows(
 
 @dataclass(eq=False)
 class HypothesisTest:
-    """Compares the engine's log-probs with the trainer's under each hypothesis."""
+    """Tests hypotheses about why the engine's log-probs differ from the trainer's."""
 
     module: TrainedModule
     rows: Sequence[BatchRow]  # a few responses with their `engine_logprobs`
-    temperature: float  # of the trainer's log-probs
+    temperature: float  # the temperature at which the trainer computes its log-probs
     formats: NumberFormats
-    in_training: Callable[[], AbstractContextManager[None]]  # context of the trainer's passes
+    # The context manager, such as autocast, in which the trainer runs its forward passes.
+    in_training: Callable[[], AbstractContextManager[None]]
     sampled: bool = True  # whether the engine sampled the tokens, or only scored them
 
     def __post_init__(self) -> None:
@@ -323,12 +360,15 @@ class HypothesisTest:
         self.engine_logprobs = batch.engine_logprobs[batch.response_mask].to(self.device)
         self.logits = self.compute_logits()
         self.logprobs = token_logprobs(self.logits / self.temperature, self.tokens)
-        # Mean |trainer - engine| log-prob without any hypothesis, nats a token
+        # The mean absolute log-prob difference before any hypothesis is applied, nats per token.
         self.mismatch = float(mean_difference(self.logprobs, self.engine_logprobs))
         self.tolerance = Tolerance(self.policy, formats=self.formats.names)
 
     def compute_logits(self, context: Any = None, rows: Sequence[BatchRow] = ()) -> Tensor:
-        """[M, V] float32 for the M response tokens, before any temperature."""
+        """Returns the trainer's logits for the M response tokens, [M, V] float32.
+
+        No temperature is applied to them.
+        """
         batch = collate(rows or self.rows).to(self.device)
         with (
             torch.no_grad(),
@@ -339,16 +379,19 @@ class HypothesisTest:
             return run_as_forward(self.policy, response_logits, self.policy, batch)
 
     def limit(self, mean: float) -> float:
-        """`Tolerance.limit` for a mean difference from the trainer's log-probs, nats a token."""
+        """Returns the largest log-prob difference that rounding explains, in nats per token.
+
+        `mean` is the observed mean difference; see `Tolerance.limit`.
+        """
         return float(self.tolerance.limit(mean, self.repeat_pass))
 
     def repeat_pass(self) -> float:
-        """Mean difference of the trainer's log-probs in another pass, nats a token."""
+        """Repeats the trainer's pass, and returns the mean change of its log-probs in nats."""
         logprobs = token_logprobs(self.compute_logits() / self.temperature, self.tokens)
         return float(mean_difference(logprobs, self.logprobs))
 
     def find_cause(self) -> str | None:
-        """The hypothesis that explains the difference best; None if none explains it."""
+        """Returns the hypothesis that best explains the difference, or None if none does."""
         remainders = {}
         for cause, logits in self.hypotheses():
             logprobs = token_logprobs(logits / self.temperature, self.tokens)
@@ -358,7 +401,7 @@ class HypothesisTest:
         return cause if remainders[cause] <= limit else None
 
     def hypotheses(self) -> Iterator[tuple[str, Tensor]]:
-        """Each cause, with the trainer's logits if it is true."""
+        """Yields each possible cause, with the logits that the engine would have under it."""
         if self.policy.training:
             yield (
                 "dropout: it is on while the trainer scores (set the rates of the model's own"
@@ -391,7 +434,11 @@ class HypothesisTest:
                 yield cause, self.compute_logits(rows=rows)
 
     def truncation_hypotheses(self) -> Iterator[tuple[str, Tensor]]:
-        """Excluding tokens raises the log-probs of others by -log of the mass that remains."""
+        """Yields the hypotheses that the engine applied top-p or top-k, with their logits.
+
+        Excluding tokens raises the log-probs of the other tokens by -log of the remaining
+        probability mass. The values of top-p and top-k are estimated from this increase.
+        """
         probs = (self.logits / self.temperature).softmax(-1)
         mass, row = (self.logprobs - self.engine_logprobs).exp().min(0)
         cumulative = probs[row].sort(descending=True).values.cumsum(-1)
@@ -405,7 +452,10 @@ class HypothesisTest:
 
 
 def first_tokens(row: BatchRow, count: int) -> BatchRow:
-    """A row with the first tokens of its response, or of an episode's first sequence."""
+    """Shortens a row to the first `count` tokens of its response.
+
+    For an episode, only the first sequence is used.
+    """
     row = row.sequences()[0]
     generated = None if row.generated is None else row.generated[:count]
     engine_logprobs = torch.as_tensor(row.tokens["engine_logprobs"])[:count]
@@ -418,20 +468,27 @@ def response_logits(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
 
 
 def token_logprobs(logits: Tensor, tokens: Tensor) -> Tensor:
-    """[M] log-probs of the tokens, nats."""
+    """Returns the log-probs of the given tokens in nats, [M]."""
     return logits.log_softmax(-1).gather(1, tokens[:, None])[:, 0]
 
 
 def mean_difference(one: Tensor, other: Tensor) -> Tensor:
-    """[] mean |one - other|; inf if it is NaN, so that no comparison takes it for small."""
+    """Returns the mean absolute difference as a scalar tensor.
+
+    NaN is replaced by inf, so that no comparison treats it as small.
+    """
     mean = (one.double() - other.to(one).double()).abs().mean()
     return mean.nan_to_num(nan=math.inf, posinf=math.inf)
 
 
 def fit_temperature(logits: Tensor, tokens: Tensor, logprobs: Tensor) -> float:
-    """The temperature in [0.1, 10] that fits log-probs best, by grids that get finer. All values
-    stay on the device, so that the process waits for a GPU only once."""
-    step = -(-len(tokens) // 64)  # 64 tokens suffice
+    """Returns the temperature in [0.1, 10] at which `logits` best reproduce `logprobs`.
+
+    It searches successively finer grids. All values stay on the device, so that the process waits
+    for the GPU only once.
+    """
+    # At most 64 evenly spaced tokens are used, which is enough for the fit.
+    step = -(-len(tokens) // 64)
     logits = logits[::step]
     tokens = tokens[::step]
     logprobs = logprobs[::step]

@@ -1,8 +1,8 @@
 """Compares the log-probs of trainer and engine. `causes.py` finds the reason for a difference.
 
-Both score the same tokens with the same weights, so that they should differ by rounding alone.
-Tokens that older weights or another model have sampled are left out. Equal log-probs do not show
-how the tokens were chosen: `sampling.py` tests that.
+Trainer and engine score the same tokens with the same weights, so their log-probs should differ
+only by rounding. Tokens that were sampled by older weights or by another model are left out. Equal
+log-probs do not prove that the tokens were sampled correctly: `sampling.py` tests that.
 """
 
 import math
@@ -26,50 +26,62 @@ from rlzoo.models.rounding import OTHER_KERNELS, fail_check
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, Update
 from rlzoo.utils.ranks import all_gather
 
-SAME = 1e-5  # nats a token; up to this, the engine's log-probs replace the trainer's
-FAR = 0.1  # nats a token; larger differences are counted, and a larger mean can stop a run
-LATER_FACTOR = 5.0  # a later step's mean difference may be so many times the first one's
+# Up to this mean difference, in nats per token, the engine's log-probs can replace the trainer's.
+SAME = 1e-5
+# Tokens whose log-probs differ by more than this many nats are counted in `logprob_gap/far`. A mean
+# difference above it can stop the run.
+FAR = 0.1
+# In later rollout steps, the mean difference may be this many times that of the first step.
+LATER_FACTOR = 5.0
 
 
 @dataclass(eq=False)
 class MismatchMonitor:
-    """|trainer - engine| log-probs of each rollout step."""
+    """Tracks the absolute log-prob difference of trainer and engine in each rollout step."""
 
-    limit: float | Literal["auto"]  # `algo.max_logprob_gap`, mean nats a token
-    first: float | None = None  # mean of the run's first rollout step, nats; None before it
-    probe: Probe | None = None  # from the run's start; None without `callbacks.logprob_check`
-    # With `max_staleness`, timing decides how many tokens of a step are new, and there may be too
-    # few for a limit. `WeightSync` then applies the limit after each sync.
+    # `algo.max_logprob_gap`: the limit on the mean difference, in nats per token.
+    limit: float | Literal["auto"]
+    # The mean difference in the run's first rollout step, in nats; None until it is measured.
+    first: float | None = None
+    # The comparison made at the start of the run; None without `callbacks.logprob_check`.
+    probe: Probe | None = None
+    # True with `max_staleness`. Timing then decides how many tokens of a step come from the current
+    # weights, and there may be too few to check the limit. `WeightSync` checks the limit after each
+    # weight sync instead.
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
-        self.rounding = 0.0  # nats a token that rounding explains, once a step has needed it
+        # The difference that rounding explains, in nats per token. It is measured only once a step
+        # exceeds the limit.
+        self.rounding = 0.0
         self.has_warned = False
         self.begin()
 
     def begin(self, rollouts: Rollouts | None = None) -> None:
-        """Starts a rollout step."""
+        """Resets the collected log-probs at the start of a rollout step."""
         self.rollouts = rollouts
         self.has_scores = False
-        self.logprobs: list[Tensor] = []  # [2, tokens] each: trainer and engine, of this rank
-        self.num_broken = [0, 0]  # non-finite log-probs of trainer and engine, of all ranks
+        # This rank's log-probs. Each tensor is [2, tokens]: the trainer's row, then the engine's.
+        self.logprobs: list[Tensor] = []
+        # The numbers of non-finite log-probs of the trainer and of the engine, over all ranks.
+        self.num_broken = [0, 0]
         self._figures: dict[str, float] | None = None
 
     def add(self, trainer_logprobs: Tensor, engine_logprobs: Tensor) -> None:
-        """Adds some tokens."""
+        """Records the trainer's and the engine's log-probs for the same tokens."""
         self.logprobs.append(torch.stack([trainer_logprobs, engine_logprobs]).float().cpu())
         self._figures = None
 
     def truncate(self, count: int) -> None:
-        """Keeps the tokens of the first calls of `add` alone."""
+        """Discards all log-probs except those from the first `count` calls of `add`."""
         del self.logprobs[count:]
         self._figures = None
 
     def compare_scores(self, module: TrainedModule, indices: Iterable[int]) -> None:
-        """Compares the step's rollouts at some indices, whose `old_logprobs` were computed.
+        """Compares the `old_logprobs` of the rollouts at `indices` with the engine's.
 
         Raises:
-            UserError: the difference is over the limit; on every rank, as below.
+            UserError: the difference exceeds the limit. It is raised on every rank.
         """
         assert self.rollouts is not None, "call `begin` first"
         self.has_scores = True
@@ -89,10 +101,11 @@ class MismatchMonitor:
     def compare_batch(
         self, module: TrainedModule, batch: RolloutBatch, update: Update, is_last: bool
     ) -> None:
-        """Compares a microbatch whose `old_logprobs` come from the training pass.
+        """Compares the engine's log-probs with those of a microbatch's training pass.
 
-        Only the first update has the weights that sampled, and if the others were scored, their
-        tokens suffice. The last microbatch of its part checks the limit.
+        This applies only to the first update, since later updates no longer have the weights that
+        sampled. It is skipped if `compare_scores` has already compared enough tokens in this step.
+        The limit is checked at the last microbatch of the update's last part.
         """
         if update.index > 0 or self.has_scores:
             return
@@ -101,21 +114,26 @@ class MismatchMonitor:
             mask = mask & (batch.token_ages == 0)
         self.add(batch.old_logprobs[mask], batch.engine_logprobs[mask])
         lora = lora_of(module.policy)
-        has_dropout = lora is not None and lora["dropout"] > 0  # which changes log-probs
+        # LoRA dropout changes the trainer's log-probs, so the limit is not checked with it.
+        has_dropout = lora is not None and lora["dropout"] > 0
         if is_last and update.is_last_part and self.comparable and not has_dropout:
             self.check(module)
 
     def is_exact(self, rollouts: Rollouts) -> bool:
-        """Whether the engine's log-probs of a later rollout step can replace the trainer's: both
-        compute in float32, in one process, and agreed on the run's first step."""
+        """Returns whether the engine's log-probs can replace the trainer's in this step.
+
+        They can after the run's first rollout step, if engine and trainer compute in float32, run
+        in one process, and agreed in that first step.
+        """
         if self.first is None or self.probe is None or rollouts.is_first:
             return False
-        if rollouts.has_old_tokens or self.is_asynchronous:  # then as in a replay, in every step
+        # An asynchronous run uses the trainer's log-probs in every step, as its replay would.
+        if rollouts.has_old_tokens or self.is_asynchronous:
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
 
     def check(self, module: TrainedModule) -> None:
-        """Raises a UserError, on every rank, if the difference is over the limit; collective."""
+        """Raises a UserError if the difference exceeds the limit. All ranks must call it."""
         if self.is_asynchronous and self.rollouts is not None and self.rollouts.has_old_tokens:
             return
         if not self.exceeds_limit(self.is_first):
@@ -138,7 +156,10 @@ class MismatchMonitor:
             self.has_warned = True
 
     def measure_rounding(self, module: TrainedModule) -> None:
-        """Sets `rounding` from a few responses of the step; collective."""
+        """Measures the difference that rounding explains, and stores it in `rounding`.
+
+        It uses a few responses of the step. All ranks must call it.
+        """
         test = causes.rollout_test(module, self.rollouts, self.probe)
         if test is not None:
             self.rounding = max(all_gather(test.limit(self.mean)))
@@ -146,8 +167,11 @@ class MismatchMonitor:
     def allows_deviation(
         self, module: TrainedModule, rows: Sequence[BatchRow], deviation: float
     ) -> bool:
-        """Whether rounding, a limit that the user has set, or older weights explain a deviation of
-        the engine's distribution from the trainer's, in nats a token of some rows; collective."""
+        """Returns whether the engine's distribution may deviate this much from the trainer's.
+
+        It may if older weights or rounding explain the deviation, or if the user's limit allows it.
+        `deviation` is in nats per token of `rows`. All ranks must call this method.
+        """
         if not self.comparable or (self.limit != "auto" and deviation <= self.limit):
             return True
         test = causes.rows_test(module, causes.spread(rows), self.probe)
@@ -155,7 +179,10 @@ class MismatchMonitor:
         return deviation <= limit
 
     def describe_failure(self, module: TrainedModule) -> str:
-        """The message of a step whose mean is over the limit; collective."""
+        """Returns the error message for a step whose mean difference exceeds the limit.
+
+        All ranks must call it.
+        """
         since = ""
         if not self.is_first and self.first is not None:
             since = (
@@ -171,27 +198,36 @@ class MismatchMonitor:
 
     @property
     def mean(self) -> float:
-        """Mean difference of the rollout step, nats a token; collective as `figures`."""
+        """The step's mean log-prob difference in nats per token; may gather from all ranks.
+
+        See `figures` for when it gathers.
+        """
         return self.figures()["logprob_gap/mean"]
 
     def find_cause(self, module: TrainedModule) -> str:
-        """The likely cause of the difference; collective."""
+        """Returns the likely cause of the log-prob difference. All ranks must call it."""
         return causes.find_cause(module, self.rollouts, self.mean, self.probe)
 
     def metrics(self) -> dict[str, float]:
-        """Columns of the rollout step, with "lag/" before them if the weights have changed since
-        the responses were generated; collective as `figures`."""
+        """Returns the rollout step's `logprob_gap/*` metrics.
+
+        Their names get the prefix "lag/" if the weights have changed since the responses were
+        generated. Like `figures`, this may gather from all ranks.
+        """
         prefix = "lag/" if self.rollouts is not None and self.rollouts.lag else ""
         return {f"{prefix}{name}": value for name, value in self.figures().items()}
 
     @property
     def comparable(self) -> bool:
-        """Whether an engine of this run sampled the step with the weights in training."""
+        """Whether this run's engine sampled the step with the trainer's current weights."""
         return self.rollouts is not None and self.rollouts.comparable
 
     def figures(self) -> dict[str, float]:
-        """`mismatch_figures` over all ranks; collective if tokens were added since the last call,
-        which must be so on all ranks or none."""
+        """Returns the `mismatch_figures` of the tokens of all ranks.
+
+        If tokens were added since the last call, it gathers them from all ranks. So either all
+        ranks or none must have added tokens.
+        """
         if self._figures is None:
             of_rank = torch.cat([torch.zeros(2, 0), *self.logprobs], dim=1)
             logprobs = torch.cat(all_gather(of_rank.detach()), dim=1)
@@ -205,20 +241,25 @@ class MismatchMonitor:
         return self.rollouts is None or self.rollouts.is_first
 
     def allowed_mean(self, first: bool) -> float:
-        """The largest mean that does not stop the run; see `exceeds_limit`."""
+        """Returns the largest mean difference that does not stop the run.
+
+        See `exceeds_limit`.
+        """
         limit = max(FAR, self.rounding) if self.limit == "auto" else self.limit
         if first:
             return limit
-        # Checkpoints of old versions have no first mean.
+        # `self.first` can be None, since checkpoints of old versions do not store it.
         return max(limit, math.inf if self.first is None else LATER_FACTOR * self.first)
 
     def exceeds_limit(self, first: bool) -> bool:
-        """Whether the step's mean is over the limit; collective as `figures`.
+        """Returns whether the step's mean log-prob difference exceeds the limit.
+
+        Like `figures`, this may gather from all ranks.
 
         Args:
-            first: see `is_first`. A later step must also exceed LATER_FACTOR times the first one's
-                mean. Non-finite log-probs of the trainer count on the first step alone: later,
-                `algo.max_skipped_updates` handles them.
+            first: whether this is the run's first rollout step. A later step fails only if its mean
+                also exceeds LATER_FACTOR times the first step's mean. Non-finite log-probs of the
+                trainer fail only the first step: later, `algo.max_skipped_updates` handles them.
         """
         mean = self.figures().get("logprob_gap/mean")
         if mean is None:
@@ -233,13 +274,15 @@ class MismatchMonitor:
 
 
 def mismatch_figures(differences: Tensor) -> dict[str, float]:
-    """Mean, 99th percentile, maximum and the share of tokens over 0.1 nats; {} without tokens.
+    """Returns the mean, p99 and maximum of `differences`, and the share above 0.1 nats.
 
-    Non-finite differences are excluded and, if there are any, counted as `not_finite`.
+    Non-finite differences are excluded and, if there are any, counted as `not_finite`. Without
+    tokens, the result is {}.
     """
     if not differences.numel():
         return {}
-    values = differences.numpy()  # NumPy takes a fraction of the time for millions of tokens
+    # NumPy is several times faster than PyTorch here, for millions of tokens.
+    values = differences.numpy()
     finite = values[np.isfinite(values)].astype(np.float64)
     figures = dict.fromkeys(("mean", "p99", "max", "far"), math.nan)
     if len(finite):
@@ -256,8 +299,11 @@ def mismatch_figures(differences: Tensor) -> dict[str, float]:
 
 
 def correction_note(module: TrainedModule) -> str:
-    """Returns what corrects a loss for the engine, or could. It is "" for a loss without
-    advantages, which importance weights multiply, and for one whose ratio is to the engine."""
+    """Returns a sentence on how the loss is, or could be, corrected for the log-prob mismatch.
+
+    It is "" for a loss without advantages, since the importance weights multiply the advantages. It
+    is also "" for a loss whose ratio already uses the engine's log-probs.
+    """
     if not getattr(module, "uses_advantages", True):
         return ""
     if getattr(module, "tis_cap", None) is not None:
@@ -268,8 +314,11 @@ def correction_note(module: TrainedModule) -> str:
 
 
 def describe_mismatch(figures: dict[str, float], cause: str, limit: float, note: str = "") -> str:
-    """Returns one line for the log, from `mismatch_figures`, the likely cause, the allowed mean,
-    and the `correction_note`."""
+    """Returns one log line that describes the log-prob mismatch.
+
+    The arguments are the result of `mismatch_figures`, the likely cause, the allowed mean
+    difference, and the result of `correction_note`.
+    """
     mean, p99, largest, far = (figures[f"logprob_gap/{n}"] for n in ("mean", "p99", "max", "far"))
     if num_broken := figures.get("logprob_gap/not_finite"):
         return f"Engine and trainer cannot be compared: {num_broken} log-probs are not finite."
@@ -286,12 +335,14 @@ def describe_mismatch(figures: dict[str, float], cause: str, limit: float, note:
 
 
 class LogprobCheck(Callback):
-    """Compares engine and trainer at the start and on the first rollout step, tests how the tokens
-    of that step were sampled, and logs a line for each.
+    """A callback that checks the engine against the trainer at the beginning of a run.
+
+    It compares their log-probs at the start and in the first rollout step, and tests whether that
+    step's tokens were sampled from the policy. It logs a line for each check.
 
     Attributes:
-        sample: the responses that wait for the test; None if no test is due.
-        sampling_result: of the latest test.
+        sample: the responses collected for the sampling test; None if no test is due.
+        sampling_result: the result of the latest sampling test.
     """
 
     done = True
@@ -307,10 +358,10 @@ class LogprobCheck(Callback):
         is_new: bool,
         on_device: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        """Compares both on a few prompts, before any response is generated.
+        """Compares engine and trainer on a few prompts, before any response is generated.
 
         Args:
-            is_new: whether the first rollout step follows.
+            is_new: whether the next rollout step is the run's first.
             on_device: see `probe_mismatch`.
         """
         monitor.probe = causes.probe_mismatch(module, engine, prompts, on_device=on_device)
@@ -319,7 +370,7 @@ class LogprobCheck(Callback):
     def report(
         self, monitor: MismatchMonitor, module: TrainedModule, print_line: Callable[[str], None]
     ) -> None:
-        """Prints the difference on the first rollout step that has responses."""
+        """Prints the log-prob difference of the first rollout step that has responses."""
         if self.done:
             return
         self.done = monitor.rollouts is None or len(monitor.rollouts) > 0
@@ -331,13 +382,15 @@ class LogprobCheck(Callback):
     def check_sampling(
         self, monitor: MismatchMonitor, module: TrainedModule, engine: Engine, max_tokens: int
     ) -> str | None:
-        """Tests the tokens of `sample`, and returns a line for the log if they pass; collective.
+        """Tests whether the tokens in `sample` were sampled from the policy.
+
+        Returns a line for the log if they pass. All ranks must call it.
 
         Args:
-            max_tokens: of a microbatch.
+            max_tokens: the maximum number of tokens in a microbatch.
 
         Raises:
-            UserError: they are not sampled from the policy; on every rank.
+            UserError: the tokens were not sampled from the policy. It is raised on every rank.
         """
         assert self.sample is not None, "no test is due"
         rows = self.sample.rows

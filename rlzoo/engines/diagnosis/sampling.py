@@ -4,14 +4,15 @@ If a token is sampled from the policy, its log-prob plus the entropy at its posi
 0. The sum over tokens is a martingale, so end tokens, stop strings and length limits do not bias
 it. A selection by reward or length does, so the sample is taken as the responses are generated.
 
-One rare token of an almost certain policy is many standard errors, so the sum is not taken as
-normal. Its Chernoff bound is used instead, which is the likelihood ratio of the tokens between
-another temperature and the policy's. Such a ratio has a mean of 1, and by Markov's inequality it
-exceeds 1 / a with a probability of at most a, for any policy and any number of tokens.
+Under a nearly deterministic policy, one rare token moves the sum by many standard errors, so the
+test does not assume a normal distribution. It uses the sum's Chernoff bound instead, which is the
+likelihood ratio of the tokens between another temperature and the policy's. Such a ratio has a mean
+of 1. By Markov's inequality, it exceeds 1 / a with a probability of at most a, for any policy and
+any number of tokens.
 
-Rounding gives the engine slightly other logits than the trainer, and its log-probs show that. So it
-explains a deviation only if the tokens fit the engine's log-probs, and only up to the limit of
-`rlzoo.models.rounding`.
+Rounding gives the engine slightly different logits than the trainer, which shows in the engine's
+log-probs. So rounding is accepted as the cause of a deviation only if the tokens fit the engine's
+log-probs, and only up to the limit of `rlzoo.models.rounding`.
 """
 
 import math
@@ -42,19 +43,26 @@ from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import shuffled
 
-MAX_SAMPLED_TOKENS = 2**14  # no response is added once the sample has so many
-MAX_PASS_TOKENS = 2**16  # the same for all its tokens, with prompts and replies of tools
-TEMPERATURE_RATIOS = (0.5, 0.75, 0.9, 0.95, 1.05, 1.1, 1.3, 2.0)  # alternatives to the policy's
-FALSE_ALARM = 1e-6  # largest probability that the tokens of an exact sampler count as biased
+# The sample takes no more responses once it holds this many sampled tokens.
+MAX_SAMPLED_TOKENS = 2**14
+# The sample is also full at this many tokens in total, including prompts and tool replies.
+MAX_PASS_TOKENS = 2**16
+# The test compares the policy's temperature with these multiples of it.
+TEMPERATURE_RATIOS = (0.5, 0.75, 0.9, 0.95, 1.05, 1.1, 1.3, 2.0)
+# The test reports a bias for a correct sampler with at most this probability.
+FALSE_ALARM = 1e-6
 MIN_EVIDENCE = -math.log(FALSE_ALARM)
-SAMPLER_ERROR = SAME_KERNELS  # nats by which a sampler's own arithmetic may favor each token
+# The test allows the sampler's own arithmetic to favor each token by this many nats.
+SAMPLER_ERROR = SAME_KERNELS
 
 
 class TokenSample:
-    """A bounded sample of responses. Whether one is in it does not depend on its own tokens.
+    """A size-limited sample of responses, on which the engine's sampling is tested.
+
+    Whether a response is included does not depend on its own tokens.
 
     Attributes:
-        rows: one for each sequence of these responses.
+        rows: one row for each sequence of the included responses.
     """
 
     def __init__(self) -> None:
@@ -70,7 +78,8 @@ class TokenSample:
         """Adds whole responses of different prompts, until the sample is full.
 
         Args:
-            responses: all that were generated together, in an order that was fixed before.
+            responses: all responses that were generated together, in an order that was fixed before
+                generation.
         """
         for index in shuffled(len(responses), "token sample"):
             if self.is_full:
@@ -93,20 +102,20 @@ def count_all(row: BatchRow) -> int:
 
 
 class SampleScores(NamedTuple):
-    """Values of M sampled tokens, nats."""
+    """The log-probs and entropies of M sampled tokens, in nats."""
 
-    logprobs: Tensor  # [M] of the policy
-    entropy: Tensor  # [M] of the policy
+    logprobs: Tensor  # [M] the tokens' log-probs under the policy
+    entropy: Tensor  # [M] the policy's entropy at each position
     alternatives: Tensor  # [K, M] log-probs at each of TEMPERATURE_RATIOS
     engine_logprobs: Tensor  # [M]
 
 
 class SamplingResult(NamedTuple):
     num_tokens: int
-    deviation: float  # mean of log-prob plus entropy, nats a token
-    evidence: float  # `log_evidence` against the policy's log-probs
-    engine_evidence: float  # the same against the engine's
-    temperature_ratio: float  # the alternative that fits the tokens best
+    deviation: float  # the mean of log-prob plus entropy, nats per token
+    evidence: float  # `log_evidence` that the tokens do not follow the policy's log-probs
+    engine_evidence: float  # `log_evidence` that they do not follow the engine's log-probs
+    temperature_ratio: float  # the entry of TEMPERATURE_RATIOS that fits the tokens best
 
     @property
     def is_significant(self) -> bool:
@@ -114,17 +123,19 @@ class SamplingResult(NamedTuple):
 
     @property
     def fits_engine(self) -> bool:
-        """Whether the tokens may be sampled from the distribution that the engine reports."""
+        """Whether the tokens are consistent with the log-probs that the engine reported."""
         return self.engine_evidence <= MIN_EVIDENCE
 
 
 def log_evidence(alternatives: Tensor, logprobs: Tensor) -> float:
-    """Log of the mean likelihood ratio of K alternatives to a distribution. If that has sampled the
-    tokens, up to SAMPLER_ERROR, the result exceeds x with a probability of at most exp(-x).
+    """Returns the log of the mean likelihood ratio of K alternatives to a null distribution.
+
+    If the tokens were sampled from the null distribution, up to SAMPLER_ERROR, the result exceeds x
+    with a probability of at most exp(-x).
 
     Args:
         alternatives: [K, M] log-probs of the tokens under each alternative.
-        logprobs: [M] those under the distribution.
+        logprobs: [M] log-probs of the tokens under the null distribution.
     """
     log_ratios = (alternatives.double() - logprobs.double() - SAMPLER_ERROR).sum(1)
     return float(log_ratios.logsumexp(0)) - math.log(len(alternatives))
@@ -146,10 +157,12 @@ def summarize(scores: SampleScores) -> SamplingResult:
 
 @torch.no_grad()
 def score_sample(module: TrainedModule, rows: Sequence[BatchRow], max_tokens: int) -> SampleScores:
-    """The scores of all sampled tokens of some sequences. Collective: each rank computes a part.
+    """Scores all sampled tokens of `rows` with the trainer's policy.
+
+    All ranks must call it, and each computes a part.
 
     Args:
-        max_tokens: of a microbatch.
+        max_tokens: the maximum number of tokens in a microbatch.
     """
     policy = module.policy
     rank, world_size = world()
@@ -170,7 +183,8 @@ def score_batch(policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     head = policy.get_output_embeddings()
     tokens = batch.response_ids[batch.response_mask]
 
-    def scored(hidden: Tensor) -> tuple[Tensor, Tensor]:  # FSDP gathers the head in its forward
+    # This function runs as the head's forward, since FSDP gathers the head's weights only there.
+    def scored(hidden: Tensor) -> tuple[Tensor, Tensor]:
         weights = Head.of(head, temperature, transform_of(policy))
         with full_precision(hidden):
             return tempered_scores(hidden.to(weights.dtype), weights, tokens)
@@ -181,11 +195,13 @@ def score_batch(policy: PreTrainedModel, batch: RolloutBatch, temperature: float
 
 
 def tempered_scores(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[Tensor, Tensor]:
-    """[1 + K, M] log-probs at the head's temperature and at each of TEMPERATURE_RATIOS times it,
-    and [M] the entropy at the first. The logits are computed once, a tile at a time.
+    """Returns the tokens' log-probs at several temperatures, [1 + K, M], and the entropy, [M].
+
+    The first row and the entropy are at the head's temperature. The other K rows are at that
+    temperature times each of TEMPERATURE_RATIOS. The logits are computed once, a tile at a time.
 
     Args:
-        hidden: [M, D] in the dtype of the products.
+        hidden: [M, D] hidden states, in the dtype in which the head's matrix product runs.
     """
     softmaxes = {ratio: RunningSoftmax(tokens) for ratio in (1.0, *TEMPERATURE_RATIOS)}
     blocks = square_blocks(tokens)
@@ -203,7 +219,7 @@ def tempered_scores(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[Tensor,
 
 
 def describe_fit(result: SamplingResult) -> str:
-    """One line for the log, of tokens that have passed the test."""
+    """Returns the log line for tokens that have passed the sampling test."""
     if not math.isfinite(result.deviation):
         return "The sampled tokens cannot be tested: the trainer's log-probs are not finite."
     finding = "deviate within the limit" if result.is_significant else "show no bias"
@@ -214,7 +230,7 @@ def describe_fit(result: SamplingResult) -> str:
 
 
 def describe_bias(result: SamplingResult, temperature: float, drafts: str | None) -> str:
-    """The error for tokens that have failed the test.
+    """Returns the error message for tokens that have failed the sampling test.
 
     Args:
         drafts: the engine's method of speculative decoding, if it has one.
@@ -244,15 +260,19 @@ def describe_bias(result: SamplingResult, temperature: float, drafts: str | None
 
 
 def is_truncated(params: SamplingParams) -> bool:
-    """Whether top-p or top-k excludes tokens, so that they are not the policy's by design."""
+    """Returns whether top-p or top-k is on, so that sampling deliberately departs from the
+    policy.
+    """
     return params.top_p < 1 or params.top_k > 0
 
 
 def refuse_drafts(engine: object, obstacle: str) -> None:
-    """Raises a UserError if an engine whose tokens will not be tested decodes speculatively.
+    """Raises a UserError if the engine uses speculative decoding.
+
+    It is called when the sampling test, which speculative decoding requires, will not run.
 
     Args:
-        obstacle: why they will not be tested, and what would change that.
+        obstacle: why the sampling test will not run, and how the user can change that.
     """
     if (method := capabilities(engine).speculative_method) is not None:
         raise UserError(

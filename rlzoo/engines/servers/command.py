@@ -23,12 +23,14 @@ from rlzoo.utils.server_split import SERVER_SHARE, ServerSplit
 
 LOCALHOST = "127.0.0.1"
 LOOPBACK = ("localhost", LOCALHOST, "::1")
-RESERVED_OPTIONS = (  # besides those of `serve_command`
+# Users cannot set these in `engine.options`, nor the options that `serve_command` sets.
+RESERVED_OPTIONS = (
     *("dtype", "tensor_parallel_size", "trust_remote_code", "weight_transfer_config"),
     *("api_key", "uds", "config"),
 )
-# With a launcher's variables, a server would join the trainer's ranks. Those of vLLM would give all
-# servers one port, or are left by an engine in this process.
+# A server does not inherit these environment variables. With a launcher's variables, it would join
+# the trainer's process group. The vLLM variables would give all servers the same port, or were left
+# behind by a vLLM engine in this process.
 NOT_INHERITED = re.compile(
     r"((LOCAL|NODE|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)"
     r"|(TORCHELASTIC|SLURM|OMPI|PMIX?)_.*"
@@ -44,11 +46,12 @@ def serve_command(
     images: bool = False,
     host: str = LOCALHOST,
 ) -> list[str]:
-    """The command that starts a replica; it needs VLLM_SERVER_DEV_MODE=1.
+    """Returns the command that starts one vLLM server, which needs VLLM_SERVER_DEV_MODE=1.
 
     Args:
-        images: whether prompts may have images, for which vLLM needs its tokenizer and the tower.
-        host: to listen on. Requests from other machines need VLLM_API_KEY.
+        images: whether prompts may have images. If so, vLLM must load its tokenizer and the vision
+            tower.
+        host: the address to listen on. Requests from other machines need VLLM_API_KEY.
     """
     return [
         sys.executable,
@@ -70,15 +73,16 @@ def serve_command(
 
 @dataclass
 class ServerSettings:
-    """What rlzoo starts servers with, besides their model."""
+    """The settings, apart from the model, with which rlzoo starts vLLM servers."""
 
     split: ServerSplit
     dtype: str
     max_num_seqs: int
     uses_nccl: bool
-    options: Mapping[str, Any]  # the user's
+    options: Mapping[str, Any]  # the user's `engine.options`
     has_episodes: bool = False
-    num_trainers: int = 0  # processes with which servers on a CPU share its cores
+    # The number of trainer processes. Servers that run on the CPU share its cores with them.
+    num_trainers: int = 0
 
     def check(self, model: VLLMBase) -> None:
         """Raises a UserError for settings with which no server of this model would work."""
@@ -96,7 +100,10 @@ class ServerSettings:
         )
 
     def _arguments(self, model: VLLMBase) -> dict[str, Any]:
-        """Those that `serve_command` lacks. None leaves an argument to vLLM."""
+        """Returns the vLLM arguments that `serve_command` does not set.
+
+        A value of None leaves the argument at vLLM's default.
+        """
         cuda = torch.cuda.is_available()
         arguments = vllm_arguments(
             model,
@@ -112,29 +119,34 @@ class ServerSettings:
         return arguments | {
             "watermark": EPISODE_WATERMARK if self.has_episodes else None,
             "weight_transfer_config": {"backend": "nccl"} if self.uses_nccl else None,
-            "disable_uvicorn_access_log": True,  # a line for each response
+            # The access log would have a line for each response.
+            "disable_uvicorn_access_log": True,
         }
 
     def variables(self, gpus: Sequence[str]) -> dict[str, str]:
-        """What a server with these GPUs needs in its environment, except the key."""
+        """Returns the environment variables for a server on these GPUs, except the API key."""
         variables = {
             "VLLM_SERVER_DEV_MODE": "1",
             "VLLM_NO_USAGE_STATS": os.environ.get("VLLM_NO_USAGE_STATS") or "1",
-            "VLLM_HOST_IP": LOCALHOST,  # where its own processes meet
+            # The server's own processes connect to each other at this address.
+            "VLLM_HOST_IP": LOCALHOST,
         }
         if gpus:
             return variables | {"CUDA_VISIBLE_DEVICES": ",".join(gpus)}
         num_processes = self.split.num_gpus + self.num_trainers
         return variables | {
             "OMP_NUM_THREADS": str(max(1, torch.get_num_threads() // num_processes)),
-            "VLLM_CPU_OMP_THREADS_BIND": "nobind",  # or all servers would take the same cores
-            "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # a single worker needs no process of its own
-            "TORCHDYNAMO_DISABLE": "1",  # compiling would take longer than it saves
+            # With thread binding, all servers would be pinned to the same cores.
+            "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+            # A single worker does not need a process of its own.
+            "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+            # On a CPU, compiling would take more time than it saves.
+            "TORCHDYNAMO_DISABLE": "1",
         }
 
 
 def as_flags(arguments: Mapping[str, Any]) -> Iterator[str]:
-    """Arguments of vLLM as its command line takes them."""
+    """Converts vLLM arguments to command-line flags."""
     for name, value in arguments.items():
         flag = name.replace("_", "-")
         if isinstance(value, bool):
@@ -146,9 +158,13 @@ def as_flags(arguments: Mapping[str, Any]) -> Iterator[str]:
 
 
 def inherited_variables() -> dict[str, str]:
-    """This process's environment for a server, which must import the same rlzoo."""
+    """Returns the environment variables that a server inherits from this process.
+
+    They are adjusted so that the server imports the same rlzoo as this process.
+    """
     variables = {name: x for name, x in os.environ.items() if not NOT_INHERITED.fullmatch(name)}
-    variables["PYTHONSAFEPATH"] = "1"  # the user's files must not replace modules of vLLM
+    # Keeps the user's files in the working directory from shadowing vLLM's modules.
+    variables["PYTHONSAFEPATH"] = "1"
     root = str(Path(__file__).parents[3])
     if root != sysconfig.get_path("purelib"):
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [root, variables.get("PYTHONPATH")]))
@@ -156,7 +172,7 @@ def inherited_variables() -> dict[str, str]:
 
 
 def rlzoo_serve_command(model: VLLMBase) -> str:
-    """What a user types to start servers for a model."""
+    """Returns the `rlzoo serve` command with which a user can start servers for this model."""
     settings = [
         f"model={model.path}",
         f"max_prompt_tokens={model.max_prompt_tokens}",

@@ -1,7 +1,8 @@
-"""Holds back the answers of a replica until it is known to have had the run's weights.
+"""Holds back a server's responses until it is confirmed that it had this run's weights.
 
-Every weight sync has a random id, which a replica forgets when it restarts or gets other weights.
-If it has the id after an answer, it has therefore had these weights during the whole request.
+Every weight sync has a random id, which a replica (one server) forgets when it restarts or gets
+other weights. If the replica still has the id after it has answered a request, it had the weights
+of that sync during the whole request.
 """
 
 import asyncio
@@ -12,26 +13,32 @@ from typing import Any
 
 from rlzoo.engines.servers.http import ReplicaError, ReplicaRequest, Replicas
 
-PAUSE_SECONDS = 0.1  # between two checks of a replica, each of which delays a decoding step
+# The minimum time between two weight checks of a replica. Each check delays a decoding step.
+PAUSE_SECONDS = 0.1
 LOST_WEIGHTS = "it no longer has the weights of this run: it was restarted, or another run uses it"
 
 
 class Confirmations:
-    """The checks of one `Replicas.post_all`. One check serves all answers that came before it.
+    """Confirms that the answers in one `Replicas.post_all` came from this run's weights.
+
+    One check of a replica confirms all answers that the replica gave before the check.
 
     Args:
-        has_weights: asks a replica whether it has the id of the last sync.
+        has_weights: asks a replica whether it has the id of the last weight sync.
     """
 
     def __init__(self, replicas: Replicas, has_weights: ReplicaRequest) -> None:
         self.replicas = replicas
         self.has_weights = has_weights
         self.locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        # When the last check began that each replica has passed
+        # For each replica, the start time of the last check that it passed.
         self.passed_at: defaultdict[str, float] = defaultdict(lambda: -math.inf)
 
     async def confirm(self, session: Any, address: str) -> bool:
-        """Whether an answer that has just come counts. If not, its replica is removed."""
+        """Returns whether the replica still had the run's weights after its latest answer.
+
+        If it did not, the replica is removed from the live replicas.
+        """
         answered_at = time.monotonic()
         async with self.locks[address]:
             while self.passed_at[address] <= answered_at:

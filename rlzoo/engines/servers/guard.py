@@ -11,13 +11,16 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-PUBLIC_PATHS = ("/health",)  # for load balancers
+# These paths need no key, so that load balancers can call them.
+PUBLIC_PATHS = ("/health",)
 Scope = dict[str, Any]
 
 
 class RequireKey:
-    """Accepts requests with VLLM_API_KEY as bearer token; if that variable is not set, requests
-    from this machine."""
+    """ASGI middleware that accepts only requests with VLLM_API_KEY as their bearer token.
+
+    If that variable is not set, it accepts only requests from this machine.
+    """
 
     def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
         self.app = app
@@ -38,7 +41,7 @@ class RequireKey:
 
     def admits(self, scope: Scope) -> bool:
         if self.key is None:
-            client = scope.get("client")  # None for a Unix socket
+            client = scope.get("client")  # The client is None for a Unix socket.
             return client is None or ipaddress.ip_address(client[0]).is_loopback
         sent = dict(scope["headers"]).get(b"authorization", b"")
         return hmac.compare_digest(sent, b"Bearer " + self.key.encode())

@@ -28,19 +28,32 @@ from rlzoo.utils.warn_once import WarnOnce
 log = logging.getLogger(__name__)
 
 ReplicaRequest = Callable[[Any, str], Awaitable[Any]]  # (session, address) -> result
-Content = str | dict[str, Any]  # of an answer: its text, or a JSON object that is already parsed
+# The body of an HTTP response: its text, or a JSON object that is already parsed.
+Content = str | dict[str, Any]
 Receive = Callable[[aiohttp.ClientResponse], Awaitable[Content]]
-CallHere = Callable[[Callable[[], object]], None]  # see `run`
-POLL_SECONDS = 0.005  # between two looks for further requests
-IDLE_POLL_SECONDS = 0.025  # after a look without any; each takes Python's lock from an update
-NUM_RETRIES = 4  # of a request, before another replica gets it
-MAX_TIMEOUTS = 6  # without a token or a result, of a replica that answers /health
-START_SECONDS = 0.5  # between two looks at a server that is starting
-STARTING_STATUSES = (502, 503, 504)  # of a proxy before such a server; 504 also without any answer
-LISTENING_SECONDS = 30.0  # between two looks at a replica that does not answer a call
-SPARE_FILES = 256  # that connections leave to the rest of the process
-RETURN_TIMEOUT = 10.0  # seconds in which /health and a failed replica that returns must answer
-DESCRIBE = {"method": "rlzoo_describe", "args": list[Any]()}  # of `SyncWorker`
+# Hands a function from the event loop's thread to the caller's thread, which calls it; see `run`.
+CallHere = Callable[[Callable[[], object]], None]
+# The time between two polls for more requests.
+POLL_SECONDS = 0.005
+# The longer wait after a poll that found no request, since each poll takes the GIL from training.
+IDLE_POLL_SECONDS = 0.025
+# A request is retried this often on one replica before another replica gets it.
+NUM_RETRIES = 4
+# A replica that still answers /health may go this many timeouts without a token or a result.
+MAX_TIMEOUTS = 6
+# The time between two polls of a server that is starting.
+START_SECONDS = 0.5
+# A proxy answers with these statuses while the server behind it is starting. `Replicas.status` also
+# returns 504 if there is no answer at all.
+STARTING_STATUSES = (502, 503, 504)
+# While a call is unanswered, the replica is checked at this interval for whether it still listens.
+LISTENING_SECONDS = 30.0
+# This many file descriptors are kept free of connections, for the rest of the process.
+SPARE_FILES = 256
+# The seconds within which /health must answer, and so must a failed replica to be used again.
+RETURN_TIMEOUT = 10.0
+# The body of a `/collective_rpc` request that calls `SyncWorker.rlzoo_describe`.
+DESCRIBE = {"method": "rlzoo_describe", "args": list[Any]()}
 RESUME = "Training resumes with ckpt_path=auto, an evaluation with the same command."
 
 
@@ -49,7 +62,7 @@ async def receive_text(answer: aiohttp.ClientResponse) -> str:
 
 
 class ReplicaError(Exception):
-    """A replica gives no usable answer.
+    """Raised when a replica (one vLLM server) gives no usable answer.
 
     Args:
         retry: whether another attempt may succeed.
@@ -62,19 +75,24 @@ class ReplicaError(Exception):
 
 @dataclass
 class Replicas:
-    """The servers of a run."""
+    """The HTTP client for a run's vLLM servers, each of which is a replica of the same model."""
 
-    addresses: Sequence[str]  # such as http://localhost:8000; http:// may be omitted
-    timeout: float  # seconds after which a replica that does not answer /health either has failed
-    key: str | None = field(repr=False)  # sent with every request; None sends none
-    start_command: str | None  # for the message if no replica answers; None if the run starts them
-    setting: str = "engine.addresses"  # that has the addresses
+    addresses: Sequence[str]  # URLs such as http://localhost:8000; http:// may be omitted
+    # A replica has failed if it is silent for this many seconds and does not answer /health either.
+    timeout: float
+    key: str | None = field(repr=False)  # the API key sent with every request, if there is one
+    # The command that error messages suggest if no replica answers. It is None if the run starts
+    # the servers itself.
+    start_command: str | None
+    setting: str = "engine.addresses"  # the name of the setting that lists the addresses
     alive: list[str] = field(default_factory=list, init=False)
-    # The last error of each replica that has not answered since
+    # The last error of each replica that has not answered successfully since that error.
     errors: dict[str, str] = field(default_factory=dict, init=False)
-    # When each replica has last sent a token or a result
+    # The time at which each replica last sent a token or a result.
     progress_at: dict[str, float] = field(default_factory=dict, init=False)
-    why_ended: Callable[[str], str | None] | None = None  # of a replica whose process is known
+    # Returns why the process of the replica at an address has ended. It is set only for servers
+    # that this process started.
+    why_ended: Callable[[str], str | None] | None = None
 
     def __post_init__(self) -> None:
         self.warn_once = WarnOnce(log)
@@ -83,21 +101,24 @@ class Replicas:
 
     @property
     def name(self) -> str:
-        """The setting that has the replicas, with its value."""
+        """The setting that defines the replicas, as `key=value` for messages."""
         if self.start_command is None:
             return f"engine.servers={len(self.addresses)}"
         return f"{self.setting}={self.addresses}"
 
     def starting(self, addresses: Sequence[str]) -> list[str]:
-        """Those that do not answer yet. A refusal is an answer, which waiting would not change."""
+        """Returns the addresses whose servers do not answer yet.
+
+        A server that refuses the request has answered, since waiting would not change the refusal.
+        """
         statuses = self._gather(lambda session, x: self.status(session, f"{x}/health"), addresses)
         return [address for address in addresses if statuses[address] in STARTING_STATUSES]
 
     def wait_for_start(self, check: Callable[[], None] = lambda: None) -> Sequence[str]:
-        """Waits up to `timeout` for a first answer of each replica, and returns those without.
+        """Waits up to `timeout` for all replicas to start; returns those that still have not.
 
         Args:
-            check: raises an error if waiting is in vain.
+            check: called while waiting. It raises an error if further waiting is pointless.
         """
         deadline = time.monotonic() + self.timeout
         waiting = self.addresses
@@ -107,12 +128,15 @@ class Replicas:
         return waiting
 
     def find_alive(self) -> None:
-        """Uses all replicas again, except failed ones that do not answer within RETURN_TIMEOUT."""
+        """Marks all replicas as alive again, except failed ones that still do not answer.
+
+        A failed replica has RETURN_TIMEOUT seconds to answer.
+        """
         statuses = self.statuses(list(self.errors))
         self.alive = [address for address in self.addresses if statuses.get(address, 200) == 200]
 
     def statuses(self, addresses: Sequence[str]) -> dict[str, int]:
-        """The status with which each replica describes itself."""
+        """Calls `rlzoo_describe` on each replica, and returns the HTTP status by address."""
 
         def test(session: Any, address: str) -> Awaitable[int]:
             return self.status(session, f"{address}/collective_rpc", DESCRIBE)
@@ -120,10 +144,12 @@ class Replicas:
         return self._gather(test, addresses)
 
     def call_all(self, call: ReplicaRequest) -> dict[str, Any]:
-        """{address: result of `call(session, address)`} for all replicas that answer.
+        """Runs `call(session, address)` for all live replicas; returns results by address.
+
+        A replica that fails is removed, and has no result.
 
         Raises:
-            ServerError: none answers.
+            ServerError: no replica answers.
         """
         results = self._gather(partial(self._while_listening, call), list(self.alive))
         for address, result in list(results.items()):
@@ -132,7 +158,8 @@ class Replicas:
                 del results[address]
             elif isinstance(result, BaseException):
                 raise result
-            elif address in self.alive:  # another request may have removed it meanwhile
+            elif address in self.alive:
+                # The check is needed, since another request may have removed the replica meanwhile.
                 self.errors.pop(address, None)
         if not results:
             fix = f"Start one with: {self.start_command}" if self.start_command else RESUME
@@ -142,8 +169,11 @@ class Replicas:
         return results
 
     async def _while_listening(self, call: ReplicaRequest, session: Any, address: str) -> Any:
-        """The result of a call, unless the replica closes its port. vLLM does that when its engine
-        has died, and then waits for open calls, which wait for the engine."""
+        """Awaits a call to a replica, but raises a ReplicaError if the replica closes its port.
+
+        vLLM closes the port when its engine has died. It then waits for open calls, which wait for
+        the dead engine, so they would never return.
+        """
         request = asyncio.ensure_future(call(session, address))
         try:
             while not (await asyncio.wait({request}, timeout=LISTENING_SECONDS))[0]:
@@ -180,22 +210,25 @@ class Replicas:
         is_interrupted: Callable[[], bool] = lambda: False,
         confirm: ReplicaRequest | None = None,
     ) -> list[Any]:
-        """The results of requests, in order. A replica that becomes free takes the waiting request
-        whose body has the lowest "priority", and of equal ones the earliest.
+        """Posts all `bodies` to the replicas, and returns the results in the same order.
+
+        A replica with a free slot takes the waiting request whose body has the lowest "priority".
+        Among equal priorities, it takes the earliest request.
 
         Args:
-            concurrency: requests that a replica has from this rank at once.
-            on_result: called once with each request's index and result, in the calling thread.
-                The results are then not kept, and the list is empty.
-            take_more: called again and again for further requests, until it returns None.
-            read: the result of a request by its index and answer. An error that it raises means
-                that the answer is unusable: the request is repeated.
-            receiver: by the index of a request and its replica, the function that reads an answer
-                with the status 200. If that returns before the end, the connection is closed.
-            is_interrupted: asked when `take_more` has returned None. If so, all connections are
-                closed, and the unfinished requests get no result.
-            confirm: whether the result that a replica has just given counts. If not, it removes
-                the replica, and another one gets the request.
+            concurrency: how many requests this rank may have open at each replica.
+            on_result: called in the calling thread with the index and result of each request. If it
+                is given, the results are not kept, and the returned list is empty.
+            take_more: polled for more request bodies until it returns None.
+            read: converts a request's index and JSON answer into its result. If it raises an error,
+                the answer counts as unusable and the request is repeated.
+            receiver: given a request's index and the replica's address, returns the function that
+                reads an HTTP response with status 200. If that function returns before the end of
+                the response, the connection is closed.
+            is_interrupted: called once `take_more` has returned None. If it returns True, all
+                connections are closed, and the unfinished requests get no result.
+            confirm: returns whether the result that a replica has just given is valid. If not, it
+                removes the replica, and another replica gets the request.
 
         Raises:
             ServerError: no replica finishes a request.
@@ -207,11 +240,13 @@ class Replicas:
             loop = asyncio.get_running_loop()
             more = asyncio.Queue[Any]()
             free = asyncio.Queue[str]()
-            waiting: list[tuple[int, int, dict[str, Any]]] = []  # heap of priority, index and body
+            # A heap of (priority, index, body) for the requests that no replica has taken yet.
+            waiting: list[tuple[int, int, dict[str, Any]]] = []
             unfinished = set[asyncio.Task[None]]()
             count = 0
             new = bodies
-            for address in [a for _ in range(concurrency) for a in self.alive]:  # alternate
+            # The replicas alternate in the queue, so that requests are spread evenly over them.
+            for address in [a for _ in range(concurrency) for a in self.alive]:
                 free.put_nowait(address)
 
             async def finish_one() -> None:
@@ -248,14 +283,18 @@ class Replicas:
 
     async def next_free(self, free: asyncio.Queue[str]) -> str:
         while (address := await free.get()) not in self.alive:
-            pass  # it has failed since
+            pass  # Skips a replica that has failed since it was queued.
         return address
 
     def fit_open_files(self, concurrency: int) -> int:
-        """Raises the limit of open files for so many requests to each replica; returns fewer
-        requests if the system does not allow that."""
+        """Raises the process's open-file limit to allow `concurrency` requests per replica.
+
+        Returns how many requests per replica fit. This is fewer than `concurrency` if the system
+        does not allow a high enough limit.
+        """
         others = psutil.Process().num_fds() + SPARE_FILES
-        files_per_request = 2 * len(self.alive)  # a request that waits long also asks for /health
+        # A request that waits for long opens a second connection to check /health.
+        files_per_request = 2 * len(self.alive)
         needed = others + files_per_request * concurrency
         allowed = allow_open_files(needed)
         fitting = max(1, (allowed - others) // files_per_request)
@@ -271,7 +310,10 @@ class Replicas:
         self.progress_at[address] = time.monotonic()
 
     def silence(self, addresses: Sequence[str], since: float) -> float:
-        """Seconds since one of the replicas has sent a token or a result, or since a later time."""
+        """Returns the seconds since any of these replicas last sent a token or a result.
+
+        If the time `since` is more recent, the seconds count from it instead.
+        """
         return time.monotonic() - max([since, *(self.progress_at.get(x, since) for x in addresses)])
 
     async def ask(
@@ -284,7 +326,10 @@ class Replicas:
         receiver: Callable[[str], Receive],
         address: str,
     ) -> tuple[str, Any]:
-        """Asks a replica or, if it fails, one after the other. Returns the last with its result."""
+        """Sends a request to the replica at `address`, and to the others if that one fails.
+
+        Returns the address of the replica that answered, and the result.
+        """
         failed = set[str]()
         began = time.monotonic()
         while True:
@@ -304,7 +349,7 @@ class Replicas:
             address = self.substitute(index, failed)
 
     def substitute(self, index: int, failed: Collection[str] = ()) -> str:
-        """The replica that takes over a request; a ServerError if none is left."""
+        """Picks a replica to take over a request; raises a ServerError if none is left."""
         others = [address for address in self.alive if address not in failed]
         if not others:
             raise self.failure()
@@ -325,7 +370,7 @@ class Replicas:
         self.errors[address] = reason
 
     def reasons(self) -> str:
-        """Why replicas failed; equal reasons once."""
+        """Returns the distinct reasons why replicas have failed, joined for a message."""
         return "; ".join(dict.fromkeys(self.errors.values())) or "unknown reason"
 
     def session(self) -> contextlib.AbstractAsyncContextManager[Any]:
@@ -342,7 +387,7 @@ class Replicas:
         read: Callable[[Any], Any] = lambda a: a,
         receive: Receive = receive_text,
     ) -> Any:
-        """`request_once`, repeated after growing pauses if the error may be temporary."""
+        """Calls `request_once`, and retries with growing pauses if an error may be temporary."""
         for pause in (*HttpRetry.up_to(NUM_RETRIES).pauses(), None):
             try:
                 return await self.request_once(session, url, body, read, receive)
@@ -354,7 +399,7 @@ class Replicas:
     async def request_once(
         self, session: Any, url: str, body: Any, read: Callable[[Any], Any], receive: Receive
     ) -> Any:
-        """What `read` makes of the answer, a JSON object."""
+        """Sends one request, parses the answer as a JSON object, and returns `read(answer)`."""
         request = asyncio.ensure_future(self._send(session, url, body, receive))
         try:
             await self.wait_while_alive(session, self.address_of(url), request)
@@ -377,8 +422,11 @@ class Replicas:
     async def wait_while_alive(
         self, session: Any, address: str, request: asyncio.Task[Any]
     ) -> None:
-        """Waits for a request. Its time counts from the last token or result of its replica, in
-        whose queue it may stand behind others."""
+        """Waits for a request, and raises a ReplicaError if its replica is silent for too long.
+
+        The timeout counts from the replica's last token or result for any request, since this
+        request may be queued behind others.
+        """
         began = time.monotonic()
         limit = "engine.timeout=" if self.setting == "engine.addresses" else ""
         limit += f"{self.timeout:g} seconds"
@@ -396,11 +444,11 @@ class Replicas:
         return next(address for address in self.addresses if url.startswith(f"{address}/"))
 
     async def is_healthy(self, session: Any, address: str) -> bool:
-        """Whether a replica answers /health."""
+        """Returns whether a replica answers /health."""
         return await self.status(session, f"{address}/health") < 500
 
     async def status(self, session: Any, url: str, body: Any = None) -> int:
-        """The status of an answer within RETURN_TIMEOUT; 504 without one."""
+        """Returns a request's HTTP status, or 504 without an answer within RETURN_TIMEOUT."""
         limit = min(RETURN_TIMEOUT, 5 * self.timeout)
         try:
             return (await asyncio.wait_for(self._send(session, url, body), limit))[0]
@@ -410,7 +458,7 @@ class Replicas:
     async def _send(
         self, session: Any, url: str, body: Any, receive: Receive = receive_text
     ) -> tuple[int, str, Content]:
-        """Status, reason and content of the answer to a POST, or to a GET without a body."""
+        """Sends a POST, or a GET if `body` is None. Returns the status, reason and content."""
         method = "GET" if body is None else "POST"
         headers = {"Authorization": f"Bearer {self.key}"} if self.key else {}
         try:
@@ -422,10 +470,13 @@ class Replicas:
 
 
 def run(main: Callable[[CallHere], Coroutine[Any, Any, Any]]) -> Any:
-    """The result of a coroutine, which runs in another thread: a notebook has a loop in this one.
+    """Runs a coroutine in a background thread, and returns its result.
+
+    Another thread is needed because, in a notebook, this thread already runs an event loop.
 
     Args:
-        main: gets a function that has other functions called in this thread, in their order.
+        main: the coroutine function. Its argument is a function to which it can pass callbacks,
+            which are then run in order in the calling thread.
     """
     calls = SimpleQueue[Callable[[], object] | None]()
     result = LoopThread.shared("rlzoo-http").submit(main(calls.put))
@@ -437,11 +488,15 @@ def run(main: Callable[[CallHere], Coroutine[Any, Any, Any]]) -> Any:
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
     finally:
-        result.cancel()  # after an error in this thread
+        # Stops the coroutine if an error was raised in this thread.
+        result.cancel()
 
 
 def read_key(variable: str) -> str | None:
-    """The servers' key, from the environment only: the configuration is written to files."""
+    """Reads the servers' API key from an environment variable.
+
+    The key cannot be a setting, because the configuration is written to files.
+    """
     key = os.environ.get(variable) or None
     if key is None and variable != "VLLM_API_KEY":
         # The message does not repeat the value, which may be the key itself.

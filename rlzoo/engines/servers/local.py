@@ -22,30 +22,36 @@ from rlzoo.engines.vllm.base import VLLMBase
 from rlzoo.engines.vllm.errors import MAX_CAUSE
 from rlzoo.errors import UserError, install_command
 
-# The last line of a stack trace or of argparse. pydantic has its reason on the next line.
+# Matches the last line of a stack trace or of an argparse error. It also matches pydantic's "Value
+# error, ...", since pydantic gives its reason on the line after the exception.
 ERROR_LINE = re.compile(r"(?:\b\w*(?:Error|Exception): |(?<=\.py: )error: |Value error, ).*")
 FOLLOWING_ERROR = re.compile(r"root cause|validation errors? for|EngineDeadError|\bWARNING\b")
-LOG_TAIL = 2**17  # bytes of a log in which a cause is searched
+# The cause of a crash is searched for in this many bytes at the end of a server's log.
+LOG_TAIL = 2**17
 
 
 class LocalServer:
-    """One server under a supervisor, which ends it with this process.
+    """One vLLM server, run by a supervisor process that stops it when this process ends.
 
     Args:
-        port: 0 takes a free one.
+        port: the port to listen on; 0 picks a free one.
     """
 
-    process: subprocess.Popen[bytes]  # of the supervisor
+    process: subprocess.Popen[bytes]  # the process of the supervisor, which starts the server
 
     def __init__(self, host: str, port: int, log_file: Path) -> None:
         self.reservation = reserve_port(host, port)
         self.port: int = self.reservation.getsockname()[1]
         self.address = http_address({"0.0.0.0": LOCALHOST, "::": "::1"}.get(host, host), self.port)
         self.log_file = log_file
-        self.log_start = 0  # bytes that earlier servers have written
+        # The offset in bytes at which this server's output begins, after that of earlier servers.
+        self.log_start = 0
 
     def start(self, command: Sequence[str], variables: Mapping[str, str], leftovers: str) -> None:
-        """Starts it in a session of its own, since a run finishes its step after Ctrl-C."""
+        """Starts the server under its supervisor, in a new process session.
+
+        Ctrl-C then does not reach the server, which the run still needs to finish its step.
+        """
         script = [sys.executable, "-P", supervisor.__file__, str(os.getpid()), leftovers]
         self.log_file.parent.mkdir(parents=True, exist_ok=True)
         with self.log_file.open("ab") as log:
@@ -60,7 +66,7 @@ class LocalServer:
             )
 
     def why_ended(self) -> str | None:
-        """None while it runs."""
+        """Returns why the server has ended, or None if it is still running."""
         code = self.process.poll()
         if code is None:
             return None
@@ -73,13 +79,15 @@ class LocalServer:
 
 
 class LocalServers:
-    """Starts servers without waiting for them.
+    """A group of vLLM servers on this machine. The constructor starts them without waiting.
 
     Args:
-        gpus: of each server.
-        key: that requests need. It is passed in the environment, which other users cannot read.
-        first_port: the others follow it; 0 takes free ones.
-        leftovers: a pattern of the folders to remove if this process is killed.
+        gpus: for each server, the GPUs that it runs on.
+        key: the API key that requests must carry. It is passed in the environment, which other
+            users cannot read.
+        first_port: the port of the first server; the others use the following ports. 0 picks free
+            ports.
+        leftovers: a glob pattern for the folders to remove if this process is killed.
     """
 
     def __init__(
@@ -135,14 +143,17 @@ class LocalServers:
 
 
 def stop_servers(servers: Sequence[LocalServer], owner: int) -> None:
-    """Returns when all their processes have ended."""
-    if os.getpid() != owner:  # a fork of the owner ends
+    """Stops the servers, and waits until all their processes have ended."""
+    # A forked child of the owner also runs this finalizer on exit, and must not stop the servers.
+    if os.getpid() != owner:
         return
     for server in servers:
         server.process.send_signal(supervisor.STOP_REQUEST)
     for server in servers:
         has_cleaned_up = server.process.wait() >= 0
-        if not has_cleaned_up and not psutil.pid_exists(server.process.pid):  # ids are used again
+        # A supervisor that was killed could not clean up, so that is done here, unless its process
+        # id has been reused by another process.
+        if not has_cleaned_up and not psutil.pid_exists(server.process.pid):
             supervisor.kill_members(server.process.pid)
         server.reservation.close()
 
@@ -157,10 +168,12 @@ def check_installation(on_gpu: bool) -> None:
 
 
 def reserve_port(host: str, port: int) -> socket.socket:
-    """A socket that keeps the system from giving a port to others while vLLM starts. It does not
-    listen, so vLLM can bind the same port."""
+    """Binds a socket to a port, so that no other program is given the port while vLLM starts.
+
+    The socket does not listen, so vLLM can still bind the same port.
+    """
     reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    # A named port may still have the closed connections of an earlier server.
+    # A port that the user chose may still have lingering closed connections of an earlier server.
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port != 0)
     try:
         reservation.bind((host, port))
@@ -179,7 +192,10 @@ def http_address(host: str, port: int) -> str:
 
 
 def logged_cause(log: str) -> str:
-    """The last error of a server's log that does not just follow from another; else its end."""
+    """Returns the last error in a server's log that is not just a consequence of another one.
+
+    If the log has no such error, it returns the last line.
+    """
     lines = log.strip().splitlines() or ["it wrote nothing"]
     matches = (ERROR_LINE.search(line) for line in lines if not FOLLOWING_ERROR.search(line))
     errors = [match[0] for match in matches if match]

@@ -1,9 +1,10 @@
-"""`engine=transformers_process`: engine=transformers in another process on the CPU, which generates
-while the policy trains (`pipeline=one_step`).
+"""`engine=transformers_process`: the transformers engine in a second process, on the CPU.
 
-Both processes use the same weights in shared memory; the trainer's process writes them between two
-calls of `generate`. Requests and responses go through a pipe, an interruption through shared
-memory.
+It can generate while the policy trains (`pipeline=one_step`).
+
+Both processes use the same weights in shared memory, which the trainer's process updates between
+two calls of `generate`. Requests and responses go through a pipe. The flag that interrupts
+generation is in shared memory.
 """
 
 import atexit
@@ -40,14 +41,17 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.signals import STOP_SIGNALS
 from rlzoo.utils.values import AtLeast1, Precision, Threads
 
-CHECKSUM = "checksum"  # a message that asks for the checksum of the weights
-EXIT_SECONDS = 10.0  # until the process is killed
-POLL_SECONDS = 0.005  # between two looks for an interruption
+# This message asks the engine's process for the checksum of its weights.
+CHECKSUM = "checksum"
+# The engine's process has this long to exit before it is killed.
+EXIT_SECONDS = 10.0
+# The time between two checks of whether the caller has interrupted generation.
+POLL_SECONDS = 0.005
 
 
 @checked
 class EngineProcess(TransformersEngine):
-    """TransformersEngine in another process.
+    """A `TransformersEngine` that generates in a separate process.
 
     Args: see conf/engine/transformers_process.yaml.
     """
@@ -63,7 +67,8 @@ class EngineProcess(TransformersEngine):
         precision: Precision = "32-true",
         num_threads: Threads | None = None,
     ) -> None:
-        policy = partial(operator.call, without_lora(policy))  # built now, also for 4 bits
+        # The extra `partial` makes the base class build the model at once, even for a 4-bit policy.
+        policy = partial(operator.call, without_lora(policy))
         arguments = (policy, list(eos_token_ids), pad_token_id, max_rows, "cpu", precision)
         super().__init__(*arguments)
         for weight in self.weights.values():
@@ -86,19 +91,22 @@ class EngineProcess(TransformersEngine):
         self._generating = False
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Does nothing: the other process needs weights of its own."""
+        """Does nothing, since the engine's process needs its own copy of the weights."""
 
     def use_float32_head(self, enabled: bool) -> None:
         if enabled != self.has_float32_head:
-            self._connection.send(enabled)  # It waits in the pipe until the process has started.
+            # The message waits in the pipe until the engine's process has started.
+            self._connection.send(enabled)
         super().use_float32_head(enabled)
 
     def wake(self) -> None:
         if self._process.pid is None:
             self._process.start()
-            self._other_end.close()  # or an exit of the process would not close the pipe
-            atexit.register(self._process.kill)  # before multiprocessing waits for it
-            self._receive()  # it is ready
+            # If this process kept the child's end open, the child's exit would not close the pipe.
+            self._other_end.close()
+            # At exit, this kills the child before multiprocessing's own handler would wait for it.
+            atexit.register(self._process.kill)
+            self._receive()  # Waits for the message that the process is ready.
 
     def sample_responses(
         self,
@@ -124,12 +132,12 @@ class EngineProcess(TransformersEngine):
         self._generating = False
 
     def checksum(self) -> int:
-        """Of the weights that the other process uses."""
+        """Returns the checksum of the weights as the engine's process sees them."""
         self._connection.send(CHECKSUM)
         return int(self._receive())
 
     def _receive_or_interrupt(self, follow_ups: FollowUps | None) -> Any:
-        """`_receive`; meanwhile it passes on an interruption by the follow-ups."""
+        """Waits for the next message, and meanwhile forwards any interruption to the engine."""
         while is_interruptible(follow_ups):
             self._interruption.value = is_interrupted(follow_ups)
             if self._connection.poll(POLL_SECONDS):
@@ -137,7 +145,7 @@ class EngineProcess(TransformersEngine):
         return self._receive()
 
     def _receive(self) -> Any:
-        """The next message of the process; raises the exception that it sends."""
+        """Returns the next message of the engine's process, or raises it if it is an error."""
         try:
             message = self._connection.recv()
         except (EOFError, ConnectionResetError) as error:
@@ -159,8 +167,11 @@ class EngineProcess(TransformersEngine):
 
 
 class SharedTokenBytes:
-    """Sends the bytes of a tokenizer's tokens, which take megabytes, only with the first follow-up
-    that has stop strings. Each end of the pipe has one."""
+    """Avoids sending a tokenizer's token-to-bytes table through the pipe more than once.
+
+    The table takes megabytes, so only the first follow-up request with stop strings carries it.
+    Each end of the pipe has one instance of this class.
+    """
 
     def __init__(self) -> None:
         self.sent: dict[int, bytes] = {}
@@ -182,7 +193,7 @@ class SharedTokenBytes:
 
 
 class RemoteFollowUps:
-    """The follow-ups of the trainer's process, in the engine's."""
+    """A proxy in the engine's process for the `FollowUps` of the trainer's process."""
 
     is_open = True
 
@@ -197,7 +208,7 @@ class RemoteFollowUps:
 
 
 class InterruptibleFollowUps(RemoteFollowUps):
-    """The same, if those of the trainer's process may interrupt the engine."""
+    """The proxy for `FollowUps` through which the trainer may also interrupt the engine."""
 
     @property
     def is_interrupted(self) -> bool:
@@ -211,14 +222,15 @@ def run_engine(
     make_engine: Callable[[], TransformersEngine],
     num_threads: int | None,
 ) -> None:
-    """The engine's process: answers requests until the pipe is closed.
+    """Runs in the engine's process: builds the engine, and serves until the pipe is closed.
 
     Args:
-        interruption: in shared memory; see `FollowUps.is_interrupted`.
-        weights: in shared memory, in the order of `engine.weights`.
+        interruption: a flag in shared memory; see `FollowUps.is_interrupted`.
+        weights: the tensors in shared memory, in the order of `engine.weights`.
     """
     for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)  # the trainer handles them
+        # The trainer's process handles the stop signals, so this process ignores them.
+        signal.signal(number, signal.SIG_IGN)
     if num_threads is not None:
         torch.set_num_threads(num_threads)
     disable_progress_bar()
@@ -230,7 +242,10 @@ def run_engine(
 
 
 def convert_tensors(response: Response, convert: Callable[[Any], Any]) -> Response:
-    """To arrays for the pipe, which would put each tensor into shared memory, and back."""
+    """Applies `convert` to a response's tensors, to turn them into NumPy arrays or back.
+
+    Responses cross the pipe as arrays, since the pipe would put each tensor into shared memory.
+    """
     return response._replace(
         token_ids=convert(response.token_ids),
         logprobs=convert(response.logprobs),

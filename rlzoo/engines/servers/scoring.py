@@ -13,19 +13,21 @@ from rlzoo.errors import UserError
 from rlzoo.models.logprobs import scatter, sequence_inputs
 from rlzoo.types import RolloutBatch
 
-SAMPLE = "Let's compute 12 + 30 = 42, so x² ≤ 7."  # by which vocabularies are compared
-CONCURRENCY = 64  # requests of each rank at once
+# The vocabularies of server and policy are compared by tokenizing this text with both.
+SAMPLE = "Let's compute 12 + 30 = 42, so x² ≤ 7."
+# Each rank keeps at most this many requests open at a server.
+CONCURRENCY = 64
 
 
 class ScoringServer:
-    """A server with vLLM's OpenAI-compatible API.
+    """A client that scores tokens through vLLM's OpenAI-compatible API.
 
     Args:
-        address: such as http://localhost:8000; several are separated by commas.
-        tokenizer: of the policy. The server must give a sample text the same tokens.
+        address: the server's URL, such as http://localhost:8000. Several are separated by commas.
+        tokenizer: the policy's tokenizer. The server must split a sample text into the same tokens.
 
     Raises:
-        UserError: another vocabulary.
+        UserError: the server's model has a different vocabulary than the policy.
         ServerError: the server does not answer.
     """
 
@@ -46,7 +48,7 @@ class ScoringServer:
             self.name = name
 
     async def _describe(self, session: Any, address: str) -> tuple[str, list[int]]:
-        """The name of the model, and its tokens of the sample text."""
+        """Returns the name of the server's model, and its token ids for the sample text."""
         models = await self.replicas.request(session, f"{address}/v1/models")
         name = str(models["data"][0]["id"])
         body = {"model": name, "prompt": SAMPLE, "add_special_tokens": False}
@@ -54,10 +56,14 @@ class ScoringServer:
         return name, answer["tokens"]
 
     def response_logprobs(self, batch: RolloutBatch) -> Tensor:
-        """[B, T] log-probs of the generated tokens of a microbatch, 0 elsewhere."""
+        """Returns the server's log-probs of a microbatch's generated tokens, [B, T].
+
+        All other positions are 0.
+        """
         batch = batch.to("cpu")
         ids, wanted = sequence_inputs(batch)
-        ids = ids.clamp(max=self.last_token)  # the server may have less padding
+        # Ids beyond the tokenizer's are clamped, since the server's vocabulary may be padded less.
+        ids = ids.clamp(max=self.last_token)
         rows = zip(ids.tolist(), batch.read_sequences().lengths.tolist(), strict=True)
         scores = pad_sequence(self.score([row[:end] for row, end in rows]), batch_first=True)
         logprobs = scatter(scores[wanted].float(), batch.response_mask)
@@ -69,7 +75,10 @@ class ScoringServer:
         return logprobs
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
-        """Log-probs at temperature 1, nats, of every token but the first of each sequence."""
+        """Returns the log-probs of every token but the first of each sequence.
+
+        They are in nats, at temperature 1.
+        """
         settings = {"model": self.name, "max_tokens": 1, "prompt_logprobs": 0}
         bodies = [settings | {"prompt": list(ids)} for ids in sequences]
 

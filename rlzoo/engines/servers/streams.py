@@ -1,4 +1,4 @@
-"""The request for one response of a server, and the stream of events that answers it."""
+"""Builds the HTTP request for one response, and reads the server's stream of events."""
 
 import json
 from collections.abc import Callable
@@ -15,33 +15,42 @@ from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.vllm.base import StreamedResponse, make_response
 from rlzoo.types.images import vision
 
-# Each event takes Python's lock from the update. An interruption loses the tokens since the last.
+# The server streams this many tokens per event. Handling an event takes the GIL from training, so
+# events should be rare. But an interruption loses the tokens since the last event.
 TOKENS_PER_EVENT = 32
-MAX_PRIORITY = 2**31 - 1  # that vLLM 0.36 accepts
-NOT_FINITE = -9999.0  # what a server sends for a log-prob that JSON cannot hold
+# This is the largest priority that vLLM 0.36 accepts.
+MAX_PRIORITY = 2**31 - 1
+# A server sends this value in place of a non-finite log-prob, which JSON cannot represent.
+NOT_FINITE = -9999.0
 
 
 @dataclass
 class PostedResponse:
-    """A response that the servers have been asked for."""
+    """The state of one response that has been requested from the servers."""
 
     request: Request
-    index: int  # of the request
-    number: int  # among the responses of the request
+    index: int  # the index of the request
+    number: int  # the index of this response among the request's responses
     stop: StopStrings | None
-    stream: StreamedResponse | None = None  # of the last attempt
-    address: str | None = None  # of the replica that has sent the stream
-    prompt_ids: list[int] | None = None  # which the server sends if the request asks for them
+    stream: StreamedResponse | None = None  # the tokens received in the latest attempt
+    address: str | None = None  # the address of the replica that sent `stream`
+    # The prompt's token ids as the server saw them. It sends them only if the request asks for
+    # them.
+    prompt_ids: list[int] | None = None
 
     async def receive(
         self, address: str, on_tokens: Callable[[str], None], answer: aiohttp.ClientResponse
     ) -> dict[str, Any]:
-        """Reads events until the response ends or has a stop string, and returns the last. vLLM
-        aborts a request whose connection is closed."""
+        """Reads events until the response ends or has a stop string; returns the last event.
+
+        Returning early closes the connection, which makes vLLM abort the request.
+        """
         stream = StreamedResponse(self.stop)
         self.stream = stream
         self.address = address
-        unfinished = b""  # of a line; an event may be too long for aiohttp's `readline`
+        # Holds an incomplete line. Lines are split here because an event may be too long for
+        # aiohttp's `readline`.
+        unfinished = b""
         async for data in answer.content.iter_any():
             *lines, unfinished = (unfinished + data).split(b"\n")
             for line in lines:
@@ -56,7 +65,8 @@ class PostedResponse:
                 self.prompt_ids = self.prompt_ids or event.get("prompt_token_ids")
                 on_tokens(address)
                 if finish_reason is not None:
-                    await answer.content.read()  # the connection can then serve another request
+                    # Reading to the end lets the connection be reused for another request.
+                    await answer.content.read()
                 if stream.finish_reason is not None:
                     return event
         raise ReplicaError("the stream ended before its response", retry=True)
@@ -66,7 +76,10 @@ class PostedResponse:
         return self.stream is not None and len(self.stream.token_ids) > 0
 
     def response(self, is_interrupted: bool = False) -> Response:
-        """The tokens that have come; a RuntimeError if the server has aborted them."""
+        """Builds a `Response` from the tokens received so far.
+
+        Raises a RuntimeError if the server has aborted the request.
+        """
         stream = self.stream
         assert stream is not None
         is_cut = is_interrupted and stream.finish_reason != "stop"
@@ -81,12 +94,16 @@ class PostedResponse:
 
 
 def sampling_fields(posted: PostedResponse, shared: dict[str, Any]) -> dict[str, Any]:
-    """The body of a response without its prompt; `shared` is that of `VLLMBase.sampling`."""
+    """Returns the fields of the HTTP body for one response, except the prompt.
+
+    `shared` holds the parameters that all requests share, from `VLLMBase.sampling`.
+    """
     request = posted.request
     sampling = shared | {
         "seed": request.seeds[posted.number],
         "max_tokens": request.max_tokens or shared["max_tokens"],
-        # The server generates until the trainer has seen a stop string.
+        # With stop strings, every token is sent at once, since the server keeps generating until
+        # the trainer has seen a stop string.
         "stream_interval": TOKENS_PER_EVENT if posted.stop is None else 1,
     }
     priority = min(request.priority, MAX_PRIORITY)
@@ -94,7 +111,7 @@ def sampling_fields(posted: PostedResponse, shared: dict[str, Any]) -> dict[str,
 
 
 def read_tokens(event: dict[str, Any]) -> tuple[str | None, list[int], list[float]]:
-    """Finish reason, token ids and log-probs of an event."""
+    """Returns the finish reason, token ids and log-probs of a streamed event."""
     choice = event["choices"][0]
     logprobs = [token["logprob"] for token in choice["logprobs"]["content"]]
     return choice["finish_reason"], choice["token_ids"], logprobs

@@ -1,9 +1,12 @@
-"""Runs one server, and ends all its processes when it ends or its owner does, even by SIGKILL.
+"""Runs one server, and kills all its processes when the server or its owner ends.
+
+The owner is the process that started this script. This works even if the owner gets SIGKILL.
 
     python supervisor.py OWNER_PID PATTERN COMMAND...
 
-The owner starts this script in a new session, whose processes are then those of the server. PATTERN
-matches the folders of weights that a killed owner may leave. The script does not import rlzoo.
+The owner starts this script in a new session, so all other processes of that session belong to the
+server. PATTERN is a glob for the folders of weights that a killed owner may leave behind. The
+script does not import rlzoo.
 """
 
 import glob
@@ -20,23 +23,32 @@ from pathlib import Path
 
 import psutil
 
-# These may reach all processes of a job, and the run needs its servers to finish the step.
+# These signals may be sent to all processes of a job. They are blocked, since the run still needs
+# its servers to finish the current step.
 JOB_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-STOP_REQUEST = signal.SIGALRM  # the owner sends it to end the server
+# The owner sends this signal to the supervisor to stop the server.
+STOP_REQUEST = signal.SIGALRM
 POLL_SECONDS = 0.1
-TRACKER_SECONDS = 5.0  # in which Python's resource tracker removes what its processes have left
-KILL_SECONDS = 60.0  # in which a killed process gives back its GPU
-# The shared memory of Python, of NCCL, and of vLLM's ranks on a CPU, in /proc/PID/maps
+# Python's resource tracker is spared this long, to remove what the killed processes left behind.
+TRACKER_SECONDS = 5.0
+# The supervisor waits up to this long for killed processes to exit and release their GPUs.
+KILL_SECONDS = 60.0
+# Matches, in /proc/PID/maps, the shared memory files of Python, of NCCL, and of vLLM's CPU ranks.
 SHARED_MEMORY = re.compile(r" (/dev/shm/(?:psm_|nccl-|[^/\n]*cpushm)[^/\n]*)$", re.MULTILINE)
 
 
 def supervise(owner: int, pattern: str, command: list[str]) -> int:
-    """Returns the server's exit code as a shell reports it."""
+    """Runs the server until it or the owner ends, or the owner asks to stop it.
+
+    Returns the server's exit code as a shell would report it.
+    """
     stop_requests = []
     signal.signal(STOP_REQUEST, lambda number, _: stop_requests.append(number))
-    # The server inherits the mask. It would replace SIG_IGN by its own handlers.
+    # The signals are blocked rather than ignored. The server inherits the signal mask, whereas it
+    # would replace SIG_IGN with its own handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
-    with tempfile.TemporaryDirectory(prefix="") as sockets:  # whose paths have at most 107 bytes
+    # The folder's name has no prefix, since the path of a Unix socket is limited to 107 bytes.
+    with tempfile.TemporaryDirectory(prefix="") as sockets:
         server = subprocess.Popen(command, env={"VLLM_RPC_BASE_PATH": sockets, **os.environ})
         while server.poll() is None and os.getppid() == owner and not stop_requests:
             time.sleep(POLL_SECONDS)
@@ -49,8 +61,10 @@ def supervise(owner: int, pattern: str, command: list[str]) -> int:
 
 
 def kill_members(leader: int) -> None:
-    """Kills the processes of a session, except its leader, and removes their shared memory. A
-    server has nothing to save, and its own shutdown would wait for requests."""
+    """Kills the processes of a session, except its leader, and removes their shared memory.
+
+    A server has nothing to save, and a graceful shutdown would wait for open requests.
+    """
     began = time.monotonic()
     files = set()
     while (members := session_members(leader)) and time.monotonic() - began < KILL_SECONDS:
@@ -70,7 +84,7 @@ def kill_members(leader: int) -> None:
 def session_members(leader: int) -> list[psutil.Process]:
     members = []
     for pid in psutil.pids():
-        with suppress(OSError, psutil.Error):  # it has ended
+        with suppress(OSError, psutil.Error):  # The process may have ended meanwhile.
             if pid != leader and os.getsid(pid) == leader:
                 process = psutil.Process(pid)
                 if process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:

@@ -1,14 +1,15 @@
-"""`engine=vllm_server`: responses from the run's own vLLM servers (local.py), or from others.
+"""`engine=vllm_server`: generates with vLLM servers, the run's own (local.py) or external.
 
-Each response is a request with its own seed, which the next free replica takes (streams.py). The
-others take over the requests of a replica that fails (http.py). A response counts only if its
-replica still has the weights of this run's last sync afterwards (confirmation.py).
+Each response is one HTTP request with its own seed, and goes to the next free server, or replica
+(streams.py). If a replica fails, the others take over its requests (http.py). A response is
+accepted only if its replica still has the weights of this run's last sync afterwards
+(confirmation.py).
 
 Weights go through a private file in a folder that trainer and servers share, or from GPU to GPU by
 NCCL (weight_transfer.py).
 
-An interrupted call stops its responses by closing their connections.
-vLLM aborts them a moment later, which the next weight sync waits for.
+If `generate` is interrupted, it stops the running responses by closing their connections. vLLM
+aborts them a moment later, and the next weight sync waits until it has.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ from rlzoo.engines.base import (
     stop_strings_of,
 )
 from rlzoo.engines.servers.command import LOOPBACK, ServerSettings, rlzoo_serve_command
-from rlzoo.engines.servers.command import serve_command as serve_command  # its released place
+from rlzoo.engines.servers.command import serve_command as serve_command  # Keeps old imports valid.
 from rlzoo.engines.servers.confirmation import LOST_WEIGHTS, Confirmations
 from rlzoo.engines.servers.http import (
     RESUME,
@@ -84,9 +85,12 @@ from rlzoo.utils.values import AtLeast1, Hint, PathText, Positive, Text, plain_v
 
 log = logging.getLogger(__name__)
 
-CHECK_SECONDS = 5.0  # between two checks of the replicas' weights in a call that may be interrupted
-ABORT_SECONDS = 60.0  # in which a replica must have aborted the requests of closed connections
-IDLE_SECONDS = 0.02  # between two looks at whether it has
+# During an interruptible `generate`, the replicas' weights are checked at this interval.
+CHECK_SECONDS = 5.0
+# A replica has this long to abort the requests whose connections were closed.
+ABORT_SECONDS = 60.0
+# The time between two checks of whether a replica has aborted its requests.
+IDLE_SECONDS = 0.02
 Addresses = Annotated[
     Sequence[Annotated[str, StringConstraints(min_length=1)]],
     Hint("Such as [http://localhost:8000]"),
@@ -95,13 +99,14 @@ Addresses = Annotated[
 
 @checked
 class VLLMServerEngine(VLLMBase):
-    """Generates responses with the replicas of a server.
+    """An engine that generates responses with one or more vLLM servers (replicas).
 
     Args: see conf/engine/vllm_server.yaml.
     """
 
     runs_in_own_process = True
-    speculative_method: str | None = None  # of any replica
+    # The method of speculative decoding, if any replica uses one.
+    speculative_method: str | None = None
     dtype_advice = "start the servers with engine.dtype=bfloat16 or float32"
 
     def __init__(
@@ -131,16 +136,20 @@ class VLLMServerEngine(VLLMBase):
         super().__init__(*model, **shared)
         key = read_key(api_key_variable)
         self.replicas = Replicas(addresses, timeout, key, rlzoo_serve_command(self))
-        self.folder = Path(folder).absolute()  # a server may have another working directory
+        # The path is made absolute, since a server may have a different working directory.
+        self.folder = Path(folder).absolute()
         self.folder_prefix = f"rlzoo_weights_{secrets.token_hex(4)}_"
         self.concurrency = concurrency
-        self.dtype = "float32"  # replaced by that of the servers
-        self.transfer: str = transfer  # "auto" until the servers have answered
-        self.descriptions: dict[str, dict[str, Any]] = {}  # of the replicas that were checked
-        self.weights_id = ""  # random, of the last weight sync; the replicas have it, too
-        self._has_aborted = False  # whether a call was interrupted since the last weight sync
+        self.dtype = "float32"  # A placeholder until the servers' dtype is known.
+        self.transfer: str = transfer  # "auto" is resolved once the servers have answered.
+        # The model and settings that each replica reported when it was checked, by address.
+        self.descriptions: dict[str, dict[str, Any]] = {}
+        # The random id of the last weight sync. The replicas store it too.
+        self.weights_id = ""
+        self._has_aborted = False  # whether `generate` was interrupted since the last weight sync
         self.own_settings: ServerSettings | None = None
-        self.local: LocalServers | None = None  # on rank 0, while the run's own servers run
+        # The servers that the run has started itself. It is set only on rank 0, while they run.
+        self.local: LocalServers | None = None
         self.trainer_gpus: Sequence[int] = ()
         if servers is not None:
             self.dtype = resolve_dtype(dtype or "auto")
@@ -157,7 +166,7 @@ class VLLMServerEngine(VLLMBase):
     # --- start and end ------------------------------------------------------------------------
 
     def expect(self, images: bool, episodes: bool) -> None:
-        """Says whether prompts will have images, and whether responses will have further turns."""
+        """Records whether prompts will have images, and whether episodes have several turns."""
         if images and not self.reads_images:
             self._describe_model(images=True)
         if self.own_settings is None:
@@ -166,21 +175,30 @@ class VLLMServerEngine(VLLMBase):
             self.own_settings.has_episodes |= episodes
 
     def reserve_context(self, tokens: int) -> None:
-        """Raises the `max_model_len` that own servers get, and that others must have."""
+        """Increases `max_model_len` to `tokens`, if it is lower.
+
+        The run's own servers are started with this value, and external servers must have at least
+        it.
+        """
         if tokens <= self.max_model_len:
             return
-        self.close()  # `wake` starts own servers anew, and checks others again
+        # The next `wake` restarts the run's own servers, or checks external ones again.
+        self.close()
         self.max_model_len = tokens
         self.expect(images=False, episodes=False)
 
     def use_float32_head(self, enabled: bool) -> None:
-        """Sets whether own servers get a float32 head, and whether others should have one."""
+        """Sets whether the servers' output head should return float32 logits.
+
+        The run's own servers are started that way, and external servers are checked for it.
+        """
         if enabled != bool(self.has_float32_head) and self.dtype != "float32":
-            self.close()  # `wake` starts own servers anew, and checks others again
+            # The next `wake` restarts the run's own servers, or checks external ones again.
+            self.close()
         self.has_float32_head = enabled
 
     def start_early(self, setup: EngineSetup) -> None:
-        """Lets the run's own servers start while the trainer loads; collective."""
+        """Starts the run's own servers while the trainer loads. All ranks must call it."""
         self.expect(setup.has_images, setup.has_episodes)
         if self.own_settings is not None:
             check_one_machine(self.own_settings.split, setup.num_nodes)
@@ -190,11 +208,15 @@ class VLLMServerEngine(VLLMBase):
 
     def follow(self, policy: PreTrainedModel) -> None:
         if reads_images(policy) and not self.reads_images:
-            self.close()  # own servers have started for text alone
+            # The run's own servers were started for text only, so they must restart.
+            self.close()
             self.expect(images=True, episodes=False)
 
     def _start_own_servers(self) -> None:
-        """Rank 0 starts them, unless they run, and tells the others where; collective."""
+        """Starts the run's own servers on rank 0, unless they are already running.
+
+        All ranks must call it, and they all receive the servers' addresses and key.
+        """
         if self.own_settings is None or self.replicas.addresses:
             return
         key = secrets.token_urlsafe(32)
@@ -218,7 +240,8 @@ class VLLMServerEngine(VLLMBase):
         num_weights = sum(shape.numel() for shape in self.shapes.values())
         needed = num_weights * getattr(torch, self.dtype).itemsize
         usage = shutil.disk_usage(self.folder)
-        if usage.total and usage.free < needed:  # some network file systems report no sizes
+        # Some network file systems report a total size of 0. They are not checked.
+        if usage.total and usage.free < needed:
             raise UserError(
                 f"engine.folder={self.folder} has {usage.free / 1e6:,.0f} MB free, but a weight"
                 f" sync writes {needed / 1e6:,.0f} MB. Set another folder. In Docker, --shm-size"
@@ -226,20 +249,23 @@ class VLLMServerEngine(VLLMBase):
             )
 
     def close(self) -> None:
-        """Ends the run's own servers. The next `wake` starts new ones."""
+        """Stops the run's own servers. The next `wake` starts new ones."""
         self.descriptions = {}
         if self.own_settings is None:
             return
         self.version = -1
-        self.replicas.alive = []  # requests that still run then fail without a warning
+        # With no live replica, requests that are still running fail without a warning.
+        self.replicas.alive = []
         self.replicas = Replicas((), self.replicas.timeout, None, start_command=None)
         if self.local is not None:
             self.local.stop()
             self.local = None
 
     def wake(self) -> None:
-        """The first time, waits for the replicas and checks that they serve this model;
-        collective."""
+        """On the first call, waits for the replicas and checks that they serve this model.
+
+        All ranks must call it.
+        """
         if self.descriptions:
             return
         self._start_own_servers()
@@ -252,7 +278,10 @@ class VLLMServerEngine(VLLMBase):
         self.dtype = next(iter(self.descriptions.values()))["dtype"]
 
     def _wait_for_start(self) -> None:
-        """All of the run's own servers must start. Of others, one is enough."""
+        """Waits for the servers to start.
+
+        All of the run's own servers must start. Among external servers, one is enough.
+        """
         replicas = self.replicas
         if self.local is not None:
             self.local.wait_for_start(replicas)
@@ -269,7 +298,7 @@ class VLLMServerEngine(VLLMBase):
             replicas.remove(address, ReplicaError(f"no answer within {limit}"))
 
     def _check_replicas(self) -> None:
-        """Raises a UserError if a replica does not fit this run, and selects the transfer."""
+        """Raises a UserError if a replica does not fit this run; resolves `transfer="auto"`."""
         descriptions = self.replicas.call_all(self._describe)
         for address, description in descriptions.items():
             self._check_replica(address, description)
@@ -288,7 +317,10 @@ class VLLMServerEngine(VLLMBase):
         self.descriptions |= descriptions
 
     def _check_same_version(self, descriptions: dict[str, dict[str, Any]]) -> None:
-        """Both ends of a transfer by NCCL are vLLM's code, and its messages change."""
+        """Raises a UserError unless the trainer and the replicas have the same vLLM version.
+
+        Both ends of an NCCL transfer run vLLM's code, whose messages change between versions.
+        """
         with isolated(self.log_file):
             own = import_vllm(self.log_file).__version__.partition("+")[0]
         for address, description in descriptions.items():
@@ -306,25 +338,29 @@ class VLLMServerEngine(VLLMBase):
     async def _call_workers(
         self, session: Any, address: str, method: str, *arguments: Any
     ) -> list[dict[str, Any]]:
-        """The result of each worker of a replica, for a method of `SyncWorker`."""
+        """Calls a method of `SyncWorker` on all workers of a replica; returns their results."""
         body = {"method": f"rlzoo_{method}", "args": list(arguments)}
         answer = await self.replicas.request(session, f"{address}/collective_rpc", body)
         return list(answer["results"])
 
     async def _has_weights(self, session: Any, address: str) -> bool:
-        """Whether a replica has the weights of the last sync: it may have restarted since."""
+        """Returns whether a replica still has the weights of the last sync.
+
+        It may have lost them in a restart.
+        """
         workers = await self._call_workers(session, address, "describe")
         return all(worker["weights_id"] == self.weights_id for worker in workers)
 
     def _is_open(self, address: str) -> bool:
-        """Whether a replica accepts requests of other machines without a key."""
+        """Returns whether a replica accepts requests from other machines without a key."""
         if self.replicas.key is None:
             return urlsplit(address).hostname not in LOOPBACK
         return replace(self.replicas, key=None).statuses([address])[address] == 200
 
     def _check_replica(self, address: str, description: dict[str, Any]) -> None:
-        """Raises a UserError if a server has another model, version or option than this run."""
-        text = self.config.get_text_config()  # the language model, if the model also takes images
+        """Raises a UserError if a server's model, version or options do not fit this run."""
+        # For a model that also takes images, this is the config of its language model.
+        text = self.config.get_text_config()
         names = ("hidden_size", "num_hidden_layers", "vocab_size")
         expected = {name: getattr(text, name, None) for name in names}
         expected["architectures"] = self.architectures
@@ -350,8 +386,10 @@ class VLLMServerEngine(VLLMBase):
         self._warn_of_other_head(address, description)
 
     def _warn_of_other_head(self, address: str, description: dict[str, Any]) -> None:
-        """Warns if a server in half precision rounds its logits and the trainer does not, or the
-        reverse. A server of a released version does not tell, and rounds them."""
+        """Warns if only one of a half-precision server and the trainer has float32 logits.
+
+        A server of an earlier rlzoo release does not report `head_dtype`, and rounds its logits.
+        """
         dtype = description.get("dtype", "float32")
         actual = description.get("head_dtype", dtype)
         expected = "float32" if self.has_float32_head else dtype
@@ -367,31 +405,34 @@ class VLLMServerEngine(VLLMBase):
     # --- weight syncs -------------------------------------------------------------------------
 
     def load_weights(self, named_tensors: Iterable[tuple[str, Tensor]], version: int) -> None:
-        """Rank 0 sends the weights to every replica, also to failed ones that answer again.
+        """Sends the weights from rank 0 to every replica, including those that recovered.
 
-        Every rank first reads all tensors, because reading sharded ones is collective: it can hang
-        if another NCCL group is used in between.
+        Every rank first reads all tensors. Reading sharded tensors is a collective operation, which
+        can hang if another NCCL group is used in between.
 
         Raises:
-            ServerError: no replica accepted them.
-            RuntimeError: names or shapes are not the model's, or the transfer failed.
+            ServerError: no replica accepted the weights.
+            RuntimeError: the names or shapes do not match the model, or the transfer failed.
         """
         rank, _ = world()
         weights = {
-            # A Parameter keeps its memory. Other tensors move to the CPU, to free the GPU's.
+            # A Parameter stays where it is, since the model keeps its memory anyway. Other tensors
+            # move to the CPU, to free GPU memory.
             name: t.detach() if isinstance(t, nn.Parameter) else self._to_host(t)
             for name, t in self.hub_weights(named_tensors)
             if rank == 0
         }
         error: Exception | None = None
         self.weights_id = secrets.token_hex(16)
-        self._has_aborted = any(all_gather(self._has_aborted))  # and no rank generates any more
+        # The gather also acts as a barrier: after it, no rank is generating.
+        self._has_aborted = any(all_gather(self._has_aborted))
         if rank == 0:
             self.replicas.find_alive()
             send = self._send_by_nccl if self.transfer == "nccl" else self._send_by_folder
             try:
                 if self.descriptions and self.replicas.alive - self.descriptions.keys():
-                    self._check_replicas()  # one has started late
+                    # A replica has started late and has not been checked yet.
+                    self._check_replicas()
                 if self._has_aborted:
                     self.replicas.call_all(self._wait_until_idle)
                 send(weights, version)
@@ -412,10 +453,12 @@ class VLLMServerEngine(VLLMBase):
         self._has_aborted = False
 
     def _sent_dtype(self, weight: Tensor) -> torch.dtype:
-        """The servers' dtype for a weight that they would round to it anyway.
+        """Returns the dtype in which to send a weight.
 
-        vLLM keeps some weights in float32, such as routers. It has other names for them, so their
-        size decides.
+        This is the servers' dtype if they would round the weight to it anyway.
+
+        vLLM keeps some weights in float32, such as MoE routers. It names them differently than the
+        trainer does, so they are recognized by their size.
         """
         servers = self.descriptions.values()
         largest_kept = max((server.get("largest_float32", 0) for server in servers), default=0)
@@ -433,10 +476,11 @@ class VLLMServerEngine(VLLMBase):
             arguments = ("load", str(file), version, self.weights_id)
             workers = await self._call_workers(session, address, *arguments)
             for worker in workers:
-                self.warn_of_unset(worker.get("unset", ()))  # older servers do not look
+                # Servers of older rlzoo versions do not report weights that stayed unset.
+                self.warn_of_unset(worker.get("unset", ()))
             await self._clear_prefix_cache(session, address)
 
-        # Only this user's processes can read such a directory.
+        # A temporary directory is readable only by this user's processes.
         with TemporaryDirectory(prefix=self.folder_prefix, dir=self.folder) as folder:
             file = Path(folder, "model.safetensors")
             try:
@@ -454,7 +498,8 @@ class VLLMServerEngine(VLLMBase):
             self.replicas.call_all(lambda s, a: self._call_workers(s, a, *arguments))
 
         replicas = list(self.replicas.call_all(self._describe_transfer).values())
-        label("")  # until all are sent
+        # The replicas carry no weights id until all weights have been sent.
+        label("")
         dtypes = {name: self._sent_dtype(weight) for name, weight in weights.items()}
         send_by_nccl(
             weights, replicas, self.replicas.timeout, self.replicas.key, self.log_file, dtypes
@@ -463,7 +508,10 @@ class VLLMServerEngine(VLLMBase):
         self.replicas.call_all(self._clear_prefix_cache)
 
     async def _describe_transfer(self, session: Any, address: str) -> Replica:
-        """Needs a server in dev mode."""
+        """Asks a replica for its weight transfer backend and its number of GPUs.
+
+        The server must run in dev mode.
+        """
         url = f"{address}/server_info?config_format=json"
         server = await self.replicas.request(session, url)
         config = server["vllm_config"]["weight_transfer_config"]
@@ -471,14 +519,21 @@ class VLLMServerEngine(VLLMBase):
         return Replica(address, config["backend"] if config else None, size["world_size"])
 
     async def _wait_until_idle(self, session: Any, address: str) -> None:
-        """Waits until a replica's cache is out of use twice in a row: a request whose connection
-        is closed may still be on its way to the scheduler."""
+        """Waits until a replica runs no request, which shows in a successful cache reset.
+
+        The reset must succeed twice in a row, since a request whose connection is closed may still
+        be on its way to the scheduler.
+        """
         await self._reset_cache(session, address)
         await asyncio.sleep(IDLE_SECONDS)
         await self._reset_cache(session, address)
 
     async def _reset_cache(self, session: Any, address: str) -> None:
-        """vLLM refuses this while any request runs, so it is repeated while some are aborted."""
+        """Resets a replica's prefix cache.
+
+        vLLM refuses the reset while any request runs, so it is retried while interrupted requests
+        are being aborted.
+        """
         url = f"{address}/reset_prefix_cache"
         deadline = time.monotonic() + ABORT_SECONDS
         while not (await self.replicas.request(session, url, {}))["success"]:
@@ -490,7 +545,8 @@ class VLLMServerEngine(VLLMBase):
 
     async def _clear_prefix_cache(self, session: Any, address: str) -> None:
         await self._reset_cache(session, address)
-        if self.reads_images:  # its workers have dropped their features; its scheduler must know
+        # The workers have dropped their cached image features, and the scheduler must be told so.
+        if self.reads_images:
             url = f"{address}/reset_encoder_cache"
             await self.replicas.request(session, url, {}, receive=receive_nothing)
 
@@ -513,7 +569,8 @@ class VLLMServerEngine(VLLMBase):
     ) -> None:
         shared = self.sampling(params)
         may_be_interrupted = is_interruptible(follow_ups)
-        unfinished: dict[int, PostedResponse] = {}  # by the index of their bodies
+        # The responses that have not finished, by the index of their HTTP request.
+        unfinished: dict[int, PostedResponse] = {}
         body_indices = itertools.count()
         request_indices = itertools.count()
         checked_at = time.monotonic()
@@ -556,24 +613,28 @@ class VLLMServerEngine(VLLMBase):
             self._report_interrupted(unfinished.values(), add)
 
     def _report_interrupted(self, responses: Iterable[PostedResponse], add: OnResponse) -> None:
-        """Reports the tokens so far, from the replicas that still have this run's weights."""
+        """Reports the partial responses of the replicas that still have this run's weights."""
         self._check_weights()
         for posted in responses:
             if posted.has_tokens and posted.address in self.replicas.alive:
                 posted.report(posted.response(is_interrupted=True), add)
 
     def _prompt_fields(self, request: Request) -> dict[str, Any]:
-        """The prompt of a request in its body."""
+        """Returns the fields of the HTTP body that describe a request's prompt."""
         self.check_images(request)
         fields: dict[str, Any] = {"token_ids": list(request.token_ids)}
         if request.images is not None:
             fields |= vision("engines").server_fields(request)
-        elif request.media_hash:  # else the prefix cache would match all equal tokens
+        elif request.media_hash:
+            # Without a salt, the prefix cache would match any prompt with the same tokens.
             fields["cache_salt"] = request.media_hash
         return fields
 
     def _generate(self, bodies: list[dict[str, Any]], **callbacks: Any) -> list[Any]:
-        """`Replicas.post_all`, with the answers of this run's weights alone."""
+        """Posts generation requests, and accepts only answers from this run's weights.
+
+        See `Replicas.post_all`.
+        """
         self._check_weights()
         concurrency = max(1, self.concurrency // world()[1])
         confirm = Confirmations(self.replicas, self._has_weights).confirm
@@ -581,7 +642,10 @@ class VLLMServerEngine(VLLMBase):
         return self.replicas.post_all(path, bodies, concurrency, confirm=confirm, **callbacks)
 
     def _check_weights(self) -> None:
-        """Removes the replicas that have lost this run's weights; a ServerError if all have."""
+        """Removes the replicas that have lost this run's weights.
+
+        Raises a ServerError if no replica is left.
+        """
         for address, has_weights in self.replicas.call_all(self._has_weights).items():
             if not has_weights:
                 self.replicas.remove(address, ReplicaError(LOST_WEIGHTS))
@@ -590,5 +654,5 @@ class VLLMServerEngine(VLLMBase):
 
 
 async def receive_nothing(answer: aiohttp.ClientResponse) -> str:
-    """An empty object, for an answer without a body."""
+    """Returns an empty JSON object, for an HTTP response that has no body."""
     return "{}"

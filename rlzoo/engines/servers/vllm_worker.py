@@ -1,7 +1,7 @@
 """Methods that let the workers of a `vllm serve` process load weights from a trainer.
 
 The server needs `--worker-extension-cls rlzoo.engines.servers.vllm_worker.SyncWorker`. The trainer
-calls them through `/collective_rpc`, which only passes JSON.
+calls the methods through `/collective_rpc`, which only passes JSON.
 """
 
 import sys
@@ -18,38 +18,44 @@ from rlzoo.engines.vllm.errors import describe_cause
 from rlzoo.engines.vllm.model import register_loader, reload_weights
 from rlzoo.engines.vllm.options import describe_speculation
 
-# A worker imports this module before it reports its usage, and before it builds its model.
+# These calls run on import, because a vLLM worker imports this module before it reports usage
+# statistics and before it builds its model.
 turn_off_usage_stats()
 if "vllm" in sys.modules:
     register_loader()
 
-# The methods of vLLM's worker by which any client can replace or discard the weights
+# Through these methods of vLLM's worker, any client can replace or discard the weights.
 CHANGING_WEIGHTS = ("reload_weights", "start_weight_update", "update_weights", "sleep")
 
 
 class SyncWorker:
-    """Mixed into vLLM's worker class."""
+    """A mixin that adds rlzoo's weight sync methods to vLLM's worker class."""
 
-    reload_weights: Callable[..., None]  # these four belong to the worker
+    # vLLM's worker class provides the next four attributes.
+    reload_weights: Callable[..., None]
     get_model: Callable[[], nn.Module]
     model_config: Any
     vllm_config: Any
-    rlzoo_version = -1  # policy version of the weights; -1 before the first load
-    rlzoo_weights_id = ""  # random, of the weight sync that sent them
-    rlzoo_largest_float32 = -1  # size of the largest such parameter, unsharded; -1 until measured
+    rlzoo_version = -1  # the policy version of the weights; -1 before the first load
+    rlzoo_weights_id = ""  # the random id of the weight sync that sent the current weights
+    # The number of elements of the largest float32 parameter before sharding; -1 until measured.
+    rlzoo_largest_float32 = -1
 
     def rlzoo_load(self, path: str, version: int, weights_id: str = "") -> dict[str, Any]:
         """Loads the weights from a safetensors file."""
-        self.rlzoo_weights_id = ""  # until all are loaded
+        # The id stays empty until all weights are loaded.
+        self.rlzoo_weights_id = ""
         with safe_open(path, framework="pt") as file:
             try:
                 unset = reload_weights(self, ((n, file.get_tensor(n)) for n in file.keys()))
-            except Exception as error:  # the trainer gets its message alone, which may be empty
+            except Exception as error:
+                # The trainer receives only the exception's message, which may be empty. So the
+                # error is raised again with a description of its cause.
                 raise RuntimeError(describe_cause(error)) from error
         return self.rlzoo_identify(version, weights_id) | {"unset": unset}
 
     def rlzoo_identify(self, version: int, weights_id: str) -> dict[str, Any]:
-        """Labels the weights, so that a trainer can check that they are still its own."""
+        """Stores the weights' version and id, by which a trainer recognizes its own weights."""
         self.rlzoo_version = version
         self.rlzoo_weights_id = weights_id
         for name in CHANGING_WEIGHTS - vars(self).keys():
@@ -58,12 +64,12 @@ class SyncWorker:
         return self.rlzoo_describe()
 
     def rlzoo_unlabel(self, change: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Removes the label before the weights change."""
+        """Clears the weights' id, then calls `change`, a method that changes the weights."""
         self.rlzoo_weights_id = ""
         return change(*args, **kwargs)
 
     def rlzoo_describe(self) -> dict[str, Any]:
-        """What the trainer checks before it uses this server."""
+        """Returns the model's properties that the trainer checks before it uses this server."""
         config = self.model_config
         text = self.model_config.hf_text_config
         if self.rlzoo_largest_float32 < 0:

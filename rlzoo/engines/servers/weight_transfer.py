@@ -1,7 +1,8 @@
-"""How `engine=vllm_server` sends weights from GPU to GPU, by vLLM's own NCCL transfer.
+"""Sends weights from GPU to GPU for `engine=vllm_server`, with vLLM's own NCCL transfer.
 
-Each weight sync creates a group with one server after the other. The trainer is rank 0. It calls
-start, update and finish at the server over HTTP, and broadcasts during the update.
+Each weight sync creates an NCCL group with one server at a time, in which the trainer is rank 0.
+The trainer calls the server's start, update and finish endpoints over HTTP, and broadcasts the
+weights during the update call.
 
 This follows vLLM's source; no GPU has run it yet (docs/engines.md).
 """
@@ -27,17 +28,18 @@ log = logging.getLogger(__name__)
 
 class Replica(NamedTuple):
     address: str
-    backend: str | None  # of its --weight-transfer-config
-    gpus: int  # tensor x pipeline x data parallel
+    backend: str | None  # the backend in the server's --weight-transfer-config
+    gpus: int  # the product of the tensor, pipeline and data parallel sizes
 
 
 @dataclass
 class WeightSource:
-    """The tensors of a weight sync, as the `WeightSource` of vLLM 0.32."""
+    """The tensors of a weight sync, with the interface of `WeightSource` in vLLM 0.32."""
 
-    weights: Mapping[str, Tensor]  # on any device
-    device: str = "cuda"  # that NCCL sends from
-    dtypes: Mapping[str, torch.dtype] | None = None  # to send the weights in; None: their own
+    weights: Mapping[str, Tensor]  # The tensors may be on any device.
+    device: str = "cuda"  # the device from which NCCL sends the tensors
+    # The dtype in which to send each weight. None sends every weight in its own dtype.
+    dtypes: Mapping[str, torch.dtype] | None = None
 
     def dtype(self, name: str) -> torch.dtype:
         return self.weights[name].dtype if self.dtypes is None else self.dtypes[name]
@@ -56,7 +58,7 @@ class WeightSource:
 
 @dataclass
 class FullWeightSource:
-    """The same as the `WeightSource` of later releases."""
+    """Adapts a `WeightSource` to the interface that vLLM has from 0.33 on."""
 
     source: WeightSource
 
@@ -76,13 +78,13 @@ def weight_source(
     release: tuple[int, int],
     dtypes: Mapping[str, torch.dtype] | None = None,
 ) -> WeightSource | FullWeightSource:
-    """The tensors of a weight sync, as a release of vLLM reads them."""
+    """Wraps the tensors of a weight sync in the interface that this vLLM release expects."""
     source = WeightSource(weights, dtypes=dtypes)
     return source if release < (0, 33) else FullWeightSource(source)
 
 
 def sync_client(address: str, timeout: float, key: str | None) -> Any:
-    """vLLM's client for the calls of a weight sync, with a key in every request."""
+    """Returns vLLM's HTTP client for weight syncs, extended to send the API key."""
     import requests
     from vllm.distributed.weight_transfer.clients import HTTPVLLMWeightSyncClient
 
@@ -95,7 +97,9 @@ def sync_client(address: str, timeout: float, key: str | None) -> Any:
             answer = requests.post(f"{address}/{path}", json=json, headers=headers, **options)
             if not answer.ok:
                 message = f"{address} failed in a weight sync: {answer.status_code} {answer.text}"
-                log.error(message)  # the trainer may wait for the server in NCCL
+                # The error is logged as well, since the trainer may be blocked in NCCL, waiting for
+                # the server.
+                log.error(message)
                 raise RuntimeError(message)
             return answer.json()
 
@@ -119,12 +123,16 @@ def send_by_nccl(
         import_vllm(log_file)
         from vllm.distributed.weight_transfer import WeightTransferTrainerFactory
     if torch.cuda.is_initialized():
-        torch.cuda.synchronize()  # vLLM packs on its own streams, which do not wait for the update
+        # vLLM packs the weights on its own CUDA streams, which would not wait for the optimizer
+        # step.
+        torch.cuda.synchronize()
     source = weight_source(weights, vllm_release(), dtypes)
     for replica in replicas:
         client = sync_client(replica.address, timeout, key)
-        client.shutdown_weight_transfer_engine()  # of a sync that failed
-        with cuda_stream():  # vLLM sets another one
+        # Shuts down the transfer engine that a failed earlier sync may have left on the server.
+        client.shutdown_weight_transfer_engine()
+        # vLLM switches the current CUDA stream, so the context restores it afterwards.
+        with cuda_stream():
             engine = WeightTransferTrainerFactory.trainer_init(
                 trainer_info(replica), client=client, source=source
             )
@@ -138,7 +146,7 @@ def send_by_nccl(
 
 
 def trainer_info(replica: Replica) -> Any:
-    """vLLM's NCCLTrainerInitInfo for a group of the trainer and the GPUs of a replica.
+    """Builds vLLM's NCCLTrainerInitInfo for a group of the trainer and one replica's GPUs.
 
     Raises:
         OSError: the replica's name does not resolve, or there is no route to it.

@@ -1,8 +1,8 @@
-"""Attention of one new token for each row on a CPU, as two weighted sums of rows of the cache.
+"""Fast CPU attention for one new token per row, as two weighted sums over the KV cache.
 
-PyTorch's attention calls a matrix product for each row and group of heads, and the calls take most
-of its time. `embedding_bag` computes all weighted sums in one call, three times as fast. It reads
-the buffers of `TransposedKVLayer` in place.
+PyTorch's attention runs a separate matrix product for each row and each group of heads, and the
+overhead of these calls takes most of its time. `embedding_bag` computes all weighted sums in one
+call, three times as fast. It reads the buffers of `TransposedKVLayer` in place.
 """
 
 from functools import lru_cache
@@ -13,7 +13,7 @@ from torch.nn.functional import embedding_bag
 
 
 def has_transposed_layout(key: Tensor, value: Tensor) -> bool:
-    """Whether [R, groups, S, dim] keys and values are views of a `TransposedKVLayer`."""
+    """Returns whether [R, groups, S, dim] keys and values are views of a `TransposedKVLayer`."""
     groups = key.shape[1]
     capacity = key.stride(3)
     key_size = capacity * key.shape[3]
@@ -26,7 +26,7 @@ def has_transposed_layout(key: Tensor, value: Tensor) -> bool:
 def summed_attention(
     query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scaling: float | None
 ) -> Tensor:
-    """[R, 1, heads, dim] attention, whose scores are float32.
+    """Returns the attention output, [R, 1, heads, dim]. The scores are computed in float32.
 
     Args:
         query: [R, heads, 1, dim].
@@ -42,7 +42,8 @@ def summed_attention(
     )
     scaled = query.to(key.dtype) * (size**-0.5 if scaling is None else scaling)
     scores = weighted_sums(scaled.reshape(rows * groups, -1, size), keys)
-    scores = scores.view(rows, heads, 1, capacity)[..., :length]  # the other columns are not in use
+    # The columns beyond `length` are unused capacity of the cache.
+    scores = scores.view(rows, heads, 1, capacity)[..., :length]
     if mask is not None:
         scores = scores + torch.where(mask, 0.0, -torch.inf)
     probs = scores.softmax(-1).to(value.dtype)
@@ -51,16 +52,23 @@ def summed_attention(
 
 
 def weighted_sums(weights: Tensor, tables: Tensor) -> Tensor:
-    """[B * H, D] rows of weights @ tables[:, :N], for [B, H, N] weights and [B, C, D] tables."""
+    """Computes `weights @ tables[:, :N]` with `embedding_bag`, and returns it as [B * H, D].
+
+    `weights` is [B, H, N], and `tables` is [B, C, D].
+    """
     indices, offsets = bags(*weights.shape, tables.shape[1])
     return embedding_bag(
         indices, tables.flatten(0, 1), offsets, mode="sum", per_sample_weights=weights.flatten()
     )
 
 
-@lru_cache(maxsize=2)  # those of keys and of values, which all layers share
+# The cache holds one result for the keys and one for the values, which all layers share.
+@lru_cache(maxsize=2)
 def bags(tables: int, sums: int, terms: int, table_rows: int) -> tuple[Tensor, Tensor]:
-    """Indices and offsets of `embedding_bag`, for some sums of the first rows of each table."""
+    """Returns the indices and offsets with which `embedding_bag` computes the weighted sums.
+
+    For each table, there are `sums` sums, each over the first `terms` rows of that table.
+    """
     starts = torch.arange(tables, dtype=torch.int32) * table_rows
     indices = starts.repeat_interleave(sums)[:, None] + torch.arange(terms, dtype=torch.int32)
     return indices.flatten(), torch.arange(0, indices.numel(), terms, dtype=torch.int32)

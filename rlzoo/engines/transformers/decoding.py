@@ -1,7 +1,7 @@
-"""Forward passes of engine=transformers, which add tokens to rows.
+"""The forward passes of engine=transformers, which extend a batch of sequences (rows).
 
-transformers' own cache and attention copy all keys and values at every token. Here attention reads
-them in place. Models that this does not work for have no cache.
+transformers' own cache and attention copy all keys and values at every token. The attention in this
+module reads them in place. A model for which no cache works is decoded without one.
 """
 
 import inspect
@@ -41,18 +41,23 @@ from rlzoo.types.images import Images
 
 log = logging.getLogger(__name__)
 
-ATTENTION = "rlzoo_decoding"  # as transformers' attn_implementation
-REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)  # that `attention` gives the same results as
-BLOCK_SHARE = 8  # rows of a block differ by at most width / 8 columns
-MIN_BLOCK_COLUMNS = 64  # by which they may always differ
-CACHE_ARGUMENTS = ("cache", "cache_params")  # where a model's is not called past_key_values
+# The name under which `attention` is registered as a transformers `attn_implementation`.
+ATTENTION = "rlzoo_decoding"
+# `attention` gives the same results as these implementations, so it may replace them.
+REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)
+# The lengths of the rows in a `RowBlock` differ by at most 1/8 of the batch's width.
+BLOCK_SHARE = 8
+# The rows in a block may always differ by this many columns, however narrow the batch is.
+MIN_BLOCK_COLUMNS = 64
+# Some models take their cache under one of these names instead of `past_key_values`.
+CACHE_ARGUMENTS = ("cache", "cache_params")
 
 
 class RowBlock(NamedTuple):
-    """Neighbouring rows without tokens in the columns before `start`."""
+    """A range of neighbouring rows that have only padding in the columns before `start`."""
 
     first: int
-    last: int  # exclusive
+    last: int  # the index after the block's last row
     start: int
 
 
@@ -60,8 +65,8 @@ def split_rows(starts: Sequence[int], width: int) -> list[RowBlock]:
     """Splits rows into blocks of similar length, so that attention skips most padding.
 
     Args:
-        starts: first column of each row's tokens.
-        width: columns.
+        starts: for each row, the column of its first token.
+        width: the number of columns of the batch.
     """
     blocks: list[RowBlock] = []
     max_range = max(MIN_BLOCK_COLUMNS, width // BLOCK_SHARE)
@@ -89,13 +94,15 @@ def attention(
     row_blocks: Sequence[RowBlock] | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """An attention function for transformers. With one query token for each row, the heads of a
-    group take the place of queries, so that keys and values are not repeated for each head.
+    """Computes attention for transformers, with a fast path for one query token per row.
+
+    In the fast path, the query heads that share a key-value head are treated as several queries of
+    that head. So the keys and values need not be repeated for each query head.
 
     Args:
         query: [R, heads, Q, dim]. key, value: [R, groups, S, dim].
         attention_mask: [R, 1, Q, S] bool, True where a token is attended to.
-        row_blocks: if Q is 1.
+        row_blocks: the result of `split_rows`. It is used only if Q is 1.
     """
     is_plain_step = query.shape[2] == 1 and kwargs.get("position_bias") is None
     if key.stride(3) != 1:
@@ -128,7 +135,10 @@ def attention_mask_view(
     use_vmap: bool = False,
     **kwargs: Any,
 ) -> Tensor | None:
-    """A mask function for transformers: with one query token, a view of the [R, S] mask."""
+    """Builds the attention mask for transformers.
+
+    With one query token per row, the result is just a view of the [R, S] padding mask.
+    """
     if q_length == 1 and attention_mask is not None and local_size is None and not use_vmap:
         return attention_mask[:, None, None]
     kwargs |= {"attention_mask": attention_mask, "local_size": local_size, "use_vmap": use_vmap}
@@ -141,7 +151,7 @@ AttentionMaskInterface.register(ATTENTION, attention_mask_view)
 
 @contextmanager
 def without_cudnn_attention() -> Iterator[None]:
-    """Context in which PyTorch's attention takes other kernels than cuDNN's.
+    """Turns off cuDNN's kernels for PyTorch's attention within this context.
 
     PyTorch prefers cuDNN from the H100 on. cuDNN builds a plan for each new shape, which takes
     longer than a whole decoding step, and the keys have a new length at every token.
@@ -155,16 +165,19 @@ def without_cudnn_attention() -> Iterator[None]:
 
 
 class CachedDecoder:
-    """R rows that grow by one token at a time, with their keys and values.
+    """Decodes R sequences (rows) one token at a time, with a KV cache.
 
     Args:
-        model: with one key-value layer for each of its layers.
-        pad_token_id: fills prompts on the left.
+        model: a model that has keys and values in each of its layers.
+        pad_token_id: the token with which prompts are padded on the left.
     """
 
     kv_layer = KVLayer
-    can_read = True  # whether a row that has finished can go on, by `read`
-    shifts: Tensor | None = None  # [R] from lengths to positions, if images have made them differ
+    # Whether `read` can continue a finished row, as the next turn of a conversation needs.
+    can_read = True
+    # [R] offsets from each row's length to its next position id. They are set only if images have
+    # made the two differ.
+    shifts: Tensor | None = None
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
         self.pad_token_id = pad_token_id
@@ -186,7 +199,7 @@ class CachedDecoder:
     def prefill(
         self, prompts: Sequence[Sequence[int]], images: Sequence[Images | None] = ()
     ) -> Tensor:
-        """Makes a row of each prompt; [R, D] hidden states that predict its next token."""
+        """Starts one row per prompt, and returns the rows' last hidden states, [R, D]."""
         width = max(map(len, prompts))
         ids = torch.full((len(prompts), width), self.pad_token_id)
         mask = torch.zeros(len(prompts), width, dtype=torch.bool)
@@ -194,8 +207,10 @@ class CachedDecoder:
             ids[row, width - len(prompt) :] = torch.tensor(prompt)
             mask[row, width - len(prompt) :] = True
         mask = mask.to(self.device)  # [R, S]
-        self.lengths = mask.sum(-1)  # [R] tokens of each row; also the next token's position
-        self.ends = torch.full_like(self.lengths, width)  # [R] column after each row's last token
+        # [R] the number of tokens in each row, which is also the position of its next token.
+        self.lengths = mask.sum(-1)
+        # [R] the column after each row's last token.
+        self.ends = torch.full_like(self.lengths, width)
         positions = (mask.cumsum(-1) - 1).clamp(min=0)
         ids = ids.to(self.device)
         backbone = image_pass(self.model, ids, images)
@@ -204,11 +219,12 @@ class CachedDecoder:
         return hidden[:, -1]
 
     def join(self, *parts: tuple[Self, Tensor], spare: int = 0) -> None:
-        """Replaces the rows by rows of several decoders, of which this one may be the first.
+        """Replaces this decoder's rows with selected rows of several decoders.
 
         Args:
-            parts: decoders with the indices of their rows, which may repeat.
-            spare: least number of tokens that each row has room for.
+            parts: pairs of a decoder and the indices of the rows to take from it. Indices may
+                repeat. The first decoder may be this one.
+            spare: the minimum number of further tokens for which each row must have room.
         """
         parts = tuple((decoder, rows) for decoder, rows in parts if len(rows))
         self.cache.join([(decoder.cache, decoder._select(rows)) for decoder, rows in parts], spare)
@@ -223,9 +239,10 @@ class CachedDecoder:
         self.lengths = torch.cat([decoder.lengths[rows] for decoder, rows in parts])
         width = self.cache.length
         self.ends = torch.full_like(self.lengths, width)
-        starts = width - self.lengths  # [R] first column of each row's tokens
+        starts = width - self.lengths  # [R] the column of each row's first token
         columns = torch.arange(self.cache.capacity, device=self.device)
-        self.mask = columns >= starts[:, None]  # True also for tokens to come
+        # The mask is already True in the spare columns that future tokens will fill.
+        self.mask = columns >= starts[:, None]
         self.blocks = split_rows(starts.tolist(), width)
 
     def _select(self, rows: Tensor) -> RowSelection:
@@ -235,10 +252,10 @@ class CachedDecoder:
         return RowSelection(rows, columns, None if all_end_last else ends)
 
     def step(self, tokens: Tensor, active: Tensor) -> Tensor:
-        """Adds tokens, [R], to the rows; [R, D] hidden states that predict the next ones.
+        """Appends `tokens`, [R], to the rows, and returns their new hidden states, [R, D].
 
         Args:
-            active: [R] bool; other rows do not grow, and their hidden states mean nothing.
+            active: [R] bool. Inactive rows do not grow, and their hidden states are meaningless.
         """
         if self.cache.length == self.cache.capacity:
             self.join((self, torch.arange(len(tokens), device=self.device)))
@@ -250,9 +267,9 @@ class CachedDecoder:
         return hidden[:, -1]
 
     def read(self, tokens: Sequence[Sequence[int]]) -> Tensor:
-        """Adds several tokens to each row; [R, D] hidden states that predict the next ones.
+        """Appends several tokens to each row, and returns the last hidden states, [R, D].
 
-        Call it once after a `join` that left room for them.
+        Call it once, after a `join` that left room for the tokens.
         """
         start = self.cache.length
         lengths = torch.tensor([*map(len, tokens)], device=self.device)
@@ -267,7 +284,10 @@ class CachedDecoder:
         return hidden[torch.arange(len(tokens), device=self.device), lengths - 1]
 
     def _hidden(self, ids: Tensor, mask: Tensor, positions: Tensor, **kwargs: Any) -> Tensor:
-        """[R, Q, D]. `backbone` among the arguments replaces the model's."""
+        """Runs the backbone on the new tokens, and returns their hidden states, [R, Q, D].
+
+        A keyword argument `backbone` replaces the model's own backbone.
+        """
         backbone: nn.Module | ImageBackbone = kwargs.pop("backbone", None) or self.backbone
         if self.shifts is not None:
             positions = positions + self.shifts[:, None]
@@ -282,16 +302,16 @@ class CachedDecoder:
 
 
 class CpuDecoder(CachedDecoder):
-    """A decoder whose cache has the layout for `summed_attention`."""
+    """A decoder whose KV cache has the memory layout that `summed_attention` needs."""
 
     kv_layer = TransposedKVLayer
 
 
 class StateDecoder(CachedDecoder):
-    """A decoder for layers with a recurrent or convolution state.
+    """A decoder for models whose layers have a recurrent or convolution state.
 
-    A step also changes the states of rows that have finished. So these cannot go on, and the next
-    turn of a conversation is a new prompt.
+    A decoding step also changes the states of rows that have finished. So a finished row cannot be
+    continued, and the next turn of a conversation is processed as a new prompt.
     """
 
     can_read = False
@@ -300,13 +320,17 @@ class StateDecoder(CachedDecoder):
         return StateCache(config)
 
     def _hidden(self, ids: Tensor, mask: Tensor, positions: Tensor, **kwargs: Any) -> Tensor:
-        if not self.cache.kv_layers:  # a model without attention takes the mask of the new tokens
+        # A model without attention layers expects a mask for the new tokens only.
+        if not self.cache.kv_layers:
             mask = mask[:, -ids.shape[1] :]
         return super()._hidden(ids, mask, positions, **kwargs)
 
 
 class RecomputingDecoder(CachedDecoder):
-    """Processes full rows again for every token: slow, but correct for any causal model."""
+    """A decoder without a cache, which runs the full sequences again for every token.
+
+    It is slow, but correct for any causal model.
+    """
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
         self.pad_token_id = pad_token_id
@@ -362,7 +386,10 @@ class RecomputingDecoder(CachedDecoder):
 
 
 def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDecoder]:
-    """The fastest decoder whose log-probs are correct for this model; sets its attention."""
+    """Returns the fastest decoder class that gives correct log-probs for this model.
+
+    It also sets the model's attention implementation to suit that decoder.
+    """
     kind = StateDecoder if has_states(model.config) else CachedDecoder
     original = model.config._attn_implementation
     if original in REPLACED_ATTENTIONS and model._can_set_attn_implementation():
@@ -382,8 +409,10 @@ def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDeco
 
 @torch.no_grad()
 def cast_buffers_if_needed(model: PreTrainedModel) -> None:
-    """Gives buffers the dtype of the weights if the model cannot run otherwise, as with XGLM's
-    table of positions. Rotary frequencies always stay exact."""
+    """Casts the model's buffers to the dtype of its weights, if it cannot run otherwise.
+
+    XGLM's table of positions needs this, for example. Rotary frequencies are never cast.
+    """
     buffers = [
         buffer
         for name, buffer in model.named_buffers()
@@ -394,7 +423,8 @@ def cast_buffers_if_needed(model: PreTrainedModel) -> None:
     try:
         rlzoo_logprobs(model, probe_ids(model))
     except RuntimeError as error:
-        if is_out_of_memory(error):  # which says nothing about the buffers
+        # Running out of memory does not show that the buffers need a cast.
+        if is_out_of_memory(error):
             raise
         log.info("Buffers of %s become %s: %r", type(model).__name__, model.dtype, error)
         for buffer in buffers:
@@ -402,8 +432,10 @@ def cast_buffers_if_needed(model: PreTrainedModel) -> None:
 
 
 def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
-    """Whether `CpuDecoder` is faster, and correct for a model in its present dtype. It is not for
-    families that compute with cached keys outside of attention."""
+    """Returns whether `CpuDecoder` is faster, and correct for the model in its current dtype.
+
+    It is incorrect for model families that compute with the cached keys outside of attention.
+    """
     is_faster = model.device.type == "cpu" and is_wide(model) and has_avx2()
     has_attention = model.config._attn_implementation == ATTENTION
     has_kernel = model.dtype in (torch.float32, torch.bfloat16)
@@ -416,13 +448,16 @@ def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
 def is_cache_correct(
     model: PreTrainedModel, pad_token_id: int, kind: type[CachedDecoder] = CachedDecoder
 ) -> bool:
-    """Whether the log-probs equal those of full forward passes, for rows of different lengths that
-    repeat, leave, join and, if the decoder can, read several tokens at once."""
+    """Tests whether a decoder class gives the same log-probs as full forward passes.
+
+    The test uses rows of different lengths, which it duplicates, drops and adds. If the decoder
+    supports `read`, it also appends several tokens at once.
+    """
     ids = probe_ids(model)
     width = ids.shape[1]
     if width < 4:
         return False
-    starts = [width // 4, width - 2]  # where the two rows' prompts end
+    starts = [width // 4, width - 2]  # the lengths of the two test prompts
     try:
         prompts = kind(model, pad_token_id)
         decoder = kind(model, pad_token_id)
@@ -440,7 +475,8 @@ def is_cache_correct(
             hidden += [*decoder.read(replies)]
             positions += [starts[0], starts[1] + 1]
     except Exception as error:
-        if is_out_of_memory(error):  # else the whole run would decode without a cache
+        # Treating this error as a failed test would make the whole run decode without a cache.
+        if is_out_of_memory(error):
             raise
         log.info("%s does not work for %s: %r", kind.__name__, type(model).__name__, error)
         return False
@@ -462,10 +498,10 @@ class PackedLinear(nn.Linear):
 
 @contextmanager
 def packed_weights(model: nn.Module) -> Iterator[None]:
-    """Packs the weights of large linear layers on a CPU; they must not change meanwhile.
+    """Prepacks the weights of large CPU linear layers for oneDNN within this context.
 
-    A plain layer packs them at every call. For 8 to 128 rows this is twice as fast in float32,
-    and 1.2 to 1.4 times in bfloat16.
+    The weights must not change meanwhile. A plain layer packs its weights at every call. For 8 to
+    128 rows, prepacking is twice as fast in float32, and 1.2 to 1.4 times as fast in bfloat16.
     """
     layers = [
         module

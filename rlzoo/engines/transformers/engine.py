@@ -1,12 +1,13 @@
 """`engine=transformers`: batched generation with a transformers model, on any device.
 
-The reference engine: it runs the trainer's own modules, so that log-probs differ by rounding alone.
-Each response has its own stream of random numbers, which sample tokens by inverse CDF. A response
-therefore does not depend on its batch, unless rounding decides a token (counted as `near_ties`).
+This is the reference engine: it runs the same modules as the trainer, so their log-probs differ
+only by rounding. Each response has its own stream of random numbers, from which tokens are sampled
+by inverse CDF. A response therefore does not depend on its batch, unless rounding decides a token
+(counted as `near_ties`).
 
-All responses wait in one queue, the longest expected ones first. As soon as an eighth of the rows
-have finished, the next responses take their place. If a GPU runs out of memory, the responses that
-have not finished start again in half as many rows.
+All responses wait in one queue, the longest expected ones first. Each running response occupies one
+row of the batch. As soon as an eighth of the rows have finished, the next responses take their
+place. If a GPU runs out of memory, the unfinished responses start again with half as many rows.
 """
 
 import gc
@@ -66,53 +67,64 @@ from rlzoo.utils.values import AtLeast1, Device, Precision
 
 log = logging.getLogger(__name__)
 
-REFILL_SHARE = 1 / 8  # share of finished rows at which new responses take their place
-REPLY_SHARE = 1 / 4  # the same if only conversations go on, whose replies need a forward pass
-# Decoding steps between two looks for follow-ups that may be taken at any time. New rows cost a
-# forward pass and a copy of the cache, about as much as two steps.
+# Once this fraction of the batch's rows has finished, new responses take their place.
+REFILL_SHARE = 1 / 8
+# This replaces REFILL_SHARE when the queue is empty and only the next turns of conversations can
+# come. It is higher, since reading the tools' replies costs a forward pass.
+REPLY_SHARE = 1 / 4
+# Interruptible follow-ups are polled once per this many decoding steps. Adding rows costs a forward
+# pass and a copy of the cache, which take about as long as two steps.
 POLL_STEPS = 8
-MAX_LOGITS = 2**26  # float32 values computed at once (256 MiB)
-MAX_SAMPLED_LOGITS = {"cpu": 2**22}  # of these, sampled from at once: several passes fit a cache
-NEAR_TIE = 1e-5  # probability within which rounding may decide a token
-CDF_BLOCK = 512  # tokens of the vocabulary whose probabilities are summed first
+# At most this many float32 logits (256 MiB) are computed at once.
+MAX_LOGITS = 2**26
+# On a CPU, sampling handles this many logits at once, so that they stay in the processor's cache
+# over several passes.
+MAX_SAMPLED_LOGITS = {"cpu": 2**22}
+# A token counts as a near tie if a change of probability this small could have changed it.
+NEAR_TIE = 1e-5
+# To sample a token, probabilities are first summed over blocks of this many vocabulary entries.
+CDF_BLOCK = 512
 
 
 class PendingResponse(NamedTuple):
     request: int
-    number: int  # among the responses of the request
+    number: int  # the index of this response among the request's responses
     seed: int
-    max_tokens: int | None  # None: the limit of all
-    start: int = 0  # random numbers of the seed that earlier tokens have used
+    max_tokens: int | None  # None means the limit that applies to all requests.
+    start: int = 0  # how many of the seed's random numbers earlier tokens have already used
     stop: StopStrings | None = None
 
 
 @dataclass(eq=False)
 class Rows:
-    """The responses that are generated together, one in each of R rows."""
+    """The state of the responses that are being generated, one in each of R batch rows."""
 
-    limit: int  # tokens of the longest response
-    stop_ids: Tensor  # tokens that end a response
+    limit: int  # the maximum length of a response in tokens
+    stop_ids: Tensor  # the ids of the tokens that end a response
 
     def __post_init__(self) -> None:
         limit = self.limit
         device = self.stop_ids.device
         self.pending: list[PendingResponse] = []
-        self.searches: dict[PendingResponse, StopSearch] = {}  # of the rows with stop strings
-        self.noise = torch.zeros(0, limit, dtype=torch.float64, device=device)  # uniforms
+        # The stop string search of each response that has stop strings.
+        self.searches: dict[PendingResponse, StopSearch] = {}
+        # [R, limit] uniform random numbers, one for each token to be sampled.
+        self.noise = torch.zeros(0, limit, dtype=torch.float64, device=device)
         self.tokens = torch.zeros(0, limit, dtype=torch.long, device=device)
         self.logprobs = torch.zeros(0, limit, device=device)
         self.last_tokens = self.lengths = self.near_ties = self.limits = self.tokens.sum(1)
-        self.active = torch.zeros(0, dtype=torch.bool, device=device)  # [R] not finished
+        # [R] True until the row finishes
+        self.active = torch.zeros(0, dtype=torch.bool, device=device)
         self.num_active = 0
 
     def active_rows(self) -> Tensor:
-        """[A] indices of the rows that are not finished."""
+        """Returns the indices of the A rows that have not finished, [A]."""
         if self.num_active == len(self.active):
             return torch.arange(self.num_active, device=self.active.device)
         return self.active.nonzero()[:, 0]
 
     def replace(self, remaining: Tensor, new: Sequence[PendingResponse]) -> Tensor:
-        """Drops all but the remaining rows and appends new ones; [N] indices of the new ones."""
+        """Keeps only the `remaining` rows and appends `new` ones; returns the new indices."""
         self.pending = [*(self.pending[row] for row in remaining.tolist()), *new]
         self.searches = {
             response: self.searches.get(response) or StopSearch(response.stop)
@@ -135,7 +147,7 @@ class Rows:
     def add(
         self, rows: Tensor, token: Tensor, logprob: Tensor, near_tie: Tensor
     ) -> list[tuple[PendingResponse, Response]]:
-        """Appends a token to each of the rows; returns the responses that are finished."""
+        """Appends one token to each of `rows`, and returns the responses that this finishes."""
         positions = self.lengths[rows]
         self.tokens[rows, positions] = token
         self.logprobs[rows, positions] = logprob
@@ -149,22 +161,26 @@ class Rows:
         return self._responses(rows[finished], ~stopped[finished]) if len(finished) else []
 
     def unfinished(self) -> list[tuple[PendingResponse, Response]]:
-        """The responses of the active rows so far, as truncated ones."""
+        """Returns the partial responses of all active rows, marked as truncated."""
         rows = self.active_rows()
         return self._responses(rows, self.active[rows]) if len(rows) else []
 
     def stops(self, rows: Tensor, token: Tensor) -> Tensor:
-        """[A] bool: whether the last token of the rows ends the response."""
+        """Returns for each of `rows` whether its new token ends the response, [A] bool."""
         is_end_token = torch.isin(token, self.stop_ids)
         if not self.searches:
             return is_end_token
-        pairs = torch.stack([rows, token], dim=1).tolist()  # one copy from the GPU
+        # Stacked, so that only one copy from the GPU is needed.
+        pairs = torch.stack([rows, token], dim=1).tolist()
         searches = [(self.searches.get(self.pending[row]), new) for row, new in pairs]
         completes = [bool(search and search.add([new])) for search, new in searches]
         return is_end_token | torch.tensor(completes, dtype=torch.bool, device=token.device)
 
     def _responses(self, rows: Tensor, truncated: Tensor) -> list[tuple[PendingResponse, Response]]:
-        """Finished responses, copied together because each copy waits for the GPU."""
+        """Builds the `Response` of each of `rows`.
+
+        All rows are copied to the CPU together, because each copy waits for the GPU.
+        """
         lengths = self.lengths[rows].tolist()
         tokens, logprobs = (x[rows, : max(lengths)].cpu() for x in (self.tokens, self.logprobs))
         columns = (rows.tolist(), lengths, truncated.tolist(), self.near_ties[rows].tolist())
@@ -180,7 +196,7 @@ class Rows:
 def pending_responses(
     requests: Sequence[Request], params: SamplingParams, start: int = 0
 ) -> list[PendingResponse]:
-    """The responses of all requests from `start` on, in the order in which they are generated."""
+    """Lists the responses to `requests[start:]` in the order in which they will be generated."""
     pending = []
     for i, k in longest_first(requests[start:]):
         request = requests[start + i]
@@ -191,13 +207,13 @@ def pending_responses(
 
 
 class Backlog:
-    """The requests of one call of `generate`, and their responses that have not finished.
+    """Tracks the requests of one `generate` call, and which of their responses are unfinished.
 
     Attributes:
-        unfinished: in the order in which they were queued.
-        most_unfinished: largest number of them since the last `restart`.
-        is_in_callback: whether the caller's code runs, or has raised an error. It may compute
-            rewards, so it cannot be repeated.
+        unfinished: the unfinished responses, in the order in which they were queued.
+        most_unfinished: the largest number of unfinished responses since the last `restart`.
+        is_in_callback: whether the caller's code is running, or has raised an error. That code may
+            compute rewards, so it must not be retried after an out-of-memory error.
     """
 
     def __init__(
@@ -216,12 +232,15 @@ class Backlog:
         self.is_in_callback = False
 
     def restart(self) -> deque[PendingResponse]:
-        """A queue of all unfinished responses."""
+        """Returns a new queue of all unfinished responses, to generate them from the start."""
         self.most_unfinished = len(self.unfinished)
         return deque(self.unfinished)
 
     def take_follow_ups(self, wait_for: Literal["no", "all"]) -> list[PendingResponse]:
-        """The responses of the requests that have come; see `FollowUps.take`."""
+        """Takes the new follow-up requests, and returns the responses that they ask for.
+
+        See `FollowUps.take` for `wait_for`.
+        """
         if self.follow_ups is None:
             return []
         first_new = len(self.requests)
@@ -241,30 +260,34 @@ class Backlog:
 
 
 class PrefilledPrompts(NamedTuple):
-    decoder: CachedDecoder  # with a row for each prompt
-    hidden: Tensor  # [P, D] states that predict the first tokens
+    decoder: CachedDecoder  # a decoder with one row for each prompt
+    hidden: Tensor  # [P, D] hidden states that predict each prompt's first response token
     requests: list[int]
 
 
 class StartedRows(NamedTuple):
-    """New rows, each of which has processed all tokens before its response."""
+    """New batch rows whose prompts are processed, so that their first tokens can be sampled."""
 
-    rows: tuple[CachedDecoder, Tensor]  # with the indices of the rows
-    hidden: Tensor  # [n, D] states that predict the first tokens
+    rows: tuple[CachedDecoder, Tensor]  # a decoder, and the indices of the new rows in it
+    hidden: Tensor  # [n, D] hidden states that predict each response's first token
     responses: Sequence[PendingResponse]
 
 
 @checked
 class TransformersEngine(BaseEngine):
-    """Generates responses with its own copy of the policy, or with the trainer's in 4 bits.
+    """An engine that generates responses with a transformers model.
+
+    It has its own copy of the policy's weights, except for a 4-bit policy, whose weights it shares
+    with the trainer.
 
     Args: see conf/engine/transformers.yaml.
         eos_token_ids: any of them ends a response.
         pad_token_id: fills prompts on the left.
 
     Attributes:
-        max_rows: falls when the GPU runs out of memory. The tokens of a prefill pass fall in
-            proportion, also if a lower value is assigned.
+        max_rows: how many responses are generated at once. It is lowered when the GPU runs out of
+            memory. The number of tokens in a prefill pass shrinks in proportion, also if a caller
+            assigns a lower value.
     """
 
     dtype_advice = "set model.dtype=float32 and trainer.precision=32-true or bf16-mixed"
@@ -285,14 +308,18 @@ class TransformersEngine(BaseEngine):
         self.max_rows = 512 if max_rows == "auto" else max_rows
         self.initial_max_rows = self.max_rows
         self.stop_ids = torch.tensor(sorted(eos_token_ids), device=self.device)
-        self.weight_dtype = DTYPES.get(str(precision).partition("-")[0])  # None: the model's
+        # The dtype to which the weights are cast. None keeps the model's own dtype.
+        self.weight_dtype = DTYPES.get(str(precision).partition("-")[0])
         self.model_factory = without_lora(policy)
         self.shared_policy: PreTrainedModel | None = None
-        self.reads_images = False  # whether the policy does
-        self.tower: object = None  # the policy's; without one, the engine's model makes its own
+        self.reads_images = False  # whether the policy takes images
+        # The policy's vision tower. If this is None, the engine's model builds its own.
+        self.tower: object = None
         self.has_model = False
         self.has_float32_head = False
-        if isinstance(self.model_factory, DequantizedFactory):  # the first weight sync decides
+        # For a 4-bit policy, the model is built at the first weight sync, when it is known whether
+        # the trainer's weights can be shared.
+        if isinstance(self.model_factory, DequantizedFactory):
             dtype = self.weight_dtype or self.model_factory.keywords.get("dtype", "float32")
             self.dtype = str(dtype).removeprefix("torch.")
         else:
@@ -307,9 +334,12 @@ class TransformersEngine(BaseEngine):
             share_weights(self.model, self.shared_policy, self.device, self.weight_dtype)
         if has_states(self.model.config):
             suggest_kernels(self.model)
-            if any(optional_kernels(self.model).values()):  # they round float32 as well
+            # These kernels round even in float32, so the weights are cast before the decoder is
+            # tested.
+            if any(optional_kernels(self.model).values()):
                 self._round_weights()
-        self.decoder = choose_decoder(self.model, self.pad_token_id)  # strictest in float32
+        # The decoder is tested before the weights are cast, since the test is strictest in float32.
+        self.decoder = choose_decoder(self.model, self.pad_token_id)
         self._round_weights()
         cast_buffers_if_needed(self.model)
         if takes_cpu_decoder(self.model, self.pad_token_id):
@@ -320,13 +350,17 @@ class TransformersEngine(BaseEngine):
         self.dtype = str(next(self.model.parameters()).dtype).removeprefix("torch.")
 
     def _round_weights(self) -> None:
-        for parameter in self.model.parameters():  # not buffers: see `float_buffers`
+        # Only parameters are cast, not buffers; see `float_buffers`.
+        for parameter in self.model.parameters():
             if self.weight_dtype and parameter.is_floating_point():
                 parameter.data = parameter.data.to(self.weight_dtype)
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Names the policy of the next weight syncs. If it is in 4 bits, they share its weights.
-        Its tower encodes the images, so that generation and training share their features."""
+        """Tells the engine which policy the next weight syncs will come from.
+
+        If the policy is in 4 bits, the engine shares its weights. The engine also uses the policy's
+        vision tower, so that generation and training share the image features.
+        """
         self.reads_images = reads_images(policy)
         self.tower = vars(policy).get(TOWER)
         shared = policy if quantization_of(policy) else None
@@ -335,7 +369,7 @@ class TransformersEngine(BaseEngine):
             self.has_model = False
 
     def use_float32_head(self, enabled: bool) -> None:
-        """Sets whether logits leave the head in float32, or rounded to the weights' dtype."""
+        """Sets whether the head returns float32 logits, or rounds them to the weights' dtype."""
         self.has_float32_head = enabled
         if self.has_model:
             use_float32_output(self.model.get_output_embeddings(), enabled)
@@ -365,7 +399,8 @@ class TransformersEngine(BaseEngine):
             weight.data.copy_(tensor)
 
     def checksum(self) -> int | None:
-        if self.shared_policy is not None:  # it has no merged weights
+        # With shared 4-bit weights, the engine holds no merged weights to compare.
+        if self.shared_policy is not None:
             return None
         return weights_checksum(self.weights.items(), getattr(torch, self.dtype))
 
@@ -392,15 +427,18 @@ class TransformersEngine(BaseEngine):
     ) -> None:
         backlog = Backlog(requests, params, add, follow_ups)
         layers: nn.Module = self.model
-        if self.reads_images:  # without the tower, which it does not call
+        # The vision tower is left out of the packing, since the engine's model does not call it.
+        if self.reads_images:
             layers = nn.ModuleList([self.model.get_decoder(), self.model.get_output_embeddings()])
         with packed_weights(layers):
             while not self._try_to_finish(backlog, params):
                 self._lower_max_rows(backlog, params)
 
     def _try_to_finish(self, backlog: Backlog, params: SamplingParams) -> bool:
-        """Generates the unfinished responses; False if memory ran out. The error is dropped here,
-        since its traceback holds the cache."""
+        """Generates the unfinished responses, and returns False if memory ran out.
+
+        The error is dropped here, since its traceback would keep the KV cache in memory.
+        """
         try:
             for pending, response in self._generate(backlog, params):
                 backlog.finish(pending, response)
@@ -411,7 +449,7 @@ class TransformersEngine(BaseEngine):
         return True
 
     def _lower_max_rows(self, backlog: Backlog, params: SamplingParams) -> None:
-        """Halves the rows that did not fit, and frees their memory."""
+        """Frees memory after an out-of-memory error, and halves the number of batch rows."""
         gc.collect()
         torch.cuda.empty_cache()
         num_rows = min(self.max_rows, backlog.most_unfinished)
@@ -435,9 +473,12 @@ class TransformersEngine(BaseEngine):
     def _generate(
         self, backlog: Backlog, params: SamplingParams
     ) -> Iterator[tuple[PendingResponse, Response]]:
-        """Every response, as it finishes. Follow-ups join the rows at times that do not depend on
-        how long their tools took, so that a run can be repeated exactly. Those that may interrupt
-        the engine depend on timing anyway, and also join whenever rows are free."""
+        """Runs the decoding loop, and yields each response as it finishes.
+
+        Follow-up requests join the batch at points that do not depend on how long their tools took,
+        so that a run can be repeated exactly. Interruptible follow-ups depend on timing anyway, so
+        they also join whenever rows are free.
+        """
         queue = backlog.restart()
         rows = Rows(params.max_response_tokens, self.stop_ids)
         reduction = max(1, self.initial_max_rows // self.max_rows)
@@ -453,7 +494,9 @@ class TransformersEngine(BaseEngine):
             if is_refill or is_poll:
                 turns = backlog.take_follow_ups("all" if is_refill else "no")
             if is_refill or turns:
-                resumed: dict[int, PendingResponse] = {}  # row of the last answer -> the next one
+                # Maps the row that holds a conversation's last turn to the response for its next
+                # turn.
+                resumed: dict[int, PendingResponse] = {}
                 if turns:
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
                     for response in turns:
@@ -475,7 +518,8 @@ class TransformersEngine(BaseEngine):
                 new_rows = rows.replace(remaining, [r for part in started for r in part.responses])
                 if started:
                     hidden = torch.cat([part.hidden for part in started])
-                    started.clear()  # frees their caches, which the decoder has copied
+                    # This frees the new rows' own caches, which the decoder has just copied.
+                    started.clear()
                     yield from self._sample(hidden, new_rows, rows, params)
             if rows.num_active:
                 hidden = decoder.step(rows.last_tokens, rows.active)
@@ -487,11 +531,15 @@ class TransformersEngine(BaseEngine):
     def _sample(
         self, hidden: Tensor, indices: Tensor, rows: Rows, params: SamplingParams
     ) -> list[tuple[PendingResponse, Response]]:
-        """Samples a token for each of the rows from [A, D] hidden states; finished responses."""
+        """Samples one token for each row in `indices`, and returns the finished responses.
+
+        `hidden` holds the hidden states of these rows, [A, D].
+        """
         noise = rows.noise[indices, rows.lengths[indices]]
         head = self.model.get_output_embeddings()
         max_rows = max(1, MAX_LOGITS // vocabulary_size(head))
-        hidden = hidden.to(head.weight.dtype)  # some families have them in two dtypes
+        # In some model families, the hidden states and the head have different dtypes.
+        hidden = hidden.to(head.weight.dtype)
         samples = []
         for states, uniform in zip(hidden.split(max_rows), noise.split(max_rows), strict=True):
             logits = self._logits(states)  # [A, V]
@@ -503,13 +551,13 @@ class TransformersEngine(BaseEngine):
         return rows.add(indices, token, logprob, near_tie)
 
     def _logits(self, hidden: Tensor) -> Tensor:
-        """Returns the [A, V] float32 logits of hidden states in the head's dtype."""
+        """Returns the [A, V] float32 logits. `hidden` must be in the dtype of the head."""
         head = self.model.get_output_embeddings()
         transform = transform_of(self.model)
         if self.has_float32_head:
             weights = Head.of(head, 1.0, transform)
             return weights.logits(hidden.to(weights.dtype))
-        # The layer itself is faster on a CPU, where its weights are packed.
+        # Calling the layer itself is faster on a CPU, where its weights are prepacked.
         return transform(head(hidden).float())
 
     def _new_decoder(self) -> CachedDecoder:
@@ -518,20 +566,24 @@ class TransformersEngine(BaseEngine):
 
 @dataclass
 class PromptCache:
-    """Processes each prompt once, whenever its responses start."""
+    """Prefills each prompt only once, even if its responses start at different times."""
 
-    requests: Sequence[Request]  # all of a call of `generate`
+    requests: Sequence[Request]  # all requests of one call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
-    reduction: int = 1  # divides the tokens of a pass
-    last: PrefilledPrompts | None = None  # the prompt whose responses also start later
+    reduction: int = 1  # The token budget of a prefill pass is divided by this factor.
+    # The one prefilled prompt that is kept, because more of its responses are still in the queue.
+    last: PrefilledPrompts | None = None
 
     def resume(
         self, decoder: CachedDecoder, responses: Mapping[int, PendingResponse]
     ) -> Iterator[StartedRows]:
-        """Copies of rows that have read what follows their last answers.
+        """Continues conversations from the cached rows of their previous turns.
+
+        It copies each row, runs the tokens that follow the previous turn, such as a tool's reply,
+        and yields the copies.
 
         Args:
-            responses: row -> the next answer.
+            responses: maps the row of each previous turn to the response for the next turn.
         """
         rows = [*responses]
         lengths = decoder.lengths.tolist() if responses else []
@@ -547,11 +599,12 @@ class PromptCache:
     def start(
         self, new: Sequence[PendingResponse], next_request: int | None
     ) -> Iterator[StartedRows]:
-        """Rows for new responses.
+        """Prefills the prompts of new responses, and yields one row for each response.
 
         Args:
-            new: in the order of the queue.
-            next_request: of the response that follows in the queue.
+            new: the responses to start, in the order of the queue.
+            next_request: the index of the request whose response is next in the queue. Its
+                prefilled prompt is kept for the next call.
         """
         groups = {i: [*group] for i, group in groupby(new, key=lambda response: response.request)}
         prefilled = [self.last] if self.last and self.last.requests[0] in groups else []
@@ -578,27 +631,28 @@ class PromptCache:
             yield PrefilledPrompts(decoder, hidden, [requests[i] for i in batch])
 
     def _batches(self, sequences: Sequence[Sequence[int]]) -> Iterator[list[int]]:
-        """Indices of the sequences of each pass."""
+        """Splits sequences into prefill passes, and yields the indices for each pass."""
         return prefill_batches([len(tokens) * self.reduction for tokens in sequences])
 
 
 def sample_tokens(
     logits: Tensor, noise: Tensor, params: SamplingParams
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Samples one token for each row by inverse CDF; at temperature 0 takes the likeliest.
+    """Samples one token per row by inverse CDF, or takes the likeliest at temperature 0.
 
-    The CDF is computed over blocks of the vocabulary, then in float64 within one block: a float64
-    CDF of [R, V] takes several times as long as the rest.
+    The CDF is computed first over blocks of the vocabulary, then in float64 within the chosen
+    block. A float64 CDF of all [R, V] would take several times as long as the rest of this
+    function.
 
     Args:
         logits: [R, V] float32.
         noise: [R] float64 uniforms in [0, 1).
-        params: the temperature applies before top-k and top-p. Greedy decoding ignores both,
-            as in vLLM, and its log-probs are those of temperature 1.
+        params: the temperature applies before top-k and top-p. Greedy decoding ignores top-k and
+            top-p, as in vLLM, and returns log-probs at temperature 1.
 
     Returns:
-        tokens [R] int64, log-probs [R] float32, near ties [R] bool: whether the uniform is within
-        NEAR_TIE of a step of the CDF.
+        The tokens, [R] int64, their log-probs, [R] float32, and the near ties, [R] bool. A near tie
+        means that the random number is within NEAR_TIE of a step of the CDF.
     """
     if params.temperature == 0:
         top = logits.log_softmax(-1).topk(2, dim=-1)
@@ -614,7 +668,8 @@ def sample_tokens(
     cdf = masses.cumsum(-1)  # [R, blocks]
     target = noise[:, None] * cdf[:, -1:]
     block = first_above(cdf, target)
-    share = 1 - (cdf.gather(1, block) - target) / masses.gather(1, block)  # of the block's mass
+    # The target's position within the chosen block, as a fraction of the block's probability.
+    share = 1 - (cdf.gather(1, block) - target) / masses.gather(1, block)
     tokens = block * CDF_BLOCK + torch.arange(CDF_BLOCK, device=logits.device)  # [R, CDF_BLOCK]
     block_probs = probs.gather(1, tokens.clamp(max=size - 1)).double() * (tokens < size)
     cdf = block_probs.cumsum(-1)
@@ -628,7 +683,11 @@ def sample_tokens(
 
 
 def first_above(cdf: Tensor, target: Tensor) -> Tensor:
-    """[R, 1] index of the first value above the target, at most the last one with any mass."""
+    """Returns the index of the first CDF value above `target`, [R, 1].
+
+    The index never goes beyond the last entry with a nonzero probability.
+    """
     last = torch.searchsorted(cdf, cdf[:, -1:].contiguous())
     index = torch.searchsorted(cdf, target, right=True)
-    return torch.minimum(index, last).clamp(max=cdf.shape[1] - 1)  # if all are NaN
+    # The clamp keeps the index valid if all values are NaN.
+    return torch.minimum(index, last).clamp(max=cdf.shape[1] - 1)

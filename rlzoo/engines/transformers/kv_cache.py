@@ -1,4 +1,4 @@
-"""Keys and values of engine=transformers, in a cache that has room to grow."""
+"""The KV cache of engine=transformers, which preallocates room for further tokens."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Self
@@ -7,22 +7,25 @@ import torch
 from torch import Tensor
 from transformers.cache_utils import Cache, DynamicLayer
 
-SPARE_SHARE = 4  # a cache has a quarter more columns than it needs
+# A cache is allocated with a quarter more columns than it currently needs.
+SPARE_SHARE = 4
 MIN_SPARE_COLUMNS = 32
 
 
 class RowSelection(NamedTuple):
-    """Rows of a cache to copy."""
+    """Specifies which rows to copy from a cache."""
 
-    rows: Tensor  # indices, which may repeat
-    columns: int  # that the longest of them uses
-    ends: Tensor | None  # column after each row's last token; None: all end with the cache
+    rows: Tensor  # the indices of the rows, which may repeat
+    columns: int  # the number of columns that the longest selected row uses
+    # The column after each row's last token. None means that all rows end at the cache's last used
+    # column.
+    ends: Tensor | None
 
 
 class KVLayer(DynamicLayer):
     """Keys and values of one layer, [rows, heads, length, dim], as views of larger buffers."""
 
-    length = 0  # columns in use
+    length = 0  # the number of columns in use
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # has no types
@@ -51,7 +54,9 @@ class KVLayer(DynamicLayer):
             first = 0
             for source, (layer, (rows, columns, ends)) in zip(sources, parts, strict=True):
                 target = buffer[first : first + len(rows)]
-                target[:, :, : width - columns] = 0  # masked, but NaN would pass through any mask
+                # The padding is masked, but it must be zeroed: an uninitialized NaN would get
+                # through any mask.
+                target[:, :, : width - columns] = 0
                 target = target[:, :, width - columns : width]
                 if ends is None:
                     used = source[:, :, layer.length - columns : layer.length].to(buffer.dtype)
@@ -77,7 +82,10 @@ class KVLayer(DynamicLayer):
 
 
 class TransposedKVLayer(KVLayer):
-    """The layout that `summed_attention` reads: keys are float32, with the columns innermost."""
+    """A `KVLayer` with the memory layout that `summed_attention` reads.
+
+    Its keys are float32, and the sequence dimension is innermost.
+    """
 
     def new_buffer(self, name: str, like: Tensor, shape: tuple[int, int, int, int]) -> Tensor:
         if name == "value_buffer":
@@ -90,21 +98,22 @@ class KVCache(Cache):
     """Keys and values of R rows, which are padded on the left.
 
     Args:
-        layers: one for each of the model's. Those with attention are `KVLayer`s.
+        layers: one cache layer per model layer. Attention layers get a `KVLayer`.
     """
 
     def __init__(self, layers: list[Any]) -> None:
         self.kv_layers = [layer for layer in layers if isinstance(layer, KVLayer)]
-        self.length = 0  # columns in use; the decoder adds those of each pass
-        self.capacity = 0  # columns
+        # The number of columns in use. The decoder increases it after each forward pass.
+        self.length = 0
+        self.capacity = 0  # the number of allocated columns
         super().__init__(layers=layers)
 
     def join(self, parts: Sequence[tuple[Self, RowSelection]], spare: int = 0) -> None:
-        """Replaces the rows by rows of several caches; copies one layer at a time.
+        """Replaces the rows with selected rows of several caches, one layer at a time.
 
         Args:
-            parts: caches, of which this one may be the first.
-            spare: least number of free columns.
+            parts: pairs of a cache and the rows to take from it. The first cache may be this one.
+            spare: the minimum number of free columns to allocate.
         """
         width = max(selection.columns for _, selection in parts)
         spare = max(spare, MIN_SPARE_COLUMNS, width // SPARE_SHARE)

@@ -1,7 +1,8 @@
-"""The model of `engine=transformers` for a policy in 4 bits, which reads the trainer's weights.
+"""Lets `engine=transformers` generate with the trainer's own weights for a 4-bit policy.
 
-It has modules of its own, since decoding needs another attention and none of the trainer's hooks.
-A frozen weight is only copied if the engine needs it in another dtype or on another device.
+The engine's model has its own modules, since decoding needs a different attention and none of the
+trainer's hooks. A frozen weight is copied only if the engine needs it in another dtype or on
+another device.
 """
 
 from typing import Any
@@ -23,7 +24,10 @@ from rlzoo.models.quantization import (
 
 
 class AdaptedLinear(nn.Module):
-    """A linear layer in 4 bits. Its adapter stays apart, since 4 bits cannot hold their sum."""
+    """A 4-bit linear layer with a LoRA adapter.
+
+    The adapter is not merged into the weight, since 4 bits cannot represent their sum.
+    """
 
     weight: Tensor
 
@@ -31,7 +35,7 @@ class AdaptedLinear(nn.Module):
         super().__init__()
         self.bias: Tensor | None = None
         self.state: Any = None  # the `quant_state` of the weight
-        self.adapter: tuple[Tensor, Tensor] | None = None  # A, and B times the scale
+        self.adapter: tuple[Tensor, Tensor] | None = None  # LoRA's A, and B times the LoRA scale
 
     def forward(self, x: Tensor) -> Tensor:
         output = quantized_linear(x, self.weight, self.state, self.bias)
@@ -42,7 +46,7 @@ class AdaptedLinear(nn.Module):
 
 
 def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
-    """The modules of a policy without weights, for `share_weights`."""
+    """Builds a copy of the policy's modules without weights, which `share_weights` fills."""
     with torch.device("meta"):
         model: PreTrainedModel = model_class(policy)._from_config(
             plain_config(policy), dtype=weight_dtype(policy)
@@ -57,13 +61,14 @@ def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
 def share_weights(
     model: PreTrainedModel, policy: PreTrainedModel, device: torch.device, dtype: torch.dtype | None
 ) -> None:
-    """Gives an `empty_copy` the frozen weights of its policy, and copies of the adapters.
+    """Gives a model from `empty_copy` the policy's frozen weights and copies of its adapters.
 
     Args:
-        dtype: of the parameters that are not in 4 bits; None keeps theirs.
+        dtype: the dtype for the parameters that are not in 4 bits; None keeps their own.
     """
     weights = PolicyWeights.of(policy, device)
-    shared: dict[int, nn.Parameter] = {}  # by the id of the policy's parameter, which may be tied
+    # Keyed by the `id` of the policy's parameter, so that tied parameters stay tied.
+    shared: dict[int, nn.Parameter] = {}
     for name, parameter in policy.named_parameters():
         if name not in weights.frozen:
             continue
@@ -79,7 +84,8 @@ def share_weights(
         if id(parameter) in shared:
             set_tensor(model, plain_name(name), shared[id(parameter)])
     for name, buffer in policy.named_buffers(remove_duplicate=False):
-        own = model.get_buffer(name)  # which the engine may have cast
+        # The engine may have cast its own copy of the buffer. If so, that dtype is kept.
+        own = model.get_buffer(name)
         set_tensor(model, name, buffer.data.to(device, buffer.dtype if own.is_meta else own.dtype))
 
 
@@ -99,7 +105,7 @@ def set_tensor(model: nn.Module, name: str, tensor: Tensor) -> None:
 
 
 def drop_adapters(model: nn.Module) -> None:
-    """Frees what the layers in 4 bits hold besides their parameters."""
+    """Frees the adapters and quantization states of the model's 4-bit layers."""
     for layer in model.modules():
         if isinstance(layer, AdaptedLinear):
             layer.state = None

@@ -1,7 +1,8 @@
 """The cache of engine=transformers for layers with a recurrent or convolution state.
 
-Qwen3.5, LFM2 and the Mamba families have such layers, beside attention or instead of it. A state
-has one size at any length. Unlike keys and values, it cannot be cut back to an earlier token.
+Qwen3.5, LFM2 and the Mamba families have such layers, in addition to attention or instead of it. A
+state has the same size at any sequence length. Unlike keys and values, it cannot be rolled back to
+an earlier token.
 """
 
 import importlib.util
@@ -28,9 +29,10 @@ log = logging.getLogger(__name__)
 class Kernels(NamedTuple):
     """A package whose GPU kernels transformers calls instead of its own PyTorch code."""
 
-    package: str  # for pip
+    package: str  # the name under which pip installs the package
     module: str
-    words: tuple[str, ...]  # one of which is in the name of each function that it replaces
+    # The package replaces the functions of transformers whose names contain one of these words.
+    words: tuple[str, ...]
 
 
 KERNELS = (
@@ -38,7 +40,8 @@ KERNELS = (
     Kernels("mamba-ssm", "mamba_ssm", ("selective_state_update",)),
     Kernels("causal-conv1d", "causal_conv1d", ("causal_conv1d",)),
 )
-STATE_SHAPES = (  # attributes of a layer whose product is the size of its recurrent state
+# For each kind of layer, the attributes whose product is the size of its recurrent state.
+STATE_SHAPES = (
     ("num_v_heads", "head_k_dim", "head_v_dim"),  # Gated DeltaNet
     ("intermediate_size", "ssm_state_size"),  # Mamba
     ("num_heads", "head_dim", "head_dim"),  # Kimi's delta attention
@@ -46,7 +49,7 @@ STATE_SHAPES = (  # attributes of a layer whose product is the size of its recur
 
 
 def has_states(config: PretrainedConfig) -> bool:
-    """Whether transformers caches a recurrent or convolution state for any layer."""
+    """Returns whether transformers caches a recurrent or convolution state for any layer."""
     return any(issubclass(kind, LinearAttentionLayer) for kind in cache_layer_kinds(config))
 
 
