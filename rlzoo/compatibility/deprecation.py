@@ -1,6 +1,4 @@
-"""The warning for deprecated names, and helpers that keep renamed attributes and arguments
-working.
-"""
+"""The warning for deprecated names, and helpers for renamed attributes and arguments."""
 
 import sys
 import warnings

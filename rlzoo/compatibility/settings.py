@@ -1,6 +1,4 @@
-"""Moves the values of old configuration keys to the current keys, in overrides and
-configurations.
-"""
+"""Moves the values of old keys to the current keys, in overrides and configurations."""
 
 import re
 from collections.abc import Mapping, MutableMapping, Sequence

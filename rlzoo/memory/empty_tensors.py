@@ -109,7 +109,7 @@ def storage_of(tensor: Tensor) -> torch.UntypedStorage:
 
 
 def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Returns whether an operation on real tensors creates a large one, such as a causal mask."""
+    """Returns whether an operation on real tensors creates a large one, e.g. an attention mask."""
     if func.is_view or func._schema.is_mutable:
         return False
     sizes = [x.numel() for x in tensors_in(args)]

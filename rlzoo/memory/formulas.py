@@ -99,7 +99,7 @@ class Setting(NamedTuple):
     sharding: Sharding = "ddp"
     ranks: int = 1
     compute_dtype: ComputeDtype = "float32"
-    bytes_per_weight: int = 4  # in the dtype in which the model is loaded
+    bytes_per_weight: int = 4  # bytes per weight of the loaded model
     recompute: bool = False  # whether gradient checkpointing is on
     adapters: int | None = None  # parameters of LoRA; None trains all weights
     critic: bool = False  # whether PPO trains a critic with its own backbone

@@ -22,7 +22,7 @@ class Slot(NamedTuple):
 
 
 class MovedTensor(NamedTuple):
-    original: Tensor  # on the GPU, without data
+    original: Tensor  # the GPU tensor, emptied of its data
     host: Tensor
     slots: list[Slot]  # several if the tensor is tied
 
