@@ -28,9 +28,10 @@ OVERLAP = 0.8
 class Traffic(NamedTuple):
     """Bytes that a trainer gathers or scatters over all ranks. An all-reduce counts twice."""
 
-    forward: float = 0  # For the forward pass of each microbatch, and for each weight sync.
-    backward: float = 0  # For the backward pass of each microbatch.
-    update: float = 0  # For each optimizer step.
+    # The bytes for the forward pass of each microbatch, and for each weight sync.
+    forward: float = 0
+    backward: float = 0  # bytes for the backward pass of each microbatch
+    update: float = 0  # bytes for each optimizer step
 
 
 def link_bandwidth(gpu: Gpu) -> float:

@@ -130,8 +130,8 @@ class Setting(NamedTuple):
 class Activations(NamedTuple):
     """The activation memory of a pass through a model's layers, in bytes per token."""
 
-    stored: float  # still allocated at the end of the forward pass
-    peak: float  # maximum during the forward and backward pass
+    stored: float  # bytes per token still allocated after the forward pass
+    peak: float  # most bytes per token during the forward and backward pass
     # False if a Llama with the model's shape was measured instead of the model itself.
     is_measured: bool = True
 

@@ -30,7 +30,8 @@ UNUSED = {"mpt": ("logit_scale",)}
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
-# Up to this many logits (1 GiB) are stored for the backward pass. Any more are recomputed.
+# The logits are stored for the backward pass if there are at most this many (1 GiB). Otherwise they
+# are recomputed.
 MAX_STORED_LOGITS = 2**28
 # On devices without a kernel for it, `float32_product` casts this many rows of a head at a time.
 CAST_ROWS = 4096
