@@ -71,7 +71,8 @@ class Layers:
 def layers_of(
     model: PreTrainedModel, shape: Shape, options: Mapping[str, Any], longest: int
 ) -> Layers:
-    """
+    """Collects the properties of a model that determine its activation memory.
+
     Args:
         model: may be on the meta device.
         options: arguments of `load_policy`.
