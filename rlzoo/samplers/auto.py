@@ -57,7 +57,7 @@ class Auto(Uniform):
     per_step = True
 
     def __init__(
-        self, pool: AtLeast1 = 8, power: Positive = 2.0, discount: ShareAbove0 = MEMORY
+        self, pool: AtLeast1 = 8, power: Positive = 2.0, discount: ShareAbove0 = 0.999
     ) -> None:
         self.pool = pool
         self.power = power
