@@ -1,4 +1,4 @@
-"""Tools and environments: what a policy can call while it answers (docs/agents.md).
+"""The tools and environments that a policy can call while it answers (docs/agents.md).
 
 Begin with `environment.py`. `agents/` is for programs that call the policy themselves.
 """

@@ -1,7 +1,7 @@
-"""The instances of episodes that a stop or an error has broken off.
+"""Closes the environment instances of episodes that were cut short by a stop or an error.
 
-Closing a sandbox can take long, so they stay open until the run has saved, or until further
-episodes may need what they hold.
+Closing a sandbox can take long. So these instances stay open until the run has saved its
+checkpoint, or until new episodes may need their resources.
 """
 
 import logging
@@ -15,31 +15,34 @@ log = logging.getLogger(__name__)
 
 
 class AbandonedInstances:
-    """Closes instances later, and several at once.
+    """Collects abandoned environment instances, and later closes them in parallel.
 
     Args:
-        threads: instances that close at the same time.
+        threads: how many instances are closed at the same time.
         seconds: `close` gives up if no instance closes for this long.
 
     Attributes:
-        is_deferring: False once the environment is closed, after which nobody calls `close`.
+        is_deferring: whether `add` leaves instances open for a later `close`. It is False once the
+            environment is closed, since nobody calls `close` after that.
     """
 
     def __init__(self, threads: int, seconds: float) -> None:
-        self.pool = PriorityPool(threads, "rlzoo-close")  # tools may occupy their own threads
+        # Closing has its own thread pool, since running tools may occupy all threads of theirs.
+        self.pool = PriorityPool(threads, "rlzoo-close")
         self.seconds = seconds
         self.releases: list[Callable[[], None]] = []
         self.is_deferring = True
 
     def add(self, releases: list[Callable[[], None]]) -> None:
-        """Takes a function for each instance, which closes it."""
+        """Adds instances, each given as a function that closes it."""
         self.releases.extend(releases)
         if not self.is_deferring:
             self.close()
 
     def close(self) -> None:
         pending = set()
-        with suppress(IndexError):  # another thread has taken the last one
+        # `pop` fails if another thread has just taken the last entry.
+        with suppress(IndexError):
             while self.releases:
                 pending.add(self.pool.submit(self.releases.pop(0), priority=0))
         while pending:

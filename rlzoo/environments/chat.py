@@ -1,8 +1,8 @@
-"""How a model calls tools and reads their results, as its chat template writes them.
+"""Parses a model's tool calls and encodes tool results, in the format of its chat template.
 
-Generated tokens are never encoded again: a template may write the same answer with other tokens,
-and the policy would then train on tokens that it did not generate. Only what the template puts
-between an answer and the next one is encoded.
+Generated tokens are never encoded again. A template may write the same answer with different
+tokens, and the policy would then train on tokens that it did not generate. Only the text that the
+template puts between one answer and the next is encoded.
 """
 
 import copy
@@ -21,19 +21,23 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
 
-PROBE = "rlzoo_probe"  # name and argument of a made-up call
+# The name and argument of a dummy tool call, which is rendered to find the template's format.
+PROBE = "rlzoo_probe"
 RESULT = "rlzoo_result"
 USER = {"role": "user", "content": "?"}
-TAG = re.compile(r"(<[^<>\s]+>|\[[A-Z_]+\])\s*$")  # a marker before a call
-# The last closing tag before the next opening one: templates escape no such tag within a value.
+# Matches a tag that opens a tool call, such as <tool_call> or [TOOL_CALLS], at the end of a text.
+TAG = re.compile(r"(<[^<>\s]+>|\[[A-Z_]+\])\s*$")
+# Matches the last closing tag before the next opening tag. An earlier closing tag may be part of a
+# value, since templates do not escape tags in values.
 CLOSING = r"</{0}>(?!(?:(?!<{0}=).)*?</{0}>)"
 XML_CALL = re.compile(r"<function=([^>\n]+)>(.*?)" + CLOSING.format("function"), re.DOTALL)
 XML_ARGUMENT = re.compile(
     r"<parameter=([^>\n]+)>\n?(.*?)\n?" + CLOSING.format("parameter"), re.DOTALL
 )
-NEVER = "\0"  # in no answer
-PYTHON_TAG = "<|python_tag|>"  # Llama 3.1 may begin calls with it
-INVALID = (ValueError, RecursionError)  # from reading JSON: also for huge numbers and many brackets
+NEVER = "\0"  # Stands in for a missing closing tag, since no answer contains it.
+PYTHON_TAG = "<|python_tag|>"  # Llama 3.1 may begin a tool call with this token.
+# Parsing JSON raises these errors, also for huge numbers and for deeply nested brackets.
+INVALID = (ValueError, RecursionError)
 INSTRUCTIONS = (
     "You can call these functions:\n{schemas}\nTo call one, write"
     ' <tool_call>{{"name": NAME, "arguments": {{...}}}}</tool_call> and end your message. You then'
@@ -42,15 +46,20 @@ INSTRUCTIONS = (
 
 
 def after_answer(text: str, index: int, stops: Sequence[str]) -> str:
-    """What follows the end of an answer of `ToolFormat._conversation`; "" if it has no end."""
+    """Returns the text after the end token of answer `index` in a dummy conversation.
+
+    `text` comes from `ToolFormat._conversation`. The result is "" if the answer has no end token.
+    """
     start = text.rfind(f"{PROBE}{index}")
     ends = [text.find(stop, start) + len(stop) for stop in stops if stop in text[max(0, start) :]]
     return text[min(ends) :] if start >= 0 and ends else ""
 
 
 def json_objects(text: str) -> Iterator[tuple[int, int, Any]]:
-    """(start, end, value) of the JSON objects in a text; the value is None at a brace that begins
-    no valid one."""
+    """Yields (start, end, value) for each JSON object in a text.
+
+    The value is None for an opening brace that does not start a valid object.
+    """
     start = text.find("{")
     decoder = json.JSONDecoder()
     while start >= 0:
@@ -64,7 +73,7 @@ def json_objects(text: str) -> Iterator[tuple[int, int, Any]]:
 
 
 class Call(NamedTuple):
-    """A call of a tool, or why it is invalid."""
+    """A tool call that was parsed from an answer, or the reason why it is invalid."""
 
     name: str = ""
     arguments: Mapping[str, Any] = {}
@@ -72,17 +81,17 @@ class Call(NamedTuple):
 
 
 def wrong_type(key: str, text: str, schema: Mapping[str, Any]) -> Call:
-    """The invalid call in which an argument is a text that its parameter does not take."""
+    """Returns an invalid call for a string argument whose parameter needs another type."""
     expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
     return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
 
 
 @dataclass(eq=False)
 class ToolFormat:
-    """Reads calls from answers, and writes results as the template does.
+    """Parses tool calls from answers, and writes tool results as the chat template does.
 
-    A template that does not support tools gets them in a format of rlzoo: the prompt describes the
-    tools, calls stand between <tool_call> tags, and results are messages of the user.
+    If the template does not support tools, rlzoo uses its own format: the prompt describes the
+    tools, calls are enclosed in <tool_call> tags, and results are user messages.
 
     Raises:
         UserError: the template changes earlier messages when others follow, so that no answer can
@@ -90,9 +99,9 @@ class ToolFormat:
     """
 
     tokenizer: PreTrainedTokenizerBase
-    schemas: list[dict[str, Any]]  # of the tools
+    schemas: list[dict[str, Any]]  # the JSON schema of each tool
     options: dict[str, Any]  # further arguments of the chat template
-    stop_ids: Sequence[int]  # tokens that end an answer
+    stop_ids: Sequence[int]  # the ids of the tokens that end an answer
     describe: bool = True  # whether prompts describe the tools
 
     def __post_init__(self) -> None:
@@ -107,24 +116,26 @@ class ToolFormat:
         self.open = "<tool_call>"
         self.close = "</tool_call>"
         self.is_xml = False
-        self.options["tools"] = self.schemas  # some templates write calls only beside tools
+        # Some templates render tool calls only if they are also given `tools`.
+        self.options["tools"] = self.schemas
         self.native = "tools" in template_variables(source) and self._detect_format()
         self.instructions = ""
         if not self.native:
             del self.options["tools"]
             lines = "\n".join(json.dumps(schema["function"]) for schema in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
-        self.described = self.schemas if self.describe and self.native else []  # by the template
+        # The schemas that the chat template itself describes in the prompt.
+        self.described = self.schemas if self.describe and self.native else []
         self.check()
 
     def with_arguments(self, arguments: Mapping[str, Any]) -> "ToolFormat":
-        """The format for a prompt with `Prompt.template_arguments`; the tools stay."""
+        """Returns a copy that uses a prompt's `template_arguments`, with the same tools."""
         format_ = copy.copy(self)
         format_.options = self.options | {k: x for k, x in arguments.items() if k != "tools"}
         return format_
 
     def _detect_format(self) -> bool:
-        """Finds how the template writes a call; False if the format is unknown."""
+        """Detects how the template writes a tool call; returns False if the format is unknown."""
         call = {"name": PROBE, "arguments": {PROBE: "1"}}
         message = {"role": "assistant", "content": "", "tool_calls": [{"function": call}]}
         message["tool_calls"][0]["type"] = "function"  # type: ignore[index]
@@ -154,14 +165,16 @@ class ToolFormat:
         return str(self.tokenizer.apply_chat_template([dict(m) for m in messages], **options))
 
     def parse(self, text: str) -> list[Call]:
-        """The calls in an answer, in order, without those in its thoughts.
+        """Returns the tool calls in an answer, in order, ignoring any inside its thoughts.
 
         Args:
-            text: with special tokens.
+            text: the answer, decoded with its special tokens.
         """
         for stop in self.stops:
             text = text.removesuffix(stop)
-        call = "(?!)"  # what stays, since its arguments may have such tags
+        # Thoughts are removed below, but text that matches `call` is kept, since a call's arguments
+        # may contain think tags. The default pattern matches nothing.
+        call = "(?!)"
         if self.is_xml:
             call = XML_CALL.pattern
         elif self.open:
@@ -177,7 +190,7 @@ class ToolFormat:
         return [self._parse_json(part.partition(self.close or NEVER)[0]) for part in parts]
 
     def _parse_alone(self, text: str) -> list[Call]:
-        """Calls without a tag: JSON objects with a name, between other text."""
+        """Parses calls that have no opening tag: JSON objects with a "name", among other text."""
         calls = []
         for start, _, value in json_objects(text):
             if value is None and re.match(r'{\s*"name"\s*:', text[start:]):
@@ -216,7 +229,8 @@ class ToolFormat:
             value = read_value(text, schema)
             if not isinstance(value, str) or takes_text(schema, text):
                 arguments[key] = value
-            elif text.strip():  # an empty tag leaves the argument out
+            elif text.strip():
+                # A blank value is no error: it means that the argument is omitted.
                 return wrong_type(key, text, schema)
         return self._checked(name, arguments)
 
@@ -229,35 +243,35 @@ class ToolFormat:
         return Call(name, arguments)
 
     def messages(self, results: Sequence[tuple[str, str]]) -> list[dict[str, str]]:
-        """Results of tools, each (name, text), as messages."""
+        """Converts tool results, each (name, text), to chat messages."""
         if self.native:
             return [{"role": "tool", "name": name, "content": text} for name, text in results]
         content = "\n".join(f"<tool_response>\n{text}\n</tool_response>" for _, text in results)
         return [{"role": "user", "content": content}]
 
     def continuation(self, results: Sequence[tuple[str, str]]) -> list[int]:
-        """Tokens between the end of an answer and the begin of the next one.
+        """Returns the tokens between the end of an answer and the start of the next answer.
 
         Args:
-            results: of the tools that the answer called, each (name, text). Special tokens in a
-                text are removed: they could end the message.
+            results: (name, text) for each tool that the answer called. Special tokens in a text are
+                removed, since they could end the message.
         """
         results = [(name, without_special_tokens(self.tokenizer, text)) for name, text in results]
         text = after_answer(self._conversation([results]), 0, self.stops)
         return list(self.tokenizer(text, add_special_tokens=False).input_ids)
 
     def end_token(self) -> int:
-        """The token with which the chat template ends an answer that calls a tool."""
+        """Returns the token with which the chat template ends an answer that calls a tool."""
         text = self._conversation([[(PROBE, "")]])
         answer = text.removesuffix(after_answer(text, 0, self.stops))
         pairs = zip(self.stop_ids, self.stops, strict=True)
         return next(token for token, stop in pairs if answer.endswith(stop))
 
     def _conversation(self, turns: Sequence[Sequence[tuple[str, str]]]) -> str:
-        """A made-up conversation up to the begin of the next answer.
+        """Renders a dummy tool conversation, up to the start of the next answer.
 
         Args:
-            turns: the results that follow each answer.
+            turns: for each answer, the tool results that follow it.
         """
         messages: list[dict[str, Any]] = [USER]
         for i, results in enumerate(turns):
@@ -269,13 +283,16 @@ class ToolFormat:
         return self._render(messages, True)
 
     def check(self) -> None:
-        """Continues a made-up conversation twice, which must add the same text."""
+        """Raises a UserError unless the chat template only appends to a conversation.
+
+        It continues a dummy conversation twice, which must add the same text both times.
+        """
         results = [(PROBE, RESULT)]
         name = tokenizer_name(self.tokenizer)
         try:
             once = self._conversation([results])
             twice = self._conversation([results, results])
-            # What a template adds after the last message is not part of a conversation.
+            # The common prefix leaves out whatever a template adds after the last message.
             prompt = commonprefix([self._render([USER], opens) for opens in (False, True)])
         except TEMPLATE_ERRORS as error:
             raise UserError(

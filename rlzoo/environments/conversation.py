@@ -21,21 +21,26 @@ class Conversation:
 
     environment: ToolRunner
     record: EpisodeRecord
-    request: Request  # of the first answer
-    index: int  # of the response in its request
-    max_tokens: int  # of all answers and results together
-    last_answer: tuple[int, int] = (0, 0)  # (request, index in it), as the engine counts them
+    request: Request  # the request for the first answer
+    index: int  # the index of this episode among the request's responses
+    max_tokens: int  # the limit on all answers and tool results together
+    # The engine's (request index, response index) of the latest answer.
+    last_answer: tuple[int, int] = (0, 0)
     stop_strings: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         assert self.environment.format is not None, "Environment.prepare was not called"
         self.prompt = self.record.prompt
         self.format = self.environment.format.with_arguments(self.prompt.template_arguments)
-        self.context = as_ids(self.request.token_ids)  # that the next answer reads
+        # The token ids that the policy reads before its next answer.
+        self.context = as_ids(self.request.token_ids)
         self.tools: dict[str, Tool] = {}
 
     def reply(self, response: Response) -> Request | None:
-        """Lets the environment reply to an answer; the next request, None at the end."""
+        """Runs the environment on an answer, and returns the request for the next turn.
+
+        The result is None if the episode ends.
+        """
         record = self.record
         started = time.perf_counter()
         record.calls.append(PolicyCall(self.context, response))
@@ -50,7 +55,7 @@ class Conversation:
             record.count(seconds=time.perf_counter() - started)
 
     def _results(self, response: Response) -> list[ToolResult]:
-        """Runs the tools that an answer calls; no results if the episode ends."""
+        """Runs the tools that an answer calls. An empty result ends the episode."""
         text = self.format.tokenizer.decode(response.token_ids, clean_up_tokenization_spaces=False)
         text = f"<think>{text}" if self.prompt.opens_think else str(text)
         calls = [] if response.truncated else self.format.parse(text)
@@ -70,7 +75,10 @@ class Conversation:
         return results
 
     def _receive(self, response: Response, calls: Sequence[Call]) -> None:
-        """Records an answer as in TRL, with its valid calls. The first starts the instance."""
+        """Records an answer and its valid tool calls as a message in TRL's format.
+
+        The first answer also starts the environment instance.
+        """
         text = response_text(self.format.tokenizer, response.token_ids, self.format.stop_ids)
         functions = [
             {"type": "function", "function": {"name": call.name, "arguments": dict(call.arguments)}}
@@ -97,16 +105,21 @@ class Conversation:
         return len(self.record.calls) >= self.environment.max_turns
 
     def _environment_seed(self, call_index: int = 0) -> int:
-        """The same for all responses to a prompt, so that luck is no difference between them.
+        """Returns the seed for the random numbers of a tool call.
+
+        It is the same for all responses to a prompt, so that they do not differ by luck.
 
         Args:
-            call_index: among the tool calls of the answer.
+            call_index: the position of the call among the tool calls of the answer.
         """
         seed = derive_seed(self.prompt.id, len(self.record.calls))
         return seed if call_index == 0 else derive_seed(seed, "call", call_index)
 
     def _next_request(self, results: Sequence[ToolResult]) -> Request | None:
-        """The request for the answer to results; None if they do not fit into the response."""
+        """Builds the request for the turn that follows the tool results.
+
+        Returns None if the results do not fit within the response's token limit.
+        """
         known = self.record.calls[-1].token_ids.tolist()
         remaining = len(self.request.token_ids) + self.max_tokens - len(known)
         added = self._continuation(results, known[-1])
@@ -132,7 +145,8 @@ class Conversation:
 
     def _continuation(self, results: Sequence[ToolResult], last_token: int) -> list[int]:
         token_ids = self.format.continuation([(result.name, result.text) for result in results])
-        if last_token not in self.format.stop_ids:  # but a stop string
+        # The answer ended with a stop string, so the template's end token must be added.
+        if last_token not in self.format.stop_ids:
             token_ids.insert(0, self.format.end_token())
         return token_ids
 
@@ -140,11 +154,12 @@ class Conversation:
 class GameConversation(Conversation):
     """An episode in which each answer is the action of a `Game`.
 
-    It is aborted (`Episode.is_aborted`) if the policy has avoided moves that might have cost it
-    something: the token limit cuts it off, or `step` has raised and the turns then run out.
+    The episode counts as aborted (`Episode.is_aborted`) if the policy has avoided moves that might
+    have lowered its reward. That happens if the token limit cuts it off, or if `step` has raised an
+    error and the turns then run out.
     """
 
-    error: str | None = None  # the first that `step` has raised
+    error: str | None = None  # the first error that the game's `step` has raised
 
     def reply(self, response: Response) -> Request | None:
         request = super().reply(response)

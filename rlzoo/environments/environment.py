@@ -1,4 +1,4 @@
-"""The environment of a policy: its tools in the prompts, and the episodes of its responses."""
+"""`Environment`, which describes tools in the prompts and runs the episodes that use them."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -31,8 +31,10 @@ class Environment(ToolRunner):
     class as `target`. `ToolRunner` describes the arguments.
     """
 
-    has_called = False  # whether a response has called a tool
-    max_context_tokens = 0  # not read: a conversation stays within the limit of a response
+    has_called = False  # whether any response has called a tool so far
+    # These two limits are unused here, since a conversation stays within the token limit of a
+    # response.
+    max_context_tokens = 0
     val_context_tokens = 0
 
     @cached_property
@@ -41,7 +43,7 @@ class Environment(ToolRunner):
 
     @cached_property
     def pool(self) -> PriorityPool:
-        """The threads in which tools reply, for the episodes of all rollout steps."""
+        """The thread pool that runs the tools, shared by the episodes of all rollout steps."""
         return PriorityPool(self.threads, "rlzoo-episode")
 
     @cached_property
@@ -84,7 +86,7 @@ class Environment(ToolRunner):
         on_response: OnResponse,
         notify: Callable[[], None] | None = None,
     ) -> Episodes:
-        """See `Episodes`."""
+        """Starts one episode for each response to the requests; see `Episodes`."""
         stop = () if params.stop is None else params.stop.strings
         limit = params.max_response_tokens
         self.abandoned.close()
@@ -94,8 +96,10 @@ class Environment(ToolRunner):
         )
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
-        """Raises a UserError if the environment failed for too many responses. Warns if the turn
-        limit ends most episodes, or if no response has called a tool."""
+        """Raises a UserError if the environment failed for too many responses.
+
+        It also warns if the turn limit ends most episodes, or if no response has called a tool.
+        """
         check_failures(episodes, self.max_failures)
         if not self.tools or not episodes or world()[0] > 0:
             return
@@ -123,7 +127,7 @@ class Environment(ToolRunner):
         self.abandoned.close()
 
     def observe(self, prompt: Prompt) -> str | None:
-        """The text that `reset` adds to the question; calls `reset` if it is not yet known."""
+        """Returns the text that `reset` appends to the question, calling `reset` if necessary."""
         if prompt.observation is not None:
             return prompt.observation
         self.abandoned.close()

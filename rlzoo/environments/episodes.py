@@ -1,4 +1,4 @@
-"""Responses of several turns: the policy answers, tools reply, the policy goes on.
+"""Runs multi-turn episodes, in which the policy answers, tools reply, and the policy goes on.
 
 Episodes do not wait for each other. Tools run in threads while the engine generates other answers.
 """
@@ -18,22 +18,25 @@ from rlzoo.environments.record import EpisodeRecord, write_records
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.types import Prompt, Rollouts
 
-RESET_SECONDS = 5.0  # that a run which stops waits for instances that are starting, to close them
+# A run that is stopping waits this long for an instance's `reset` to return, in order to close it.
+RESET_SECONDS = 5.0
 
 
 @dataclass(eq=False)
 class Episodes:
-    """The episodes of a call of `Engine.generate`; its `follow_ups`."""
+    """The tool episodes of one `Engine.generate` call, which is given them as `follow_ups`."""
 
     environment: ToolRunner
     pool: PriorityPool
     abandoned: AbandonedInstances
-    prompts: Sequence[Prompt]  # of each request
+    prompts: Sequence[Prompt]  # the prompt of each request
     requests: Sequence[Request]
-    max_tokens: int  # of each episode, unless its request has a limit
-    on_response: OnResponse  # called for each episode as it ends, in the thread that calls `take`
+    max_tokens: int  # the token limit of an episode whose request sets none
+    # Called for each episode as it ends, in the thread that calls `take`.
+    on_response: OnResponse
     stop_strings: Sequence[str] = ()
-    notify: Callable[[], None] | None = None  # see `Environment.begin`
+    # Called whenever the environment has replied to an answer; see `Environment.begin`.
+    notify: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:
         self.priorities = episode_priorities(self.requests)
@@ -59,7 +62,8 @@ class Episodes:
             )
             for (i, k), record in self.records.items()
         }
-        self.turns: dict[int, tuple[int, int]] = {}  # index of a follow-up -> conversation
+        # Maps the index of each follow-up request to the key of its conversation.
+        self.turns: dict[int, tuple[int, int]] = {}
         self.replies: dict[tuple[int, int], Future[Request | None]] = {}
         self.pool_priority = self.pool.next_priority()
         self.unreleased = {id(record): record for record in self.records.values()}
@@ -68,13 +72,18 @@ class Episodes:
         return self
 
     def __exit__(self, error_type: object, *exception: object) -> None:
-        """After an error or a stop, abandons all instances, also those in which a tool still runs:
-        the process may end before it returns."""
+        """Abandons all environment instances after an error or a stop.
+
+        This includes instances in which a tool is still running, since the process may end before
+        the tool returns.
+        """
         if error_type is None:
             return
         running = {key: reply for key, reply in self.replies.items() if not reply.cancel()}
         started: list[Callable[[], None]] = []
-        starting: list[Callable[[], None]] = []  # their `reset` may wait for the others to close
+        # Instances that are still in `reset` are closed last, since `reset` may be waiting for the
+        # others to close.
+        starting: list[Callable[[], None]] = []
         for key, record in [*self.records.items()]:
             if key in running and record.instance is None and self.environment.target is not None:
                 starting.append(partial(self._abandon_after, running[key], record))
@@ -83,7 +92,7 @@ class Episodes:
         self.abandoned.add(started + starting)
 
     def _abandon_after(self, reply: Future[Request | None], record: EpisodeRecord) -> None:
-        """Releases an instance whose `reset` was running at the stop."""
+        """Releases an instance whose `reset` was still running when the run stopped."""
         if record.instance is None:
             wait([reply], timeout=RESET_SECONDS)
         if record.instance is None:
@@ -95,8 +104,9 @@ class Episodes:
         self._release(record, failed=True)
 
     def _release(self, record: EpisodeRecord, failed: bool) -> None:
-        """Releases an instance once, also if a stop and the reward's thread both try."""
-        if self.unreleased.pop(id(record), None) is not None:  # `pop` is atomic
+        """Releases an instance only once, even if a stop and the reward's thread both try."""
+        # `pop` is atomic, so only one thread gets the record.
+        if self.unreleased.pop(id(record), None) is not None:
             self.environment.release(record.instance, failed)
 
     @property
@@ -104,7 +114,7 @@ class Episodes:
         return bool(self.conversations)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        """Gives an answer to its environment; the engine's `on_response`."""
+        """Passes an answer to its environment. This is the engine's `on_response` callback."""
         key = self.turns.pop(request, (request, index))
         conversation = self.conversations[key]
         conversation.last_answer = (request, index)
@@ -114,7 +124,7 @@ class Episodes:
             reply.add_done_callback(lambda _: notify())
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
-        """See `FollowUps`."""
+        """Returns the requests for the next turns that are ready; see `FollowUps.take`."""
         new: list[Request] = []
         while self.replies:
             if wait_for == "all":
@@ -137,12 +147,14 @@ class Episodes:
         return new
 
     def responses(self) -> list[Response]:
-        """All tokens after each prompt, in order, once all episodes have ended."""
+        """Returns each episode's tokens after its prompt. Call it after all have ended."""
         return [record.merged.response for record in self.records.values()]
 
     def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
-        """Adds what tools did to the rollouts of some responses or all, and releases their
-        instances."""
+        """Writes the episodes' records into `rollouts`, and releases their instances.
+
+        `keys` selects the episodes; None means all of them.
+        """
         keys = [*self.records] if keys is None else keys
         records = [self.records[key] for key in keys]
         write_records(rollouts, records)

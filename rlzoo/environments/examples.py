@@ -17,7 +17,8 @@ OPERATORS: dict[type, Callable[..., Any]] = {
     ast.USub: operator.neg,
     ast.UAdd: operator.pos,
 }
-MAX_DIGITS = 100  # of a number, so that a short expression takes no long time
+# Numbers are limited to this many digits, so that a short expression cannot take long to compute.
+MAX_DIGITS = 100
 
 
 def calculator(expression: str) -> str:
@@ -32,10 +33,11 @@ def calculator(expression: str) -> str:
 
 
 def evaluate(node: ast.expr) -> float:
-    """The value of a parsed expression.
+    """Computes the value of a parsed arithmetic expression.
 
     Raises:
-        ValueError: it has anything but numbers and operators, or a number is too large.
+        ValueError: the expression contains anything but numbers and operators, or a number is too
+            large.
     """
     if isinstance(node, ast.Constant) and type(node.value) in (int, float):
         value: float = node.value  # type: ignore[assignment]
@@ -54,7 +56,7 @@ class GuessNumber:
     """A game: the policy guesses a number from 1 to 100 and gets hints."""
 
     def reset(self, question: str, **row: Any) -> str:
-        """The number depends on the question, so that all responses to a prompt search the same."""
+        """Derives the number from the question, so all responses to a prompt get the same one."""
         self.number = 1 + derive_seed(question) % 100
         self.guesses = 0
         self.won = False

@@ -22,12 +22,12 @@ class Step(NamedTuple):
 
 
 class Game:
-    """One episode of a game, with the methods that `environment=` calls.
+    """Adapts a Gymnasium-style game, for one episode, to the methods that `environment=` calls.
 
     Attributes:
         env: the instance of the user's class.
-        observation: the latest one.
-        rewards: of each step so far.
+        observation: the latest observation.
+        rewards: the reward of each step so far.
     """
 
     def __init__(self, env: Any) -> None:
@@ -38,7 +38,8 @@ class Game:
     def reset(self, **row: Any) -> str:
         """Resets the game, and returns its first observation as text to append to the question.
 
-        The game gets the row as `options`, and the column `seed` or a hash of the row as `seed`.
+        The game's `reset` gets the row as `options`. Its `seed` is the row's column `seed`, or else
+        a hash of the row.
         """
         seed = row.get("seed")
         if seed is None:
@@ -53,7 +54,7 @@ class Game:
         return f"\n\n{self.observation}"
 
     def play(self, action: str) -> Step:
-        """Calls `step`."""
+        """Passes an action to the game's `step`, then checks and records the result."""
         returned = wait_for(self.env.step(action))
         is_step = isinstance(returned, tuple) and len(returned) in (4, 5)
         if not is_step or not is_finite(returned[1]):
@@ -91,13 +92,16 @@ def is_finite(reward: Any) -> bool:
 
 
 def create_instance(target: Callable[[], Any]) -> Any:
-    """An instance of an environment class; a `Game` if it has the methods of Gymnasium."""
+    """Creates an instance of an environment class.
+
+    If the class has Gymnasium's methods, the instance is wrapped in a `Game`.
+    """
     instance = target()
     return Game(instance) if is_for_gymnasium(type(instance)) else instance
 
 
 class GameFormat(ToolFormat):
-    """Writes each observation as a message of the user."""
+    """The chat format of games, which writes each observation as a user message."""
 
     def _detect_format(self) -> bool:
         return False

@@ -1,4 +1,7 @@
-"""The instances of an environment class. TRL constructs few and resets them often."""
+"""Creates and reuses the instances of an environment class.
+
+Classes written for TRL expect this: TRL constructs few instances and resets them often.
+"""
 
 import io
 import pickle
@@ -14,26 +17,33 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.calling import close
 
 CONTAINERS = {list, set, dict, deque, defaultdict, Counter, OrderedDict, np.ndarray}
-DATA = {  # types that are copied
+# Attribute values of these types are copied and restored when an instance is reused.
+DATA = {
     *(type(None), bool, int, float, str, bytes, tuple, frozenset, *CONTAINERS),
     *(Random, np.random.Generator, np.random.PCG64),
 }
-MAX_COPIED = 10_000  # elements of a table, beyond which it is not copied for each episode
+# A container with more elements than this is not copied for each episode.
+MAX_COPIED = 10_000
 
 
 class Instances:
-    """Creates instances, and reuses those without a method `close`: they may keep a connection.
+    """A pool that creates environment instances, and reuses those without a `close` method.
 
-    A reused instance begins with the numbers, texts and lists of a new one, so that an episode does
-    not depend on earlier ones. A container that all instances share stays the same object.
+    Such an instance may hold a connection that the pool has no way to close.
+
+    A reused instance gets back the numbers, strings and containers that it had when it was new, so
+    that an episode does not depend on earlier ones. A container that all instances share stays the
+    same object.
     """
 
     def __init__(self, target: Callable[[], Any], name: str) -> None:
         self.target = target
         self.name = name
         self.idle: list[Any] = []
-        self.states: dict[int, State] = {}  # by id, of those that are reused
-        self.shared: dict[int, Any] | None = None  # see `find_shared`
+        # The initial state of each reusable instance, keyed by the instance's `id`.
+        self.states: dict[int, State] = {}
+        # The containers that all instances share, keyed by `id`; see `find_shared`.
+        self.shared: dict[int, Any] | None = None
 
     def take(self) -> Any:
         try:
@@ -57,7 +67,7 @@ class Instances:
         return instance
 
     def find_shared(self, instance: Any) -> dict[int, Any]:
-        """By id, the containers of the first instance that a second one has too."""
+        """Returns the containers that `instance` shares with a second instance, keyed by `id`."""
         containers = State(instance, {}).containers
         if not containers:
             return {}
@@ -68,8 +78,11 @@ class Instances:
         return shared
 
     def give_back(self, instance: Any, failed: bool = False) -> None:
-        """Ends the use of an instance. One that has failed may have lost its connection, or still
-        run a call: it is not used again."""
+        """Returns an instance to the pool, or closes it if it cannot be reused.
+
+        An instance that has failed is never reused, since it may have lost its connection or may
+        still be running a call.
+        """
         if id(instance) in self.states and not failed:
             self.idle.append(instance)
         else:
@@ -78,13 +91,13 @@ class Instances:
 
 
 class State(pickle.Pickler):
-    """The plain data among the attributes of an instance; other objects stay as they are.
+    """A snapshot of the plain data in an instance's attributes; other objects are not copied.
 
     Args:
-        shared: by id, containers that stay as they are too.
+        shared: containers, keyed by `id`, that are not copied either.
 
     Attributes:
-        containers: by id, those that were copied.
+        containers: the containers that were copied, keyed by `id`.
     """
 
     def __init__(self, instance: Any, shared: Mapping[int, Any]) -> None:
@@ -99,7 +112,7 @@ class State(pickle.Pickler):
         self.data = buffer.getvalue()
 
     def persistent_id(self, value: Any) -> int | None:
-        """An index in `objects` for what is not copied."""
+        """Returns an index into `objects` for a value that is not copied, or else None."""
         if type(value) in DATA and id(value) not in self.shared:
             size = value.size if isinstance(value, np.ndarray) else length_hint(value)
             if size <= MAX_COPIED:
@@ -112,7 +125,8 @@ class State(pickle.Pickler):
     def restore(self, instance: Any) -> None:
         unpickler = pickle.Unpickler(io.BytesIO(self.data))
         unpickler.persistent_load = self.objects.__getitem__  # type: ignore[method-assign]
-        # `reset` may close a connection that an earlier one has opened
+        # Attributes that are not plain data keep their current values, since `reset` may need to
+        # close a connection that an earlier `reset` opened.
         attributes = getattr(instance, "__dict__", {})
         others = {name: v for name, v in attributes.items() if type(v) not in DATA}
         attributes.clear()

@@ -1,4 +1,4 @@
-"""`environment=python`: an interpreter as a tool, isolated like the programs of reward=code."""
+"""`environment=python`: a Python interpreter as a tool, in the same sandbox as reward=code."""
 
 import json
 from collections.abc import Sequence
@@ -17,12 +17,12 @@ from rlzoo.rewards.worker import MAX_SLOWDOWN
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1
 
-# Limits of a program
+# The resource limits of each program that the policy runs.
 MAX_PROCESSES = 16
 OUTPUT_KB = 1024
 FILES_MB = 16
-# Prints the value of a last expression, as notebooks do. It runs in the sandbox, since parsing
-# untrusted text can exhaust memory.
+# This wrapper runs the policy's code and prints the value of its last expression, as notebooks do.
+# The code is also parsed inside the sandbox, since parsing untrusted text can exhaust memory.
 PROGRAM = """\
 def run(code):
     import ast
@@ -39,14 +39,14 @@ run({code!r})
 
 @checked
 class PythonInterpreter(Environment):
-    """Runs Python programs of the policy.
+    """An environment with a tool that runs the policy's Python programs in a sandbox.
 
     Args:
-        tools: further functions.
-        seconds: processor time of a program; the wall time may be four times as long.
-        threads: programs at once; "auto" is `workers_for(processes)`.
+        tools: more functions that the policy may call, besides the interpreter.
+        seconds: the limit on a program's CPU time. The wall time may be four times as long.
+        threads: how many programs run at once; "auto" is `workers_for(processes)`.
         isolation, memory_mb, processes: see `rlzoo.rewards.code.CodeReward`.
-        shared: see `Environment`.
+        shared: the other arguments of `Environment`.
 
     Raises:
         UserError: the machine cannot isolate programs.
@@ -65,11 +65,13 @@ class PythonInterpreter(Environment):
     ) -> None:
         threads = workers_for(processes) if threads == "auto" else threads
         self.limits = Limits(seconds, memory_mb, MAX_PROCESSES, OUTPUT_KB, FILES_MB, isolation)
-        # A pool runs one call after the other, so that each thread needs its own.
+        # A worker pool runs one call at a time, so each thread needs its own pool.
         self.pools: LifoQueue[WorkerPool] = LifoQueue()
         for _ in range(threads):
             self.pools.put(sandbox_pool(1, seconds))
-        call_seconds = 2 * MAX_SLOWDOWN * (seconds + SPARE_SECONDS)  # beyond that of the pool
+        # The timeout for a tool call is longer than the pool's own timeout, so that the pool's
+        # comes first.
+        call_seconds = 2 * MAX_SLOWDOWN * (seconds + SPARE_SECONDS)
         super().__init__(
             tools=[*tools, self.python], seconds=call_seconds, threads=threads, **shared
         )
@@ -87,7 +89,10 @@ class PythonInterpreter(Environment):
         return "\n".join(filter(None, [output.rstrip(), error])) or "The program printed nothing."
 
     def run(self, program: str) -> bytes:
-        """See `rlzoo.rewards.code.sandbox.grade`."""
+        """Runs a program in the sandbox, and returns its report.
+
+        See `rlzoo.rewards.code.sandbox.grade` for the report.
+        """
         pool = self.pools.get()
         try:
             (report,) = pool.run([(program, None, self.limits)])

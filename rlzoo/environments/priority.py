@@ -14,32 +14,37 @@ T = TypeVar("T")
 
 
 def episode_priorities(requests: Sequence[Request]) -> dict[tuple[int, int], int]:
-    """`Request.priority` of each episode's calls, by (request, index in it) of the episode.
+    """Returns the `Request.priority` of each episode, by (request index, response index).
 
-    It is the episode's position in the order in which engines start responses. A call that several
-    episodes share has the priority of the earliest. Served in the order of their arrival, an
-    episode's next call would wait for all other episodes, which evict its prefix from the cache.
+    The priority is the episode's position in the order in which engines start responses. A call
+    that several episodes share has the priority of the earliest. If calls were served in order of
+    arrival, an episode's next call would wait for all other episodes, and these would evict its
+    prefix from the KV cache.
     """
     return {key: position for position, key in enumerate(longest_first(requests))}
 
 
 class PriorityPool:
-    """Runs calls in at most `size` threads, those with lower priority values first. Unlike a
-    `ThreadPoolExecutor`, it does not keep the process alive for a call that nobody waits for."""
+    """A pool of at most `size` threads that runs calls with lower priority values first.
+
+    Unlike a `ThreadPoolExecutor`, it does not keep the process alive for a call that nobody waits
+    for.
+    """
 
     def __init__(self, size: int, name: str) -> None:
         self.size = size
         self.name = name
         self.num_threads = 0
         self.numbers = itertools.count()
-        self.waiting: list[tuple[int, int, Callable[[], Any], Future[Any]]] = []  # a heap
+        # A heap of (priority, submission number, call, future).
+        self.waiting: list[tuple[int, int, Callable[[], Any], Future[Any]]] = []
         self.lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return PriorityPool, (self.size, self.name)
 
     def next_priority(self) -> int:
-        """One that comes after all that this method has returned."""
+        """Returns a priority value that is served after all values returned so far."""
         return next(self.numbers)
 
     def submit(self, call: Callable[[], T], priority: int) -> Future[T]:
@@ -63,5 +68,6 @@ class PriorityPool:
             if future.set_running_or_notify_cancel():
                 try:
                     future.set_result(call())
-                except BaseException as error:  # raised again by `future.result`
+                except BaseException as error:
+                    # `future.result` raises the error again in the caller's thread.
                     future.set_exception(error)

@@ -1,8 +1,9 @@
-"""The record of an episode: what each call of the policy read and sampled, as one response.
+"""Records what each policy call of an episode read and sampled, and merges it into one response.
 
-Tools, games and agents all write this record. A call whose prompt begins with all tokens of an
-earlier sequence extends that sequence; any other call begins a new one. Nothing is encoded again or
-repaired, so the policy trains on exactly what it read, and on each sampled token once.
+Tools, games and agents all write this record. If a call's prompt begins with all tokens of an
+earlier sequence, the call extends that sequence. Any other call begins a new sequence. No tokens
+are encoded again or repaired, so the policy trains on exactly what it read, and on each sampled
+token once.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,25 +22,27 @@ from rlzoo.utils.rng import derive_seed
 
 @dataclass(eq=False)
 class PolicyCall:
-    """One answer of the policy, with all that it read."""
+    """One answer of the policy, together with the full prompt that it read."""
 
     prompt_ids: Tensor  # [P] int32
     response: Response
-    reward: float | None = None  # see `Turn`
+    reward: float | None = None  # the reward of this call alone; see `Turn`
     state: str | None = None
 
     @property
     def token_ids(self) -> Tensor:
-        """[P + L] int32, what it read and sampled."""
+        """The prompt tokens followed by the sampled tokens, [P + L] int32."""
         return torch.cat([self.prompt_ids, self.response.token_ids.int()])
 
 
 class MergedCalls(NamedTuple):
-    """The calls of an episode as one entry of `Rollouts`."""
+    """The calls of an episode, merged into one entry of `Rollouts`."""
 
-    response: Response  # all sequences, one after the other; log-probs are 0 where none was sampled
-    generated: Tensor  # [L] bool
-    turns: tuple[Turn, ...]  # in the order of the calls
+    # All sequences of the episode, concatenated. Tokens that the policy did not sample have
+    # log-prob 0.
+    response: Response
+    generated: Tensor  # [L] bool, True for the tokens that the policy sampled
+    turns: tuple[Turn, ...]  # one for each call, in the order of the calls
 
 
 def as_ids(token_ids: Sequence[int]) -> Tensor:
@@ -47,19 +50,25 @@ def as_ids(token_ids: Sequence[int]) -> Tensor:
 
 
 def turn_seed(seed: int, turn: int) -> int:
-    """The seed of an answer in the conversation that begins with the prompt; turns count from 1."""
+    """Returns the seed for a turn of the conversation that starts with the row's prompt.
+
+    Turns are counted from 1.
+    """
     return seed if turn == 1 else derive_seed(seed, "turn", turn)
 
 
 def chain_calls(calls: Sequence[PolicyCall]) -> list[list[PolicyCall]]:
-    """The calls of each sequence. Their order follows from their tokens alone, so that it does not
-    matter which of two parallel calls came first."""
+    """Groups calls into sequences, in which each call continues the tokens of the one before.
+
+    The order depends only on the tokens, so it does not matter which of two parallel calls came
+    first.
+    """
 
     def by_tokens(call: PolicyCall) -> tuple[int, bytes]:
         return len(call.prompt_ids), call.token_ids.numpy().tobytes()
 
     chains: list[list[PolicyCall]] = []
-    ends: list[Tensor] = []  # all tokens of each chain
+    ends: list[Tensor] = []  # the full token sequence of each chain so far
     for call in sorted(calls, key=by_tokens):
         continued = [i for i, ids in enumerate(ends) if call.prompt_ids[: len(ids)].equal(ids)]
         if continued:
@@ -75,11 +84,11 @@ def chain_calls(calls: Sequence[PolicyCall]) -> list[list[PolicyCall]]:
 def merge_calls(
     prompt_ids: Sequence[int], calls: Sequence[PolicyCall], truncated: bool = False
 ) -> MergedCalls:
-    """Lays the sequences of an episode out as one response.
+    """Concatenates the sequences of an episode into one response.
 
     Args:
-        prompt_ids: of the row of the data. A sequence that begins with them comes first, without
-            them, as a response of one turn does.
+        prompt_ids: the prompt of the data row. A sequence that begins with this prompt comes first,
+            and without the prompt, like a single-turn response.
     """
     prompt = as_ids(prompt_ids)
     chains = chain_calls(calls)
@@ -89,7 +98,8 @@ def merge_calls(
     position = 0
     for chain in sorted(chains, key=lambda chain: chain is not first):
         context = None if chain is first else position
-        known = len(prompt) if chain is first else 0  # tokens of the sequence that are laid out
+        # The number of this sequence's tokens that are already in the prompt or in `parts`.
+        known = len(prompt) if chain is first else 0
         for call in chain:
             read = call.prompt_ids[known:]
             parts += [only_read(read), call.response]
@@ -105,31 +115,33 @@ def merge_calls(
 
 
 def only_read(token_ids: Tensor) -> Response:
-    """Tokens that the policy did not sample, as a part of a response."""
+    """Wraps tokens that the policy read but did not sample as a `Response` with log-probs of 0."""
     logprobs = torch.zeros(len(token_ids), dtype=torch.float32)
     return Response(token_ids.long(), logprobs, truncated=False, near_ties=0)
 
 
 @dataclass(eq=False)
 class EpisodeRecord:
-    """What happens in one episode."""
+    """The record of one episode: its calls of the policy, its messages and its statistics."""
 
     prompt: Prompt
     calls: list[PolicyCall] = field(default_factory=list)
-    # For rewards: the messages after the prompt, of which the last one is the final answer
+    # The messages after the prompt, which rewards read. The last one is the final answer.
     messages: list[dict[str, Any]] = field(default_factory=list)
-    instance: Any = None  # of the environment class, for rewards
+    instance: Any = None  # the instance of the environment class, which rewards may read
     episode: Episode = Episode()
-    truncated: bool = False  # whether datamodule.max_response_tokens has ended it
+    truncated: bool = False  # whether datamodule.max_response_tokens ended the episode
 
     def count(self, **amounts: float) -> None:
-        """Adds to the numbers of `episode`."""
+        """Adds each amount to the counter of the same name in `episode`."""
         totals = {name: getattr(self.episode, name) + amount for name, amount in amounts.items()}
         self.episode = self.episode._replace(**totals)
 
     def end(self, on_end: Callable[[Response, Conversation], None]) -> None:
-        """Sets `merged`, frees the calls, each of which holds its whole context, and passes the
-        episode on to be scored."""
+        """Merges the calls into `merged`, and passes the episode to `on_end` for scoring.
+
+        The calls are freed, since each of them holds a copy of its whole context.
+        """
         self.merged = merge_calls(self.prompt.token_ids, self.calls, self.truncated)
         self.episode = self.episode._replace(turns=len(self.calls))
         self.calls = []
@@ -137,7 +149,7 @@ class EpisodeRecord:
 
 
 def write_records(rollouts: Rollouts, records: Sequence[EpisodeRecord]) -> None:
-    """Adds what happened in the episodes to the rollouts of their responses.
+    """Copies the episodes' masks, turns and statistics into their `rollouts`.
 
     Responses whose environment failed become unverifiable, so that they neither train nor enter a
     baseline.

@@ -31,27 +31,33 @@ from rlzoo.utils.values import AtLeast1, Positive, Share
 log = logging.getLogger(__name__)
 
 Tool = Callable[..., Any]
-NOT_TOOLS = ("reset", "get_reward", "close")  # public methods of an environment class
-MIN_ERRORS = 10  # a tool is named if it raises in so many calls before it returns once
-COUNTING = threading.Lock()  # tools run in threads
+# These public methods of an environment class are not offered to the policy as tools.
+NOT_TOOLS = ("reset", "get_reward", "close")
+# A warning is logged if a tool raises this many errors before it has ever returned a result.
+MIN_ERRORS = 10
+# Guards the error counts, since tools run in threads.
+COUNTING = threading.Lock()
 
 
 class EnvironmentFailure(Exception):
-    """An environment or tool does not work, whatever the policy did."""
+    """Raised when an environment or a tool is broken, through no fault of the policy."""
 
 
 class ToolResult(NamedTuple):
-    name: str  # of the tool
-    text: str  # that the policy reads
-    returned: Any = None  # what the message has as content in TRL, if it is not the text
-    error: str | None = None  # the exception of the tool, which the text then reports
+    name: str  # the name of the tool
+    text: str  # the result as the policy reads it
+    returned: Any = None  # the content that TRL would give the message, if it differs from `text`
+    error: str | None = None  # describes the tool's exception, which `text` then reports too
 
     @property
     def raised(self) -> bool:
         return self.error is not None
 
     def message(self) -> dict[str, Any]:
-        """The message for rewards. `call_trl` replaces its content by `returned`."""
+        """Returns the result as a chat message for reward functions.
+
+        For a reward function in TRL's style, `call_trl` replaces the content with `returned`.
+        """
         message = {"role": "tool", "name": self.name, "content": self.text}
         return message if self.returned is None else message | {"returned": self.returned}
 
@@ -93,9 +99,10 @@ class ToolRunner:
         self.seconds = seconds
         self.threads = threads
         self.max_failures = max_failures
-        self.long_results = set[str]()  # tools whose results were too long
-        self.working = set[str]()  # tools that have returned
-        self.num_errors = Counter[str]()  # by tool
+        # The names of the tools that have returned a result that was too long.
+        self.long_results = set[str]()
+        self.working = set[str]()  # the names of the tools that have returned at least once
+        self.num_errors = Counter[str]()  # the number of exceptions of each tool
         self.format: ToolFormat | None = None  # set by `Environment.prepare`
         self.instances: Instances | None = None
         if self.target is not None:
@@ -122,16 +129,19 @@ class ToolRunner:
         return getattr(self.target, "__name__", "tools")
 
     def create(self) -> Any:
-        """An instance of the environment class, as new; None without a class."""
+        """Returns a new or restored instance of the environment class, or None without one."""
         return self.instances.take() if self.instances else None
 
     def release(self, instance: Any, failed: bool = False) -> None:
-        """Ends the use of an instance, once its episode has a reward; see `Instances`."""
+        """Closes an instance or keeps it for reuse, once its episode has a reward.
+
+        See `Instances`.
+        """
         if self.instances and instance is not None:
             self.instances.give_back(instance, failed)
 
     def tools_of(self, instance: Any) -> dict[str, Tool]:
-        """By name: the functions, and the public methods of an instance."""
+        """Returns all tools by name: the plain functions, and the instance's public methods."""
         if isinstance(instance, Game):
             return {}
         methods = inspect.getmembers(type(instance), inspect.isfunction)
@@ -146,16 +156,18 @@ class ToolRunner:
         return {tool.__name__: tool for tool in tools}
 
     def start(self, prompt: Prompt) -> tuple[Any, str | None]:
-        """Starts an episode: an instance after `reset`, and the text that it adds to the
-        question, if any.
+        """Starts an episode: takes an instance and calls its `reset`.
+
+        Returns the instance, and the text that `reset` appends to the question, if any.
 
         Raises:
-            EnvironmentFailure: it raised, or did not return in time.
+            EnvironmentFailure: `reset` raised an error, or did not return in time.
         """
         if self.target is None:
             return None, None
         prompt = copy_prompt(prompt)
-        # Cells stay unchanged, also one named `answer`: classes written for TRL parse them.
+        # The row's columns are passed unchanged, even one named `answer`, since classes written for
+        # TRL parse them.
         row = {"question": prompt.question, "answer": prompt.answer, **prompt.row}
         row["prompt"] = [*(prompt.turns or ({"role": "user", "content": prompt.question},))]
         instance = None
@@ -171,10 +183,10 @@ class ToolRunner:
         return instance, None if observation is None else str(observation)
 
     def run_tool(self, tools: Mapping[str, Tool], call: Call, seed: int = 0) -> ToolResult:
-        """Calls a tool. An exception in it, or an invalid call, is a message to the policy.
+        """Calls a tool. An exception or an invalid call becomes an error text for the policy.
 
         Args:
-            seed: of its random numbers.
+            seed: the seed of the tool's random numbers.
 
         Raises:
             EnvironmentFailure: the tool had an outage (`is_outage`), or did not return in time.
@@ -206,7 +218,7 @@ class ToolRunner:
         return ToolResult(name, text, content, error=reason)
 
     def count_error(self, name: str, reason: str) -> None:
-        """Logs once for each tool that it has raised in all of its first calls."""
+        """Counts a tool's error, and warns once if all of its first calls have raised."""
         with COUNTING:
             self.num_errors[name] += 1
             is_broken = self.num_errors[name] == MIN_ERRORS and name not in self.working
@@ -218,7 +230,10 @@ class ToolRunner:
             )
 
     def shorten(self, result: ToolResult) -> ToolResult:
-        """A message that a result does not fit into the response, unless the result is shorter."""
+        """Replaces a result with an error saying that it is too long for the response.
+
+        A result that is shorter than this error text is kept.
+        """
         text = "Error: the result is too long to read here."
         if len(result.text) <= len(text):
             return result
@@ -226,9 +241,11 @@ class ToolRunner:
         return result._replace(text=text, returned=None)
 
     def warn_of_length(self, name: str, length: int) -> None:
-        """Logs once for each tool that the policy cannot read all of a result."""
-        is_new = name and name not in self.long_results  # an invalid call has no name
-        self.long_results.add(name)  # before the log, because tools run in threads
+        """Warns, once per tool, that a result is too long for the policy to read in full."""
+        # An invalid call has no tool name, and causes no warning.
+        is_new = name and name not in self.long_results
+        # The name is added before logging, so that tools in other threads do not warn as well.
+        self.long_results.add(name)
         if is_new and world()[0] == 0:
             log.warning(
                 f"The tool {name} returned {length:,} characters. The policy reads at most"
@@ -237,7 +254,7 @@ class ToolRunner:
             )
 
     def call(self, function: Tool, arguments: Mapping[str, Any], seed: int) -> Any:
-        """Calls a function or coroutine function; a TimeoutError after `seconds`."""
+        """Calls a plain or async function, and raises a TimeoutError after `self.seconds`."""
 
         def run() -> Any:
             return wait_for(function(**arguments))
@@ -253,7 +270,9 @@ class ToolRunner:
 
 
 def as_function(tool: Tool) -> Tool:
-    """A function with the name, description and open parameters of a `partial` or an object.
+    """Wraps a `partial` or a callable object in a plain function that can serve as a tool.
+
+    The function has the tool's name, docstring and unbound parameters.
 
     Raises:
         UserError: the tool is a class or a lambda.
@@ -292,7 +311,7 @@ def as_function(tool: Tool) -> Tool:
 
 
 def make_schema(tool: Tool) -> dict[str, Any]:
-    """The JSON schema of a tool, from its annotations and docstring."""
+    """Builds the JSON schema of a tool from its type annotations and docstring."""
     try:
         schema: dict[str, Any] = get_json_schema(tool)
     except Exception as error:

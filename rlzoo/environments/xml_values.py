@@ -1,7 +1,7 @@
-"""Reads an argument of a call in XML, which is bare text, by the JSON schema of its parameter.
+"""Converts the text of an argument in an XML tool call to the type that its schema demands.
 
-Chat templates write a string as it is, and other values as JSON or as Python spells them. A call in
-JSON has the same problem where the policy has put quotes around a value that is no string.
+Chat templates write a string as it is, and other values as JSON or as Python literals. A tool call
+in JSON needs the same conversion if the policy has put quotes around a value that is not a string.
 """
 
 import ast
@@ -22,10 +22,10 @@ UNREADABLE = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
 
 
 def read_value(text: str, schema: Any) -> Any:
-    """The value that a text stands for; the text itself if it spells none.
+    """Parses an argument's text as a JSON or Python literal, or else returns the text.
 
-    If a parameter takes strings and other types, a text that spells such a value is that value:
-    `None` for `str | None`.
+    If a parameter accepts both strings and other types, a text that is a literal of such a type is
+    converted. For example, the text `None` becomes None for `str | None`.
     """
     types = allowed_types(schema)
     if types == {str} or text in listed(schema, "enum"):
@@ -40,7 +40,7 @@ def read_value(text: str, schema: Any) -> Any:
 
 
 def unquote(value: Any, schema: Any) -> Any:
-    """An argument in JSON as the type that its parameter takes in place of text: 3 for "3"."""
+    """Converts a quoted JSON argument to the type that its parameter takes, such as "3" to 3."""
     if not isinstance(value, str) or takes_text(schema, value):
         return value
     spelled = read_value(value, schema)
@@ -48,15 +48,16 @@ def unquote(value: Any, schema: Any) -> Any:
 
 
 def is_text_for_flag(value: Any, schema: Any) -> bool:
-    """Whether a boolean parameter would get a text, for which even "no" counts as true."""
+    """Returns whether a boolean parameter would get a string, of which even "no" is truthy."""
     is_flag = bool in allowed_types(schema)
     return is_flag and isinstance(value, str) and not takes_text(schema, value)
 
 
 def takes_text(schema: Any, text: str) -> bool:
-    """Whether a parameter may get this text as a string."""
+    """Returns whether a parameter accepts this text as a string."""
     types = allowed_types(schema)
-    is_unknown = types <= {type(None)}  # such as the type "str" of an agent's tool
+    # A schema may name no known JSON type, as when an agent's tool declares the type "str".
+    is_unknown = types <= {type(None)}
     return is_unknown or str in types or text in listed(schema, "enum")
 
 
@@ -70,7 +71,10 @@ def allowed_types(schema: Any) -> set[type]:
 
 
 def listed(schema: Any, key: str) -> list[Any]:
-    """The values of a keyword. The schema of an agent's tool may be `true`, or any other JSON."""
+    """Returns the value of a schema's keyword as a list, which is empty if it is missing.
+
+    The schema of an agent's tool need not be a dictionary: it may be `true` or any other JSON.
+    """
     value = schema.get(key) if isinstance(schema, Mapping) else None
     if isinstance(value, list | tuple):
         return [*value]
@@ -82,5 +86,6 @@ def read_literal(text: str) -> Any:
         return json.loads(text)
     except ValueError:
         value = ast.literal_eval(text.strip())
-    json.dumps(value)  # raises for sets, bytes and other values that no message can hold
+    # This raises an error for sets, bytes and other values that a chat message cannot hold.
+    json.dumps(value)
     return value

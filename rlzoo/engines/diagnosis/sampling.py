@@ -260,9 +260,7 @@ def describe_bias(result: SamplingResult, temperature: float, drafts: str | None
 
 
 def is_truncated(params: SamplingParams) -> bool:
-    """Returns whether top-p or top-k is on, so that sampling deliberately departs from the
-    policy.
-    """
+    """Returns whether top-p or top-k is on, so that sampling deviates from the policy."""
     return params.top_p < 1 or params.top_k > 0
 
 

@@ -54,29 +54,36 @@ def has_states(config: PretrainedConfig) -> bool:
 
 
 def num_layers_without_keys(config: PretrainedConfig) -> int:
-    """Layers that cache a state, and no keys and values."""
+    """Counts the layers that cache only a state, and no keys and values."""
     kinds = [kind for kind in cache_layer_kinds(config) if issubclass(kind, LinearAttentionLayer)]
     return sum(not issubclass(kind, CacheLayerMixin) for kind in kinds)
 
 
 def cache_layer_kinds(config: PretrainedConfig) -> list[type]:
-    """The class of each layer in transformers' cache; empty if the layers are all of one kind."""
+    """Returns the class of each layer in transformers' cache.
+
+    The list is empty if the config has no `layer_types`, so that all layers are of one kind.
+    """
     names = getattr(config.get_text_config(), "layer_types", None) or ()
     return [DYNAMIC_LAYER_TYPE_MAPPING.get(name, object) for name in names]
 
 
 class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):  # type: ignore[misc,override]
-    """A layer that has both states and attention, as in Falcon-H1."""
+    """The cache of a layer that has both states and attention, as in Falcon-H1."""
 
 
 class StateCache(KVCache):
-    """States of R rows in transformers' own layers, and keys and values in `KVLayer`s."""
+    """A cache for R rows that holds recurrent and convolution states besides keys and values.
+
+    The states stay in transformers' own cache layers, and keys and values are in `KVLayer`s.
+    """
 
     def __init__(self, config: PretrainedConfig) -> None:
         super().__init__([with_room(layer) for layer in DynamicCache(config=config).layers])
 
     def get_seq_length(self, layer_idx: int = 0) -> int:
-        return self.length  # a state does not know it
+        # The cache tracks the length itself, since a recurrent state does not record it.
+        return self.length
 
     def get_mask_sizes(self, query_length: int, layer_idx: int) -> tuple[int, int]:
         return self.length + query_length, 0
@@ -89,7 +96,10 @@ class StateCache(KVCache):
 
 
 def with_room(layer: Any) -> Any:
-    """An empty layer of transformers' cache, or one that also has room for keys and values."""
+    """Replaces an empty attention layer of transformers' cache with a preallocating one.
+
+    A layer without keys and values is returned unchanged.
+    """
     if not isinstance(layer, CacheLayerMixin):
         return layer
     if isinstance(layer, LinearAttentionLayer):
@@ -98,7 +108,10 @@ def with_room(layer: Any) -> Any:
 
 
 def join_states(layer: LinearAttentionLayer, parts: Sequence[tuple[Any, Tensor]]) -> None:
-    """Replaces the states of a layer by rows of several layers, of which it may be the first."""
+    """Replaces a layer's states with selected rows from the states of several layers.
+
+    The first of these layers may be `layer` itself.
+    """
     kinds: dict[str, Callable[..., Tensor]] = {
         "conv_states": layer.update_conv_state,
         "recurrent_states": layer.update_recurrent_state,
@@ -106,7 +119,7 @@ def join_states(layer: LinearAttentionLayer, parts: Sequence[tuple[Any, Tensor]]
     for name, initialize in kinds.items():
         states = getattr(layer, name)
         for index in states:
-            if getattr(parts[0][0], name)[index] is None:  # the model does not use it
+            if getattr(parts[0][0], name)[index] is None:  # The model does not use this state.
                 continue
             joined = torch.cat([getattr(source, name)[index][rows] for source, rows in parts])
             if states[index] is None:
@@ -116,7 +129,10 @@ def join_states(layer: LinearAttentionLayer, parts: Sequence[tuple[Any, Tensor]]
 
 
 def state_elements(model: PreTrainedModel) -> int:
-    """Elements of the states of one row, over all layers. The model may be on the meta device."""
+    """Counts the elements of one sequence's recurrent and convolution states in all layers.
+
+    The model may be on the meta device.
+    """
     if not has_states(model.config):
         return 0
     total = 0
@@ -136,7 +152,7 @@ def recurrent_elements(layer: nn.Module) -> int:
 
 
 def optional_kernels(model: PreTrainedModel) -> dict[str, bool]:
-    """The packages that have kernels for the model's layers, and whether each is installed."""
+    """Returns the packages with kernels for the model's layers, and whether each is installed."""
     files = {type(module).__module__ for module in model.modules()}
     functions = [name for file in files for name in vars(sys.modules[file])]
     return {
@@ -147,7 +163,10 @@ def optional_kernels(model: PreTrainedModel) -> dict[str, bool]:
 
 
 def suggest_kernels(model: PreTrainedModel) -> None:
-    """Logs the packages that would make a model with states faster: on a GPU as a warning."""
+    """Logs the missing packages that would speed up a model with recurrent states.
+
+    On a GPU, the message is a warning.
+    """
     kernels = optional_kernels(model)
     if missing := [package for package, is_installed in kernels.items() if not is_installed]:
         log.log(

@@ -1,6 +1,6 @@
-"""`engine=vllm`: vLLM in the trainer's process, and what its servers share with it.
+"""`engine=vllm`: vLLM in the trainer's process, and the code shared with vLLM servers.
 
-Begin with `engine.py`. `hub_layout.py` and `model.py` bring new weights into its model.
+Begin with `engine.py`. `hub_layout.py` and `model.py` load new weights into vLLM's model.
 """
 
 from typing import TYPE_CHECKING

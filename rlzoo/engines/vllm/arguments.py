@@ -16,18 +16,20 @@ VOCABULARY_PADDING = 64
 
 
 def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, Any]:
-    """The arguments without which vLLM would not sample from the trainer's policy."""
+    """Returns the vLLM arguments that are required to sample from the trainer's policy."""
     arguments = {
         "model": path,
         "max_model_len": max_model_len,
-        "load_format": "dummy",  # the first weight sync brings the weights
-        "logprobs_mode": "processed_logprobs",  # after temperature
-        "generation_config": "vllm",  # the model's own would add end tokens
-        "scheduling_policy": "priority",  # older episodes are served first
+        "load_format": "dummy",  # The first weight sync supplies the real weights.
+        "logprobs_mode": "processed_logprobs",  # log-probs after the temperature is applied
+        # The model's own generation config would add more end tokens.
+        "generation_config": "vllm",
+        "scheduling_policy": "priority",  # Older episodes are served first.
     }
     if images:
         return arguments | {"limit_mm_per_prompt": IMAGES_ALONE}
-    # vLLM gets and returns token ids. A model's processor would need a tokenizer.
+    # For text, vLLM takes and returns token ids, so it runs without a tokenizer. It must then skip
+    # a multimodal model's processor too, which would need a tokenizer.
     return arguments | {"skip_tokenizer_init": True, "language_model_only": True}
 
 
@@ -43,7 +45,7 @@ def vllm_arguments(
     kv_cache_gb: float | None = None,
     chunked_prefill: bool = True,
 ) -> dict[str, Any]:
-    """The fields of `vllm.EngineArgs` for a model; `VLLMEngine` explains the settings."""
+    """Returns the fields of `vllm.EngineArgs` for a model; see `VLLMEngine` for the settings."""
     # On a CPU, vLLM 0.32.0 raises an error if a request with a seed is prefilled in chunks.
     chunked_prefill = chunked_prefill and cuda
     arguments = policy_arguments(model.path, model.max_model_len, model.reads_images) | {
@@ -54,18 +56,22 @@ def vllm_arguments(
         "tensor_parallel_size": tensor_parallel,
         "enforce_eager": enforce_eager,
         "enable_chunked_prefill": chunked_prefill,
-        # vLLM caches a recurrent state at the end of a chunk, so that needs chunks.
+        # vLLM caches a recurrent state only at the end of a chunk, so prefix caching of such models
+        # needs chunked prefill.
         "enable_prefix_caching": chunked_prefill or not has_states(model.config),
     }
     if model.has_float32_head and dtype != "float32":
         arguments["hf_overrides"] = with_float32_head(model.hf_overrides, model.config)
     if model.reads_images:
-        arguments["skip_mm_profiling"] = not cuda  # that pass only measures memory
+        # The profiling pass with images only measures memory, so it is skipped on a CPU.
+        arguments["skip_mm_profiling"] = not cuda
     if cuda:
-        # With a cache of a fixed size, vLLM only checks that this share is free.
+        # With a KV cache of fixed size, vLLM uses this share only to check that so much memory is
+        # free.
         arguments["gpu_memory_utilization"] = gpu_memory_share if kv_cache_gb is None else 0.01
     else:
-        arguments["block_size"] = 32  # by default 128: shorter prompts would not be cached
+        # With the default of 128, prompts shorter than 128 tokens would not be cached.
+        arguments["block_size"] = 32
         arguments["compilation_config"] = cpu_compilation_config()
     if kv_cache_gb is not None or not cuda:
         arguments["kv_cache_memory_bytes"] = int((kv_cache_gb or CPU_CACHE_GB) * 2**30)
@@ -73,15 +79,18 @@ def vllm_arguments(
 
 
 def cpu_compilation_config() -> dict[str, Any]:
-    """Turns off vLLM's CPU kernel for rotary embeddings. In 0.32.0 it is wrong for heads that are
-    not contiguous, as in LFM2 and GLM-4.7-Flash."""
+    """Returns a compilation config that turns off vLLM's CPU kernel for rotary embeddings.
+
+    In vLLM 0.32.0, that kernel is wrong for heads that are not contiguous in memory, as in LFM2 and
+    GLM-4.7-Flash.
+    """
     return {"custom_ops": ["-rotary_embedding"]}
 
 
 def check_tensor_parallel(
     config: PretrainedConfig, size: int, processes: int | None = None
 ) -> None:
-    """Raises a UserError unless an engine can split the model evenly, and a node's ranks."""
+    """Raises a UserError unless `size` evenly divides the model and the ranks of a node."""
     heads = getattr(config.get_text_config(), "num_attention_heads", None)
     if (processes or 0) % size or (heads or 0) % size:
         devices = "" if processes is None else f"trainer.devices={processes} and "
@@ -99,19 +108,22 @@ def check_tensor_parallel(
 
 
 def uneven_part(config: PretrainedConfig, size: int) -> str | None:
-    """Returns a part besides the attention heads that vLLM cannot split among `size` GPUs."""
+    """Names a part of the model that vLLM cannot split evenly among `size` GPUs, if any.
+
+    The attention heads are not checked here.
+    """
     text = config.get_text_config()
     if getattr(text, "is_heterogeneous", False):
         text = text.per_layer_config[0]
     counts = {name: value for name, value in text.to_dict().items() if isinstance(value, int)}
     key_heads = counts.get("num_key_value_heads") or size
-    # With more GPUs than heads of keys and values, equally many GPUs hold a copy of each head.
+    # There may be more GPUs than key-value heads, if each head is replicated on equally many GPUs.
     if key_heads % size and size % key_heads:
         return f"{key_heads} heads of keys and values"
     vocabulary = counts.get("vocab_size", 0)
     if VOCABULARY_PADDING * math.ceil(vocabulary / VOCABULARY_PADDING) % size:
         return f"vocabulary of {vocabulary} tokens"
-    # A mixture of experts may have no MLP of this width.
+    # A mixture-of-experts model may have no MLP of width `intermediate_size`, so it is not checked.
     has_experts = any(count for name, count in counts.items() if "expert" in name)
     width = counts.get("intermediate_size", 0)
     return f"MLP of width {width}" if width % size and not has_experts else None

@@ -1,5 +1,7 @@
-"""What `engine=vllm` and `engine=vllm_server` share, and how vLLM starts without changing the
-trainer's process."""
+"""The code that `engine=vllm` and `engine=vllm_server` share.
+
+It includes the contexts that keep vLLM's start from changing the state of the trainer's process.
+"""
 
 import logging
 import os
@@ -46,21 +48,22 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-VLLM_VERSIONS = ">=0.32,<0.37"  # as in setup.cfg
-MAX_TEMPERATURE = 2  # of vllm.SamplingParams
-IMAGES_ALONE = {"video": 0, "audio": 0}  # of a prompt; vLLM keeps no memory for them then
+VLLM_VERSIONS = ">=0.32,<0.37"  # Must match the range in setup.cfg.
+MAX_TEMPERATURE = 2  # the highest temperature that vllm.SamplingParams accepts
+# Allows no video or audio in a prompt, so that vLLM reserves no memory for them.
+IMAGES_ALONE = {"video": 0, "audio": 0}
 
 
 @checked
 class VLLMBase(BaseEngine):
-    """The model of a vLLM engine.
+    """The base class of both vLLM engines, which describes the model that vLLM runs.
 
     Args:
         path: model directory or hub name; only its configuration is read.
-        pad_token_id: unused; other engines need it.
+        pad_token_id: unused. It is accepted because other engines need it.
 
     Attributes:
-        has_float32_head: whether logits leave the head in float32; None leaves that to vLLM.
+        has_float32_head: whether the output head returns float32 logits; None keeps vLLM's default.
     """
 
     has_float32_head: bool | None = None
@@ -89,7 +92,10 @@ class VLLMBase(BaseEngine):
         self._describe_model(images=False)
 
     def _describe_model(self, images: bool) -> None:
-        """Sets the weights and the architecture of the trainer's model, for text or for images."""
+        """Records the weight shapes and architecture of the trainer's model.
+
+        `images` selects the model with a vision tower instead of the text model.
+        """
         self.reads_images = images
         model = empty_model(self.config, self.trust_remote_code, images)
         self.empty_model = model
@@ -98,23 +104,32 @@ class VLLMBase(BaseEngine):
         self.hf_overrides = hf_overrides(self.config, model)
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Names the policy of the weight syncs. If it reads images, vLLM starts with its tower."""
+        """Tells the engine which policy the weight syncs will come from.
+
+        If the policy takes images, vLLM will start with the vision tower.
+        """
         if reads_images(policy) and not self.reads_images:
             self._describe_model(images=True)
 
     def describe(self) -> str:
-        """The model and its family, for messages."""
+        """Returns the model's path and family, for use in messages."""
         return f"{self.path} (family {self.config.model_type})"
 
     def hub_weights(
         self, named_tensors: Iterable[tuple[str, Tensor]]
     ) -> Iterator[tuple[str, Tensor]]:
-        """The weights of a sync as vLLM reads them; see `checked_weights` for errors."""
+        """Checks the weights of a sync, and converts them to the layout that vLLM loads.
+
+        See `checked_weights` for the errors.
+        """
         return to_hub_layout(self.empty_model, checked_weights(named_tensors, self.shapes))
 
     def warn_of_unset(self, names: Sequence[str]) -> None:
-        """Names, once, vLLM's parameters that a sync does not reach. That need not change its
-        model, so the comparison of log-probs decides whether the run continues."""
+        """Warns once about vLLM's parameters that get no value in a weight sync.
+
+        Such parameters do not necessarily change the model's output. So the comparison of log-probs
+        decides whether the run continues.
+        """
         if names:
             self.warn_once(
                 f"vLLM's model of {self.describe()} has parameters that get no weights from the"
@@ -124,7 +139,7 @@ class VLLMBase(BaseEngine):
             )
 
     def check_images(self, request: Request) -> None:
-        """Raises a UserError if a request has images that vLLM was not started for."""
+        """Raises a UserError if a request has images but vLLM was started for text only."""
         if request.images is not None and not self.reads_images:
             raise UserError(
                 "A prompt has images, but vLLM was started for text alone, as for training data"
@@ -132,8 +147,11 @@ class VLLMBase(BaseEngine):
             )
 
     def sampling(self, params: SamplingParams) -> dict[str, Any]:
-        """Arguments of vllm.SamplingParams. vLLM runs without a tokenizer, so it gets no stop
-        strings: see `StreamedResponse`."""
+        """Converts `params` to the arguments of `vllm.SamplingParams`.
+
+        Stop strings are left out, since vLLM runs without a tokenizer. `StreamedResponse` handles
+        them.
+        """
         check_temperature(params.temperature)
         return {
             "temperature": params.temperature,
@@ -145,7 +163,7 @@ class VLLMBase(BaseEngine):
         }
 
     def checksum(self) -> None:
-        """None: vLLM packs its weights for its kernels, so they cannot be read."""
+        """Returns None: the weights cannot be read, since vLLM packs them for its kernels."""
 
 
 def check_temperature(temperature: float) -> None:
@@ -160,7 +178,8 @@ class StreamedResponse:
     """Collects the parts of a response until vLLM or a stop string ends it.
 
     Attributes:
-        finish_reason: as vLLM has it, and "stop" after a stop string; None until the end.
+        finish_reason: vLLM's finish reason, or "stop" after a stop string. It is None until the
+            response ends.
     """
 
     def __init__(self, stop: StopStrings | None) -> None:
@@ -172,7 +191,7 @@ class StreamedResponse:
     def add(
         self, finish_reason: str | None, token_ids: Sequence[int], logprobs: Sequence[float]
     ) -> None:
-        """Appends new tokens, without those that follow a stop string."""
+        """Appends new tokens, dropping any that follow a stop string."""
         end = None if self.search is None else self.search.add(token_ids)
         self.token_ids += token_ids[:end]
         self.logprobs += logprobs[:end]
@@ -188,19 +207,23 @@ def make_response(
         token_ids=torch.tensor(token_ids),
         logprobs=torch.tensor(logprobs, dtype=torch.float32),
         truncated=finish_reason == "length",
-        near_ties=0,  # vLLM does not sample by inverse CDF
+        # Near ties are counted only for sampling by inverse CDF, which vLLM does not use.
+        near_ties=0,
     )
 
 
 def read_prompt_logprobs(logprobs: Sequence[Any], token_ids: Sequence[int]) -> Tensor:
-    """Log-probs of every token but the first, from vLLM's `prompt_logprobs` or their JSON."""
+    """Returns the log-probs of every token but the first, from vLLM's `prompt_logprobs`.
+
+    These may be vLLM's Python objects or a server's JSON.
+    """
     pairs = zip(logprobs[1:], token_ids[1:], strict=True)
     tokens = [probs[token] if token in probs else probs[str(token)] for probs, token in pairs]
     return torch.tensor([t["logprob"] if isinstance(t, dict) else t.logprob for t in tokens])
 
 
 def resolve_dtype(dtype: str) -> str:
-    """What vLLM computes in on this machine, for a value of `engine.dtype`."""
+    """Returns the dtype that vLLM computes in on this machine for a value of `engine.dtype`."""
     if dtype != "auto":
         return dtype
     if not torch.cuda.is_available():
@@ -209,26 +232,33 @@ def resolve_dtype(dtype: str) -> str:
 
 
 def turn_off_usage_stats() -> None:
-    """Keeps vLLM from reporting machine and settings to its makers, unless the user has chosen."""
+    """Turns off vLLM's usage reports, unless the user has set VLLM_NO_USAGE_STATS.
+
+    vLLM would otherwise send details of the machine and the settings to its developers.
+    """
     if not os.environ.get("VLLM_NO_USAGE_STATS"):
         os.environ["VLLM_NO_USAGE_STATS"] = "1"
 
 
 class LogFile(logging.FileHandler):
-    """vLLM's log. vLLM may go on logging when a run has ended and its folder is removed."""
+    """A handler for vLLM's log file that tolerates the removal of the run's folder.
+
+    vLLM may keep logging after a run has ended and its folder has been removed.
+    """
 
     def emit(self, record: logging.LogRecord) -> None:
-        with suppress(FileNotFoundError):  # a handler that Hydra has closed opens its file again
+        # A handler that Hydra has closed reopens its file, whose folder may be gone by then.
+        with suppress(FileNotFoundError):
             super().emit(record)
 
 
 def import_vllm(log_file: Path) -> Any:
-    """vLLM, with its log in a file; must run inside `isolated`."""
+    """Imports and returns vLLM, with its log sent to a file. Call it inside `isolated`."""
     turn_off_usage_stats()
     os.environ.setdefault("VLLM_CONFIGURE_LOGGING", "0")
     logger = logging.getLogger("vllm")
     for handler in [h for h in logger.handlers if isinstance(h, logging.FileHandler)]:
-        logger.removeHandler(handler)  # of an earlier engine
+        logger.removeHandler(handler)  # An earlier engine added this handler.
         handler.close()
     logger.addHandler(LogFile(log_file))
     logger.setLevel(logging.INFO)
@@ -244,7 +274,7 @@ def import_vllm(log_file: Path) -> Any:
 
 
 def vllm_release() -> tuple[int, int]:
-    """Such as (0, 32); after `import_vllm`."""
+    """Returns vLLM's major and minor version, such as (0, 32). Call `import_vllm` first."""
     import vllm
 
     major, minor, *_ = vllm.__version_tuple__
@@ -253,9 +283,10 @@ def vllm_release() -> tuple[int, int]:
 
 @contextmanager
 def redirected(log_file: Path) -> Iterator[None]:
-    """Appends standard output and error of the process to a file."""
+    """Appends the process's stdout and stderr to a file within this context."""
     log_file.parent.mkdir(parents=True, exist_ok=True)
-    with log_file.open("ab") as file, ExitStack() as at_end:  # in reverse order
+    # The callbacks of the ExitStack run in reverse order: flush, restore, close.
+    with log_file.open("ab") as file, ExitStack() as at_end:
         for number, stream in ((1, sys.stdout), (2, sys.stderr)):
             stream.flush()
             copy = os.dup(number)
@@ -268,10 +299,12 @@ def redirected(log_file: Path) -> Iterator[None]:
 
 @contextmanager
 def isolated(log_file: Path) -> Iterator[None]:
-    """Restores, at the end, random states, threads, CPU affinity, the precision of matrix products,
-    the CUDA stream and the environment, except vLLM's variables.
+    """Runs vLLM code, and afterwards restores the process-wide state that vLLM changes.
 
-    Output goes to `log_file` meanwhile, also that of native code.
+    That state is the random generators, the number of threads, the CPU affinity, the matmul
+    precision, the CUDA stream, and the environment variables other than vLLM's own.
+
+    Within the context, all output goes to `log_file`, including that of native code.
     """
     environment = dict(os.environ)
     threads = torch.get_num_threads()
@@ -297,9 +330,10 @@ def isolated(log_file: Path) -> Iterator[None]:
 
 @contextmanager
 def compiling_in_process() -> Iterator[None]:
-    """Keeps Inductor from starting up to 32 workers for each rank within the context.
+    """Keeps Inductor from starting up to 32 compile workers per rank within the context.
 
-    vLLM asks for this by a variable, which Inductor has read before vLLM is imported.
+    vLLM requests the same through an environment variable, but too late: Inductor has already read
+    the variable when vLLM is imported.
     """
     with inductor_config.patch(compile_threads=1):
         yield
@@ -307,10 +341,10 @@ def compiling_in_process() -> Iterator[None]:
 
 @contextmanager
 def cuda_stream(stream: torch.cuda.Stream | None = None) -> Iterator[None]:
-    """Restores this thread's CUDA stream at the end.
+    """Restores this thread's current CUDA stream when the context ends.
 
     Args:
-        stream: current within the context; None keeps the thread's.
+        stream: the stream to use within the context; None keeps the current one.
     """
     if not torch.cuda.is_initialized():
         yield
@@ -324,8 +358,10 @@ def cuda_stream(stream: torch.cuda.Stream | None = None) -> Iterator[None]:
 
 
 def switch_stream(old: torch.cuda.Stream, new: torch.cuda.Stream) -> None:
-    """Makes a CUDA stream current, which first waits for the work of the old one."""
-    if new != old:  # else an event would open a context on this thread's GPU, perhaps a wrong one
+    """Makes `new` the current CUDA stream, and has it wait for the work queued on `old`."""
+    # Waiting records an event, which would open a CUDA context on this thread's GPU, perhaps the
+    # wrong one. So it is skipped if the stream stays the same.
+    if new != old:
         new.wait_stream(old)
         torch.cuda.set_stream(new)
 

@@ -1,4 +1,4 @@
-"""Fits the batches of vLLM, in this process, to the cache that it has."""
+"""Limits the batches of the in-process vLLM engine to what its KV cache can hold."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -7,19 +7,24 @@ from typing import Any
 
 from rlzoo.utils.private_names import require_private
 
-CHECK = "resolve_cudagraph_mode_and_sizes"  # the method of vLLM's CompilationConfig that refuses
-DECODE_SIZES = "decode_cudagraph_capture_request_sizes"  # its field in vLLM 0.36; 0.32 has none
-# Of the cache. In `rlzoo bench episode_cache`, half of it computes each token 2.1 times, not 1.5.
+# This method of vLLM's CompilationConfig refuses batches that are too large for the cache.
+CHECK = "resolve_cudagraph_mode_and_sizes"
+# This field of CompilationConfig exists in vLLM 0.36, but not in 0.32.
+DECODE_SIZES = "decode_cudagraph_capture_request_sizes"
+# While episodes run, vLLM starts no new response unless this fraction of its KV cache stays free.
+# In `rlzoo bench episode_cache`, halving the fraction makes vLLM compute each token 2.1 times
+# instead of 1.5 times.
 EPISODE_WATERMARK = 0.2
 
 
 @contextmanager
 def room_for_prefixes(llm: Any) -> Iterator[None]:
-    """While episodes run, lets a `vllm.LLM` start no response that would fill its cache.
+    """Keeps a `vllm.LLM` from starting responses that would fill its KV cache.
 
-    A full cache gives the blocks of a finished answer to the next waiting request at once. The
-    episode then loses its prefix before its tool has replied, whatever its priority. vLLM's
-    argument `watermark` has this effect too, but would also shrink the batches of single turns.
+    This context is for multi-turn episodes. When the cache is full, vLLM at once gives the blocks
+    of a finished turn to the next waiting request. The episode then loses its cached prefix before
+    its tool has replied, whatever its priority. vLLM's argument `watermark` prevents this too, but
+    it would also shrink the batches of single-turn generation.
     """
     manager = llm.llm_engine.engine_core.engine_core.scheduler.kv_cache_manager
     before = manager.watermark_blocks
@@ -32,15 +37,17 @@ def room_for_prefixes(llm: Any) -> Iterator[None]:
 
 @contextmanager
 def batches_within_cache(on_limit: Callable[[int], None]) -> Iterator[None]:
-    """For the start of vLLM, if the user has not set `max_num_seqs`.
+    """Lets a starting vLLM limit its CUDA graphs to the batch sizes that its cache can hold.
 
-    With recurrent layers, each response holds a block of the cache for its state. vLLM measures the
-    number of blocks only after it has sized its buffers by `max_num_seqs`, and then refuses to
-    capture CUDA graphs if there are fewer (vLLM issue 49064). Its scheduler starts a response only
-    if it finds blocks for it, so only the captured batches have to be smaller.
+    This context is used only if the user has not set `max_num_seqs`.
+
+    With recurrent layers, each response holds one block of the cache for its state. vLLM measures
+    the number of blocks only after it has sized its buffers by `max_num_seqs`. If there are fewer
+    blocks than that, it refuses to capture CUDA graphs (vLLM issue 49064). Its scheduler starts a
+    response only if there are blocks for it, so only the captured batches have to be smaller.
 
     Args:
-        on_limit: called with the number of blocks, if that is the lower limit.
+        on_limit: called with the number of cache blocks, if that is below `max_num_seqs`.
     """
     from vllm.config import CompilationConfig
 
@@ -67,13 +74,14 @@ def batches_within_cache(on_limit: Callable[[int], None]) -> Iterator[None]:
 
 
 def limit_captured_batches(config: Any, limit: int) -> None:
-    """Leaves a `CompilationConfig` only CUDA graphs of at most so many responses."""
+    """Removes the CUDA graphs for more than `limit` responses from a `CompilationConfig`."""
 
     def within_limit(sizes: list[int]) -> list[int]:
         return [size for size in sizes if size <= limit] or [limit]
 
     if (sizes := getattr(config, DECODE_SIZES, None)) is not None:
         setattr(config, DECODE_SIZES, sizes and within_limit(sizes))
-    else:  # one list, of tokens, serves prefills too
+    else:
+        # vLLM 0.32 has a single list of sizes, in tokens, which serves both decoding and prefill.
         config.cudagraph_capture_sizes = within_limit(config.cudagraph_capture_sizes)
         config.max_cudagraph_capture_size = max(config.cudagraph_capture_sizes)

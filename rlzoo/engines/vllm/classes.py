@@ -1,4 +1,4 @@
-"""Undoes what vLLM changes in the classes of transformers, which the trainer uses too.
+"""Undoes vLLM's changes to the classes of transformers, which the trainer also uses.
 
 vLLM runs some families, such as Olmo 3 and SmolLM3, with the model class of transformers, and
 replaces its `__init__` and `__call__` by methods that only work inside vLLM. It also registers
@@ -28,11 +28,13 @@ class ClassState(NamedTuple):
 
 @contextmanager
 def private_model_classes() -> Iterator[dict[type, type]]:
-    """Context for building a model of vLLM. At its end, each model class of transformers that got
-    another base is as it was.
+    """Undoes the changes that vLLM makes to transformers' model classes within this context.
+
+    vLLM builds its model inside it. At the end, each class that got a new base class is restored.
 
     Yields:
-        A dictionary that then has, for each of these classes, a subclass with vLLM's changes.
+        A dictionary that is filled at the end. It maps each restored class to a subclass that has
+        vLLM's changes.
     """
     originals = {kind: ClassState.of(kind) for kind in all_subclasses(PreTrainedModel)}
     subclasses: dict[type, type] = {}
@@ -52,14 +54,15 @@ def all_subclasses(kind: type) -> Iterator[type]:
 
 
 def move_changes_to_subclass(kind: type, original: ClassState) -> type:
-    """Restores a class, and returns a subclass of the same name that behaves as it did."""
+    """Restores a class, and returns a subclass of the same name that keeps vLLM's changes."""
     added_bases = [base for base in kind.__bases__ if base not in original.bases]
     changes = {
         name: value
         for name, value in vars(kind).items()
         if name not in original.attributes or value is not original.attributes[name]
     }
-    # vLLM 0.36 adds a harmless `__new__`. After its deletion, CPython could not build the class.
+    # vLLM 0.36 adds a harmless `__new__`. It stays, because CPython could not instantiate the class
+    # after its deletion.
     changes.pop("__new__", None)
     kind.__bases__ = original.bases
     for name in changes:
@@ -67,16 +70,17 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
             setattr(kind, name, original.attributes[name])
         else:
             delattr(kind, name)
-    # vLLM swaps the code of `forward` for compiled code during each of its passes, while a model of
-    # the original class may run in another thread.
+    # The subclass gets its own copy of `forward`. During each of its passes, vLLM swaps the
+    # function's code for compiled code, while a model of the original class may run in another
+    # thread.
     forward = changes.get("forward", inspect.getattr_static(kind, "forward"))
     changes["forward"] = copy_function(forward)
-    # transformers looks up some properties of a model by the name and the module of its class.
+    # The subclass keeps the name and module, by which transformers looks up some model properties.
     return type(kind.__name__, (kind, *added_bases), changes | {"__module__": kind.__module__})
 
 
 def copy_function(function: FunctionType) -> FunctionType:
-    """Returns another function with the same code object, by which vLLM knows what it compiles."""
+    """Copies a function but keeps its code object, by which vLLM recognizes what it compiles."""
     copy = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
     copy.__defaults__ = function.__defaults__
     copy.__kwdefaults__ = function.__kwdefaults__
@@ -85,7 +89,7 @@ def copy_function(function: FunctionType) -> FunctionType:
 
 
 def replace_classes(model: nn.Module, subclasses: dict[type, type]) -> None:
-    """Makes the modules of a model instances of the subclasses of `private_model_classes`."""
+    """Switches a model's modules to the subclasses that `private_model_classes` has created."""
     for module in model.modules():
         if type(module) in subclasses:
             module.__class__ = subclasses[type(module)]
@@ -93,14 +97,15 @@ def replace_classes(model: nn.Module, subclasses: dict[type, type]) -> None:
 
 @contextmanager
 def unchanged_config_classes() -> Iterator[None]:
-    """Context after which each model type has the configuration class that it had before."""
+    """Restores the config class that transformers uses for each model type, on exit."""
     registered = CONFIG_MAPPING._extra_content
     original = dict(registered)
     try:
         yield
     finally:
         for kind in registered.values():
-            if kind.__module__.startswith("transformers."):  # vLLM gives it another model type
+            # vLLM has changed the `model_type` of this class of transformers, so it is reset.
+            if kind.__module__.startswith("transformers."):
                 kind.model_type = config_class_to_model_type(kind.__name__) or kind.model_type
         registered.clear()
         registered.update(original)

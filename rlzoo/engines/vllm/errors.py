@@ -1,4 +1,4 @@
-"""Errors of vLLM, and the model families for which it computes something else or nothing."""
+"""Handling of vLLM's errors, and the model families that vLLM runs incorrectly or not at all."""
 
 import logging
 import traceback
@@ -8,8 +8,10 @@ from pathlib import Path
 
 from rlzoo.errors import UserError, one_line
 
-MAX_CAUSE = 600  # characters; some errors list all parameters of a model
-# By model type: why vLLM 0.32 fails on every device. `rlzoo bench vllm_families` tries them all.
+# Error texts are cut to this many characters, since some list all parameters of a model.
+MAX_CAUSE = 600
+# The model types that fail in vLLM 0.32 on every device, each with the reason. `rlzoo bench
+# vllm_families` tries them all.
 FAILING_FAMILIES: dict[str, str] = {
     "dbrx": "vLLM cannot load the experts of its files",
     "gemma3n_text": "vLLM leaves out the embeddings of each layer",
@@ -20,20 +22,24 @@ FAILING_FAMILIES: dict[str, str] = {
 
 
 class VLLMError(UserError, RuntimeError):
-    """vLLM has raised an error. It is also a RuntimeError, as most of vLLM's own are."""
+    """An error that vLLM has raised. It is also a RuntimeError, like most of vLLM's errors."""
 
 
 def is_from_vllm(error: BaseException) -> bool:
-    """Whether vLLM or a library that it called has raised an error, and not a part of rlzoo that it
-    called, such as the one that gathers weights."""
+    """Returns whether an error comes from vLLM or from a library that vLLM called.
+
+    It is False for an error in rlzoo code that vLLM called, such as the code that gathers weights.
+    """
     modules = (x.f_globals.get("__name__", "") for x, _ in traceback.walk_tb(error.__traceback__))
     packages = [module.partition(".")[0] for module in modules]
     return [x for x in packages if x in ("vllm", "rlzoo")][-1:] == ["vllm"]
 
 
 def describe_cause(error: BaseException) -> str:
-    """Type, message and place of an error and of those that it was raised from. An error without
-    a message, as from an `assert`, shows its line of code."""
+    """Returns the type, message and source location of an error and of its chained causes.
+
+    For an error without a message, as from an `assert`, the line of code is shown instead.
+    """
     frames = traceback.extract_tb(error.__traceback__)
     text = one_line(error) or (frames[-1].line if frames else "") or "no message"
     if len(text) > MAX_CAUSE:
@@ -47,7 +53,8 @@ class LoggedErrors(logging.Handler):
     """Collects the errors that vLLM logs instead of raising them, such as a failed import.
 
     Attributes:
-        causes: the last line of each, which is the cause if the message is a stack trace.
+        causes: the last line of each logged error, which names the cause if the message is a stack
+            trace.
     """
 
     def __init__(self) -> None:
@@ -61,7 +68,7 @@ class LoggedErrors(logging.Handler):
 
 @contextmanager
 def logged_errors() -> Iterator[list[str]]:
-    """Yields the `LoggedErrors.causes` of the context."""
+    """Yields a list that collects the causes of the errors that vLLM logs in this context."""
     handler = LoggedErrors()
     logger = logging.getLogger("vllm")
     logger.addHandler(handler)

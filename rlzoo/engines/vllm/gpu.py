@@ -1,6 +1,6 @@
-"""Starts vLLM on the trainer's GPU, and ends it so that another engine can follow.
+"""Starts vLLM on the trainer's GPU, and shuts it down so that another engine can start later.
 
-vLLM expects one engine in the life of a process, and keeps parts of it in global variables.
+vLLM expects only one engine in the life of a process, and keeps parts of it in global variables.
 """
 
 import os
@@ -18,19 +18,23 @@ from rlzoo.utils.private_names import set_private
 
 @contextmanager
 def starting_on_gpu() -> Iterator[None]:
-    """Context in which an engine starts on PyTorch's current GPU, whatever ran before it."""
+    """Lets an engine start on PyTorch's current GPU, regardless of any earlier engine."""
     from vllm.platforms import interface
     from vllm.utils import torch_utils
 
     set_private(interface, "_assigned_physical_gpu_ids", None, "vLLM")
-    torch_utils._current_stream_tls.value = None  # that stream may belong to another GPU
+    # vLLM's cached stream is cleared, since it may belong to another GPU.
+    torch_utils._current_stream_tls.value = None
     with own_compile_cache(torch.cuda.current_device()), ignoring_leftovers(), undoing_failure():
         yield
 
 
 @contextmanager
 def own_compile_cache(gpu: int) -> Iterator[None]:
-    """Compiled code holds the index of its GPU, but vLLM caches it by rank (vLLM PR 38962)."""
+    """Gives each GPU its own folder for vLLM's cache of compiled code.
+
+    Compiled code contains the index of its GPU, but vLLM caches it by rank (vLLM PR 38962).
+    """
     from vllm import envs
 
     root = envs.environment_variables["VLLM_CACHE_ROOT"]()
@@ -43,11 +47,15 @@ def own_compile_cache(gpu: int) -> Iterator[None]:
 
 @contextmanager
 def ignoring_leftovers() -> Iterator[None]:
-    """Lets vLLM 0.32 start although the pools of an ended engine are not empty. They keep the
-    constants of modules that were imported while it built its model."""
+    """Lets vLLM 0.32 start although the memory pools of a stopped engine are not empty.
+
+    These pools still hold the constants of modules that were imported while that engine built its
+    model.
+    """
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
-    if allocator is None or allocator.allocator_and_pools:  # the latter engine still runs
+    # Either there was no earlier engine, or it still has pools and so is still running.
+    if allocator is None or allocator.allocator_and_pools:
         yield
         return
     allocator.get_current_usage = lambda: 0
@@ -59,11 +67,15 @@ def ignoring_leftovers() -> Iterator[None]:
 
 @contextmanager
 def undoing_failure() -> Iterator[None]:
-    """Ends the worker of a start that fails or is interrupted. vLLM would keep its memory, and
-    refuse the next engine."""
+    """Shuts down vLLM's worker if the engine's start fails or is interrupted.
+
+    vLLM would otherwise keep the worker's memory, and refuse to start the next engine.
+    """
     from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
-    is_alone = not LAYERWISE_INFO  # a worker's end also releases the pools of other engines
+    # Cleaning up is safe only without another engine, since shutting down a worker also releases
+    # the memory pools of other engines.
+    is_alone = not LAYERWISE_INFO
     try:
         yield
     except BaseException as error:
@@ -76,7 +88,10 @@ def undoing_failure() -> Iterator[None]:
 
 
 def workers_in(error: BaseException) -> set[Any]:
-    """The workers of an engine whose constructor has raised; only its stack frames have them."""
+    """Finds the workers of an engine whose constructor raised `error`.
+
+    They can be reached only through the stack frames in the error's traceback.
+    """
     owners = [frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__)]
     executors = [getattr(owner, "model_executor", owner) for owner in owners]
     wrappers = [getattr(executor, "driver_worker", None) for executor in executors]
@@ -84,21 +99,24 @@ def workers_in(error: BaseException) -> set[Any]:
 
 
 def has_alibi(worker: Any) -> bool:
-    """Whether a worker's attention has ALiBi's slopes, which no weight sync brings back."""
+    """Returns whether a worker's attention has ALiBi slopes, which no weight sync restores."""
     backends = (getattr(module, "impl", None) for module in worker.get_model().modules())
     return any(getattr(backend, "alibi_slopes", None) is not None for backend in backends)
 
 
 def free_model(worker: Any) -> None:
-    """Frees the weights of a worker that is about to end."""
+    """Frees the weights of a worker that is about to shut down."""
     if worker.device.type == "cuda":
         torch.cuda.synchronize(worker.device)
     free_layers([*worker.get_model().modules()])
 
 
 def free_layers(layers: list[torch.nn.Module]) -> None:
-    """Dynamo's caches would keep their weights, and so would a weak dictionary of vLLM, whose
-    values refer to their keys after a weight sync."""
+    """Frees the GPU memory of the layers' weights by resizing their storage to 0.
+
+    Dynamo's caches would otherwise keep the weights alive. So would a weak dictionary of vLLM,
+    whose values refer to their own keys after a weight sync.
+    """
     from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
     for layer in layers:
@@ -109,10 +127,12 @@ def free_layers(layers: list[torch.nn.Module]) -> None:
 
 
 def shut_down_within_group(core: Any, has_groups: bool) -> None:
-    """Ends an `EngineCore` without the trainer's process group, which its `shutdown` destroys.
+    """Shuts down a vLLM `EngineCore`, but leaves the trainer's process group intact.
+
+    The core's own `shutdown` would destroy that group.
 
     Args:
-        has_groups: whether the groups that it has made still exist.
+        has_groups: whether the process groups that vLLM created still exist.
     """
     from vllm import envs
     from vllm.distributed import parallel_state

@@ -1,8 +1,10 @@
-"""Converts weights from the names and shapes of a model in memory to those of its files on the hub,
-which vLLM reads.
+"""Converts weights from a model's in-memory layout to that of its files on the hub.
+
+vLLM loads weights by the names and shapes that they have in these files.
 
 transformers renames, fuses and transposes weights when it loads a model, and undoes that when it
-saves one. `CORRECTIONS` has the families for which vLLM needs something else.
+saves one. `CORRECTIONS` lists the families for which vLLM needs a different layout than the saved
+one.
 """
 
 import re
@@ -16,20 +18,24 @@ from transformers.core_model_loading import revert_weight_conversion
 from rlzoo.models.gather import stored_weights
 
 Weights = dict[str, Tensor]
-Conversion = Callable[[PreTrainedModel, Weights], Weights]  # of the weights of one layer
+# A function that converts the weights of one layer to the layout that vLLM loads.
+Conversion = Callable[[PreTrainedModel, Weights], Weights]
 
-LAYER = re.compile(r".*?\.\d+(?=\.)")  # such as model.layers.7
+# Matches the part of a weight's name that identifies its layer, such as model.layers.7.
+LAYER = re.compile(r".*?\.\d+(?=\.)")
 TOWER_PREFIX = re.compile(r"vision_tower\.(?!vision_model\.)")
 
 
 def to_hub_layout(
     model: PreTrainedModel, named_tensors: Iterable[tuple[str, Tensor]]
 ) -> Iterator[tuple[str, Tensor]]:
-    """Converts a layer at a time, as soon as all its weights have come, to bound the memory.
+    """Yields the weights with the names and shapes that they have in the hub's files.
+
+    To bound memory use, each layer is converted as soon as all its weights have arrived.
 
     Args:
-        model: of the trainer's class; its own weights are not read.
-        named_tensors: a tensor for each of its `stored_weights`.
+        model: a model of the trainer's class. Its own weights are not read.
+        named_tensors: a tensor for each of the model's `stored_weights`.
     """
     convert = CORRECTIONS.get(model.config.model_type, saved_weights)
     sizes = Counter(map(layer_of, stored_weights(model)))
@@ -42,28 +48,35 @@ def to_hub_layout(
 
 
 def layer_of(name: str) -> str:
-    """The layer that a weight belongs to, or its module if it is outside of the layers."""
+    """Returns the name of a weight's layer, or of its module if it is outside the layers."""
     layer = LAYER.match(name)
     return layer[0] if layer else name.rpartition(".")[0]
 
 
 def saved_weights(model: PreTrainedModel, weights: Weights) -> Weights:
-    """The weights as `save_pretrained` writes them."""
+    """Converts weights to the layout in which `save_pretrained` writes them."""
     converted: Weights = revert_weight_conversion(model, weights)
     return converted
 
 
 def with_vision_model_prefix(model: PreTrainedModel, weights: Weights) -> Weights:
-    """For CLIP's and SigLIP's towers, whose prefix transformers restores only if it has read it."""
+    """Adds the prefix `vision_model.` to the weights of CLIP and SigLIP vision towers.
+
+    transformers restores this prefix only if it has read it from the model's files.
+    """
     converted = saved_weights(model, weights)
     tower = model.config.vision_config.model_type
-    if tower not in ("clip_vision_model", "siglip_vision_model"):  # LLaVA may have Pixtral's
+    # A LLaVA model may have Pixtral's vision tower, which gets no prefix.
+    if tower not in ("clip_vision_model", "siglip_vision_model"):
         return converted
     return {TOWER_PREFIX.sub(r"\g<0>vision_model.", name): x for name, x in converted.items()}
 
 
 def with_transposed_experts(model: PreTrainedModel, weights: Weights) -> Weights:
-    """transformers reads experts in either order of their last axes, and saves them in its own."""
+    """Swaps the last two axes of the experts' weights, to match the hub's files.
+
+    transformers loads experts with these axes in either order, but saves them in its own order.
+    """
     converted = saved_weights(model, weights)
     return {
         name: tensor.mT if ".experts." in name else tensor for name, tensor in converted.items()
@@ -71,7 +84,10 @@ def with_transposed_experts(model: PreTrainedModel, weights: Weights) -> Weights
 
 
 def with_single_experts(model: PreTrainedModel, weights: Weights) -> Weights:
-    """For gpt-oss. vLLM takes the stacked experts of its files only when it starts."""
+    """Splits the stacked experts of gpt-oss into one tensor per expert.
+
+    vLLM accepts the stacked experts of the model's files only at its start.
+    """
     converted = {}
     for name, tensor in saved_weights(model, weights).items():
         if ".experts." in name:
@@ -83,7 +99,10 @@ def with_single_experts(model: PreTrainedModel, weights: Weights) -> Weights:
 
 
 def without_identity_experts(model: PreTrainedModel, weights: Weights) -> Weights:
-    """For LongCat. transformers has unused weights for its experts that return their input."""
+    """Drops the weights of LongCat's identity experts, which just return their input.
+
+    transformers allocates weights for these experts but does not use them.
+    """
     count = model.config.n_routed_experts
     routed = {
         name: tensor[:count] if ".experts." in name else tensor for name, tensor in weights.items()
@@ -91,7 +110,8 @@ def without_identity_experts(model: PreTrainedModel, weights: Weights) -> Weight
     return saved_weights(model, routed)
 
 
-CORRECTIONS: dict[str, Conversion] = {  # by model type
+# The conversion for each model type that needs a different one than `saved_weights`.
+CORRECTIONS: dict[str, Conversion] = {
     "gemma3": with_vision_model_prefix,
     "gpt_oss": with_single_experts,
     "llava": with_vision_model_prefix,

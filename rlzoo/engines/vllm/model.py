@@ -1,5 +1,7 @@
-"""How a worker of vLLM builds its model and takes new weights, in the trainer's process and in a
-server."""
+"""Code that runs in a vLLM worker to build its model and to load new weights.
+
+It is used both in the trainer's process and in servers.
+"""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -11,17 +13,23 @@ from torch import Tensor, nn
 
 from rlzoo.engines.vllm.classes import private_model_classes, replace_classes
 
-DUMMY_SAMPLES = "rlzoo_dummy_samples"  # attribute of a model: `sample_values` of its dummy weights
-UNSET = "rlzoo_unset_parameters"  # attribute of a model: its `unset_parameters`
-SAMPLE_SIZE = 8  # values of each parameter
-# The attention sinks of gpt-oss and MiMo, which their models set without a `weight_loader`. They
-# must stay in place during a reload, when vLLM has placeholders for the other parameters.
+# In this attribute, a model stores the `sample_values` of its dummy weights.
+DUMMY_SAMPLES = "rlzoo_dummy_samples"
+# In this attribute, a model caches the result of `unset_parameters`.
+UNSET = "rlzoo_unset_parameters"
+# About this many values of each parameter are compared to see whether a weight sync has set it.
+SAMPLE_SIZE = 8
+# The names of the attention sinks of gpt-oss and MiMo, which these models set without a
+# `weight_loader`. The sinks must stay in place during a reload, while vLLM replaces the other
+# parameters with placeholders.
 COPIED_DIRECTLY = ("sinks", "attention_sink_bias")
 
 
 def register_loader() -> None:
-    """Adapts `load_format=dummy` to a model that waits for its first weight sync. Must be called
-    before a worker builds its model."""
+    """Registers a loader for `load_format=dummy` that prepares the model for weight syncs.
+
+    It must be called before a worker builds its model.
+    """
     from vllm.model_executor.model_loader import register_model_loader
     from vllm.model_executor.model_loader.dummy_loader import DummyModelLoader
     from vllm.model_executor.model_loader.reload.meta import SKIP_TENSORS
@@ -46,8 +54,11 @@ def register_loader() -> None:
 
 @contextmanager
 def unchanged_buffers(model: nn.Module) -> Iterator[None]:
-    """Restores the values of persistent buffers at the end. Some are constants that no weight sync
-    would bring back, such as the mean and the scale of pixels."""
+    """Restores the values of the model's persistent buffers when the context ends.
+
+    Some buffers are constants that no weight sync would restore, such as the mean and scale of
+    pixels.
+    """
     stored = model.state_dict(keep_vars=True)
     copies = [(buffer, buffer.clone()) for name, buffer in model.named_buffers() if name in stored]
     yield
@@ -56,7 +67,7 @@ def unchanged_buffers(model: nn.Module) -> Iterator[None]:
 
 
 def name_weight_loaders(model: nn.Module) -> None:
-    """vLLM's reload reads the name of each `weight_loader`, which a `partial` lacks."""
+    """Gives each `weight_loader` that is a `partial` a `__name__`, which vLLM's reload reads."""
     for parameter in model.parameters():
         loader = getattr(parameter, "weight_loader", None)
         if isinstance(loader, partial):
@@ -64,7 +75,7 @@ def name_weight_loaders(model: nn.Module) -> None:
 
 
 def sample_values(model: nn.Module) -> dict[str, Tensor]:
-    """A few values of each parameter that vLLM fills with random numbers, on the CPU."""
+    """Copies to the CPU a few values of each parameter that vLLM fills with random numbers."""
     samples = {}
     for name, parameter in model.named_parameters():
         is_random = parameter.is_floating_point() and not hasattr(parameter, "dummy_weight_value")
@@ -78,11 +89,11 @@ def reload_weights(worker: Any, weights: Iterable[tuple[str, Tensor]]) -> list[s
     """Replaces the weights of a worker in place. After an error, the call can be repeated.
 
     Args:
-        weights: as the hub's files have them.
+        weights: the new weights, with the names and shapes of the hub's files.
 
     Returns:
-        The parameters that no weight has reached, such as biases that the trainer's model lacks.
-        They are set to 0.
+        The names of the parameters that got no weight, such as biases that the trainer's model
+        lacks. These parameters are set to 0.
     """
     model = worker.get_model()
     head_bias: Tensor | None = None
@@ -102,24 +113,29 @@ def reload_weights(worker: Any, weights: Iterable[tuple[str, Tensor]]) -> list[s
     if head_bias is not None:
         restore_head_bias(model, head_bias)
     unset = unset_parameters(model)
-    for name in unset:  # at every sync, since a sleep discards them
+    # They are zeroed at every sync, since sleeping discards their values.
+    for name in unset:
         model.get_parameter(name).detach().zero_()
     repack_weights(model)
     return unset
 
 
 def restore_head_bias(model: Any, bias: Tensor) -> None:
-    """vLLM's transformers backend adds the bias of the output head only when it arrives. A reload
-    deletes it again if it completes the head last, as it does with a padded vocabulary."""
+    """Loads the bias of the output head again if the reload has deleted it.
+
+    vLLM's transformers backend creates this bias only when its weight arrives. A reload deletes it
+    again if the head is the last layer to complete, as happens with a padded vocabulary.
+    """
     head = getattr(model, "lm_head", None)
     if head is not None and hasattr(head, "weight") and not hasattr(head, "bias"):
         model.load_weights([("lm_head.bias", bias)])
 
 
 def unset_parameters(model: nn.Module) -> list[str]:
-    """The parameters that still had their dummy values after the first sync."""
+    """Returns the parameters that still had their dummy values after the first weight sync."""
     if not hasattr(model, UNSET):
-        dummies = vars(model).pop(DUMMY_SAMPLES, {})  # a server may have loaded files instead
+        # There are no dummy values if a server has loaded real weights from files instead.
+        dummies = vars(model).pop(DUMMY_SAMPLES, {})
         samples = sample_values(model)
         names = sorted(dummies.keys() & samples.keys())
         setattr(model, UNSET, [name for name in names if torch.equal(dummies[name], samples[name])])
@@ -127,8 +143,10 @@ def unset_parameters(model: nn.Module) -> list[str]:
 
 
 def abort_reload(model: nn.Module, model_config: Any) -> None:
-    """Gives half-loaded layers their tensors back. Completing them would take memory, whose lack
-    may be the error."""
+    """Undoes a failed reload by giving half-loaded layers their old tensors back.
+
+    Completing these layers would need memory, and a lack of memory may be the cause of the failure.
+    """
     from vllm.model_executor.model_loader.reload.layerwise import (
         finalize_layerwise_reload,
         get_layerwise_info,
@@ -140,8 +158,11 @@ def abort_reload(model: nn.Module, model_config: Any) -> None:
 
 
 def repack_weights(model: nn.Module) -> None:
-    """Packs new weights for a CPU's kernels where vLLM 0.32.0 does so at its start alone: output
-    heads that are tied to the embedding, and experts."""
+    """Packs newly loaded weights for the CPU kernels.
+
+    This covers the layers that vLLM 0.32.0 packs only at its start: experts, and output heads that
+    are tied to the embedding.
+    """
     for name, module in model.named_modules():
         layer: Any = module
         if name.endswith("lm_head") and hasattr(layer, "cpu_linear") and layer.weight.numel():

@@ -9,7 +9,8 @@ from rlzoo.models.loading import longest_sequence
 
 Settings = dict[str, Any]
 
-HUB_NAMES = {  # of classes that transformers spells in another way than the hub and vLLM
+# Maps transformers' class names to those of the hub and vLLM, where the spelling differs.
+HUB_NAMES = {
     "PhimoeForCausalLM": "PhiMoEForCausalLM",
     "ExaoneMoeForCausalLM": "ExaoneMoEForCausalLM",
 }
@@ -20,12 +21,13 @@ def interleaved_rope(config: PretrainedConfig) -> Settings:
 
 
 def shorter_window(config: PretrainedConfig) -> Settings:
-    """vLLM adds a token to the sliding window of Cohere's models."""
+    """Shortens the sliding window of Cohere's models by the one token that vLLM adds to it."""
     return {"sliding_window": config.sliding_window and config.sliding_window - 1}
 
 
-# By type of the text model: the settings with which vLLM computes what transformers does. Most are
-# fixed in transformers' code, so a config.json has them only if it comes from the hub.
+# For each type of text model, the config values with which vLLM computes the same as transformers.
+# Most of them are hard-coded in transformers, so a config.json has them only if it comes from the
+# hub.
 SETTINGS: dict[str, Callable[[PretrainedConfig], Settings]] = {
     "cohere2": shorter_window,
     "cohere2_moe": shorter_window,
@@ -38,11 +40,13 @@ SETTINGS: dict[str, Callable[[PretrainedConfig], Settings]] = {
 
 
 def hf_overrides(config: PretrainedConfig, model: PreTrainedModel) -> Settings:
-    """Empty if vLLM builds the trainer's model anyway.
+    """Returns the config overrides with which vLLM builds the same model as the trainer.
+
+    The result is empty if no override is needed.
 
     Args:
-        config: as its file has it.
-        model: the trainer's.
+        config: the model's config, as stored in its config.json.
+        model: the trainer's model.
     """
     text_config = config.get_text_config()
     settings = yarn_context(text_config)
@@ -57,8 +61,11 @@ def hf_overrides(config: PretrainedConfig, model: PreTrainedModel) -> Settings:
 
 
 def with_float32_head(overrides: Settings, config: PretrainedConfig) -> Settings:
-    """Returns `hf_overrides` with which vLLM does not round the logits. A model that also takes
-    images builds its head from the configuration of its text model, or from the whole one."""
+    """Extends `overrides` so that vLLM returns float32 logits.
+
+    A model that also takes images builds its head from either its text config or its top-level
+    config, so both get the setting.
+    """
     head: Settings = {"head_dtype": "float32"}
     if getattr(config, "text_config", None) is None:
         return overrides | head
@@ -66,8 +73,11 @@ def with_float32_head(overrides: Settings, config: PretrainedConfig) -> Settings
 
 
 def yarn_context(config: PretrainedConfig) -> Settings:
-    """The context that YaRN extends. vLLM expects it in `max_position_embeddings`, which stays as
-    it was if a user adds `rope_scaling` to a config.json, as Qwen recommends."""
+    """Returns an override with the context length that YaRN scaling extends the model to.
+
+    vLLM expects this length in `max_position_embeddings`. That value stays unchanged if a user only
+    adds `rope_scaling` to a config.json, as Qwen recommends.
+    """
     rope = getattr(config, "rope_parameters", None) or {}
     if rope.get("rope_type") != "yarn" or "original_max_position_embeddings" not in rope:
         return {}
@@ -75,15 +85,18 @@ def yarn_context(config: PretrainedConfig) -> Settings:
 
 
 def architectures(config: PretrainedConfig, model: PreTrainedModel) -> list[str]:
-    """The names by which vLLM finds its class for the trainer's model."""
-    # Of Qwen3.5 and others that take images, the trainer has the text model alone.
+    """Returns the architecture names by which vLLM finds its class for the trainer's model."""
+    # For Qwen3.5 and other models that take images, the trainer may load only the text model.
     is_part = not isinstance(model.config, type(config))
     names = [type(model).__name__] if is_part or not config.architectures else config.architectures
     return [HUB_NAMES.get(name, name) for name in names]
 
 
 def differing_settings(wanted: Mapping[str, Any], settings: Mapping[str, Any]) -> Settings:
-    """Those of `wanted` that have another value in `settings`; a dictionary with all its keys."""
+    """Returns the entries of `wanted` whose values differ from those in `settings`.
+
+    A nested dictionary is returned whole, merged with the keys that it has in `settings`.
+    """
     merged = {
         key: (settings.get(key) or {}) | value if isinstance(value, dict) else value
         for key, value in wanted.items()

@@ -1,4 +1,4 @@
-"""An agent as the environment of a run: a function that gets a client and a row of the data."""
+"""Uses an agent, a function that gets a client and a data row, as the environment of a run."""
 
 import inspect
 import logging
@@ -46,7 +46,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-SAMPLING = ("temperature", "top_p", "top_k", "seed")  # parameters that the run sets
+# The run decides these sampling parameters, so an agent's requests cannot change them.
+SAMPLING = ("temperature", "top_p", "top_k", "seed")
 
 
 @checked
@@ -63,9 +64,12 @@ class Agent:
             is False in a validation or an evaluation.
     """
 
-    tools: Mapping[str, Any] = {}  # an agent brings its own with each request
-    may_give_reward = True  # so reference answers are not checked before the run
-    writes_prompts = True  # the policy does not read those of the data
+    # The environment has no tools, since an agent sends its own with each request.
+    tools: Mapping[str, Any] = {}
+    # An agent may return the reward itself, so reference answers are not checked before the run.
+    may_give_reward = True
+    # The agent writes its own prompts, so the policy does not read the prompts of the data.
+    writes_prompts = True
 
     def __init__(
         self,
@@ -82,27 +86,35 @@ class Agent:
         check_agent(self.target)
         self.name: str = getattr(self.target, "__name__", type(self.target).__name__)
         self.limits = Limits(max_turns, max_tokens, seconds)
-        self.max_context_tokens = 0  # set by the run
+        # The run sets the maximum context lengths, in tokens, for training and for validation.
+        self.max_context_tokens = 0
         self.val_context_tokens = 0
         self.max_episodes = max_episodes
         self.describe = describe
         self.describe_format = describe_format
         self.max_failures = max_failures
-        self.renderers: list[Renderer] = []  # of the training data, and of suites
-        self.loop: AgentLoop | None = None  # of an `async def`, while it runs
+        # One renderer per prompt template: that of the training data, then those of evaluation
+        # suites.
+        self.renderers: list[Renderer] = []
+        # The event loop of an `async def` agent, while the agent runs.
+        self.loop: AgentLoop | None = None
         self.num_replaced_loops = 0
-        self.open_episodes: list[AgentEpisodes] = []  # of the rollout steps, the oldest first
+        # The episodes of each rollout step in progress, the oldest step first.
+        self.open_episodes: list[AgentEpisodes] = []
         self._warn_once = WarnOnce(log)
         self.has_logged_prompt = False
-        self.failed_in_a_row: list[Episode | None] = []  # in calls in which all episodes failed
-        self.has_had_result = False  # whether an episode has ended without an error or a limit
+        # The episodes of the latest consecutive `check_episodes` calls in which every episode
+        # failed.
+        self.failed_in_a_row: list[Episode | None] = []
+        self.has_had_result = False  # whether any episode has ended without an error or a limit
 
-    # What a run calls; see `rlzoo.data.environment.Environment`
+    # The run calls the following methods; see `rlzoo.data.environment.Environment`.
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
     ) -> None:
-        template.add_tools([])  # not those of the data
+        # The empty list keeps tools that the data lists out of the prompts.
+        template.add_tools([])
         renderer = Renderer(template, tokenizer, stop_ids, self.describe, self.describe_format)
         self.renderers.append(renderer)
 
@@ -127,17 +139,18 @@ class Agent:
         return AgentEpisodes(self, episodes, episode_priorities(requests), on_response, notify)
 
     def start(self, prompt: Prompt) -> tuple[None, None]:
-        """An agent has no instance, and adds nothing to a question."""
+        """Returns (None, None): an agent has no instance, and adds nothing to the question."""
         return None, None
 
     def release(self, instance: Any, failed: bool = False) -> None:
-        """See `start`."""
+        """Does nothing, since an agent has no instance to release."""
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
-        """Raises a UserError if too many episodes failed, and names each other trouble once."""
+        """Raises a UserError if too many episodes failed; warns once about other problems."""
         ended = [episode for episode in episodes if episode is not None]
         self._check_results(ended)
-        # Small steps count together as long as no episode works.
+        # As long as every episode fails, failures add up over calls, so that small steps also reach
+        # MIN_FAILURES.
         have_all_failed = all(episode.failed for episode in ended)
         self.failed_in_a_row = [*self.failed_in_a_row, *ended] if have_all_failed else []
         check_failures(self.failed_in_a_row or episodes, self.max_failures)
@@ -161,8 +174,11 @@ class Agent:
                 )
 
     def _check_results(self, episodes: Sequence[Episode]) -> None:
-        """Refuses an agent that loses a reward, or returns only values that are no results. If
-        others are, the policy's text may have made the difference."""
+        """Raises a UserError if the agent did not await `set_reward`, or has no valid result.
+
+        An invalid return value is tolerated once any episode has had a valid one, since the
+        policy's text may have caused it.
+        """
         self.has_had_result |= any(not (each.failed or each.is_aborted) for each in episodes)
         for episode in episodes:
             kind, _, message = (episode.error or "").partition(": ")
@@ -177,32 +193,35 @@ class Agent:
         if endpoint := vars(self).pop("endpoint", None):
             endpoint.close()
 
-    # What `AgentEpisodes` calls
+    # `AgentEpisodes` calls the following methods.
 
     @cached_property
     def endpoint(self) -> Endpoint:
         return Endpoint()
 
     def replace_loop(self) -> None:
-        """Leaves the event loop behind; the next episode starts a new one."""
+        """Abandons the current event loop. The next episode starts a new one."""
         if self.loop is not None:
             self.loop.close()
         self.loop = None
         self.num_replaced_loops += 1
 
     def blocking_key(self) -> object:
-        """The API key of the episode that blocks the event loop, if one does."""
+        """Returns the API key of the episode that is blocking the event loop, or None."""
         owner = None if self.loop is None else self.loop.blocking_owner()
         return None if owner is None else owner.api_key
 
     def wait_until_idle(self) -> None:
-        """Lets the coroutines of episodes make all calls that they can make now."""
+        """Waits until the agent's coroutines have made all calls that they can make for now."""
         if self.loop is not None:
             self.loop.wait_until_idle()
 
     def launch(self, prompt: Prompt, api_key: str, is_training: bool) -> Future[Ending]:
-        """Starts the function for one episode. Its `random` depends on the prompt alone, so that
-        luck is no difference between the episodes of a group."""
+        """Starts the agent's function for one episode.
+
+        The seed of its `random` depends only on the prompt, so that the episodes of a group do not
+        differ by luck.
+        """
         arguments = self._arguments(prompt, is_training)
         endpoint = self.endpoint
         generator = Random(derive_seed(prompt.id))
@@ -211,7 +230,8 @@ class Agent:
             try:
                 with awaited_rewards():
                     return Ending(self.target(make_client(endpoint, api_key), **arguments))
-            except BaseException as error:  # also `sys.exit`
+            except BaseException as error:
+                # BaseException also catches an agent's call of `sys.exit`.
                 return Ending(error=error)
 
         async def run_async() -> Ending:
@@ -219,7 +239,8 @@ class Agent:
                 client = await make_async_client(endpoint, api_key)
                 with replaced_functions(generator), awaited_rewards():
                     return Ending(await self.target(client, **arguments))
-            except BaseException as error:  # also when it is cancelled
+            except BaseException as error:
+                # BaseException also catches the cancellation of the agent's task.
                 return Ending(error=error)
 
         if is_async(self.target):
@@ -228,7 +249,7 @@ class Agent:
         return in_thread(run, generator)
 
     def note_parameters(self, request: ChatRequest, episode: AgentEpisode) -> None:
-        """Names each parameter of a request that has no effect, once."""
+        """Warns once about each parameter of an agent's request that has no effect."""
         for name, value in request.not_applied(episode.renderer.template_arguments).items():
             if name == "temperature" and value == episode.params.temperature:
                 continue
@@ -248,7 +269,7 @@ class Agent:
         self.has_logged_prompt = True
 
     def note_result(self, value: object, record: EpisodeRecord) -> None:
-        """Warns if the policy seems to choose its own reward."""
+        """Warns if the agent seems to return a number from the policy's answer as the reward."""
         if record.messages and is_policys_number(value, record.messages[-1]):
             self.warn_once(
                 "number",
@@ -261,17 +282,17 @@ class Agent:
             self._warn_once(message, kind=subject)
 
     def _renderer(self, prompt: Prompt) -> Renderer:
-        """The renderer with the template that has made the tokens of a prompt."""
+        """Returns the renderer whose template produced the tokens of this prompt."""
         first, *others = self.renderers
         if others and not first.has_made(prompt):
             return next((each for each in others if each.has_made(prompt)), first)
         return first
 
     def _arguments(self, prompt: Prompt, is_training: bool = False) -> dict[str, Any]:
-        """The columns of a row that the function takes, each as its own copy.
+        """Returns copies of the row's columns that the agent's function takes as arguments.
 
-        `question` and `answer` are those that the reward grades by, whatever cells have these
-        names. A parameter `row` gets all cells unchanged.
+        `question` and `answer` are the values that the reward uses, even if the row has other
+        columns with these names. A parameter named `row` gets all columns unchanged.
         """
         template = self._renderer(prompt).template.of_source(prompt.source)
         row: dict[str, Any] = {"answer": "", **prompt.row}
@@ -304,6 +325,6 @@ class Agent:
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether a function, or the method that is called for an object, is an `async def`."""
+    """Returns whether a function, or the `__call__` of an object, is an `async def`."""
     candidates = (function, inspect.unwrap(function), type(function).__call__)
     return any(map(inspect.iscoroutinefunction, candidates))

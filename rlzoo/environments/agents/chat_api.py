@@ -9,10 +9,13 @@ from pydantic_core import from_json
 
 from rlzoo.data.messages import THOUGHT_KEYS, Message, parse_arguments
 
-MODEL = "policy"  # any name in a request means the policy
-CONTEXT_EXCEEDED = "context_length_exceeded"  # the code of OpenAI's error
-ROLES = {"developer": "system"}  # what chat templates call a role
-# Parameters of a request that change no reply, and values with which others change none
+# The model name that the endpoint reports. A request may use any name, and always gets the policy.
+MODEL = "policy"
+CONTEXT_EXCEEDED = "context_length_exceeded"  # OpenAI's error code for a prompt that is too long
+# Maps OpenAI's role names to those that chat templates use.
+ROLES = {"developer": "system"}
+# The parameters in WITHOUT_EFFECT never change a reply, and those in NEUTRAL_VALUES do not change
+# it if they have the listed value. Neither kind causes a warning.
 WITHOUT_EFFECT = (
     *("model", "user", "metadata", "store", "service_tier", "safety_identifier"),
     *("prompt_cache_key", "prompt_cache_retention"),
@@ -40,7 +43,7 @@ class HttpReply(NamedTuple):
 
 
 class ApiError(Exception):
-    """A request that is refused. Clients raise their own error for its status."""
+    """The refusal of an agent's request. The client raises its own error for the HTTP status."""
 
     def __init__(
         self,
@@ -74,7 +77,7 @@ def json_reply(value: Any, status: int = 200) -> HttpReply:
 class ApiRequest(BaseModel):
     @classmethod
     def parse(cls, body: bytes) -> Self:
-        """The request in a body; an ApiError that names its first fault."""
+        """Parses an HTTP body, or raises an ApiError that names its first problem."""
         try:
             return cls.model_validate_json(body)
         except ValidationError as error:
@@ -97,15 +100,16 @@ class CalledFunction(BaseModel):
 
 
 def are_readable(arguments: str) -> bool:
-    """False for JSON that Python parses, but a chat template or a tokenizer would fail on."""
+    """Returns False for JSON that Python parses but a chat template or tokenizer would fail on."""
     try:
         json.loads(arguments)
     except ValueError:
-        return True  # a tool may take plain text
+        return True  # A tool may take plain text instead of JSON.
     except RecursionError:
         return False
     try:
-        from_json(arguments)  # it has a limit of depth, and wants whole characters
+        # pydantic's parser limits the nesting depth, and rejects lone surrogates (half characters).
+        from_json(arguments)
     except ValueError:
         return False
     return True
@@ -125,7 +129,8 @@ class ChatMessage(BaseModel):
     name: str | None = None
     tool_calls: list[ToolCall] | None = None
     tool_call_id: str | None = None
-    prefix: bool | None = None  # LiteLLM's and Mistral's form of `continue_final_message`
+    # LiteLLM and Mistral use this field instead of `continue_final_message`.
+    prefix: bool | None = None
 
     @field_validator("content", mode="before")
     @classmethod
@@ -139,7 +144,7 @@ class ChatMessage(BaseModel):
         return "\n".join(part["text"] for part in content)
 
     def for_template(self) -> Message:
-        """The message as the chat templates of transformers take it."""
+        """Converts the message to the form that transformers' chat templates take."""
         keys = {"content", "name", "tool_calls", "tool_call_id", *THOUGHT_KEYS}
         values = {key: value for key, value in self.model_dump(include=keys).items() if value}
         role = ROLES.get(self.role, self.role)
@@ -157,7 +162,7 @@ class ResponseFormat(BaseModel):
 
     @property
     def reply_schema(self) -> dict[str, Any]:
-        """The JSON schema of the reply, with its description; empty without one."""
+        """The JSON schema that the reply should follow, with its description; empty if none."""
         schema, description = self.json_schema.schema_ or {}, self.json_schema.description
         if description and schema:
             descriptions = dict.fromkeys([description, str(schema.get("description", description))])
@@ -178,7 +183,7 @@ class ChatRequest(ApiRequest):
     n: Count | None = None
     stream: bool | None = None
     stream_options: dict[str, Any] | None = None
-    # vLLM's own
+    # The next two parameters are vLLM's extensions of OpenAI's API.
     chat_template_kwargs: dict[str, Any] | None = None
     continue_final_message: bool | None = None
 
@@ -208,7 +213,7 @@ class ChatRequest(ApiRequest):
 
     @property
     def has_prefill(self) -> bool:
-        """Whether the answer continues the last message."""
+        """Whether the policy should continue the last message instead of starting a new one."""
         return bool(self.continue_final_message or self.messages[-1].prefix)
 
     @property
@@ -217,17 +222,19 @@ class ChatRequest(ApiRequest):
         return bool(self.tools) and self.tool_choice not in (None, "auto", "none")
 
     def options_text(self) -> str:
-        """All that decides the reply, besides what the prompt holds."""
+        """Returns, as JSON, the parameters that affect the reply but are not in the prompt."""
         names = type(self).model_fields.keys() - {"messages", "tools", "response_format"}
         options = self.model_dump(include=names) | {"continue_final_message": self.has_prefill}
         return json.dumps(options, sort_keys=True)
 
     def not_applied(self, template_arguments: Collection[str]) -> dict[str, Any]:
-        """The parameters that would change the reply of another server, and do not here. Those
-        that constrain the reply are not among them: see `rlzoo.environments.agents.reply_format`.
+        """Returns the parameters that rlzoo ignores although other servers would apply them.
+
+        Parameters that constrain the reply's format are not included:
+        `rlzoo.environments.agents.reply_format` handles them.
 
         Args:
-            template_arguments: that the chat template reads.
+            template_arguments: the names of the arguments that the chat template reads.
         """
         parameters = {
             name: value
@@ -245,11 +252,11 @@ class ChatRequest(ApiRequest):
 
 
 class RewardRequest(ApiRequest):
-    """The body of `POST /v1/rewards`, which is rlzoo's own."""
+    """The body of `POST /v1/rewards`, which is rlzoo's extension of OpenAI's API."""
 
     model_config = ConfigDict(extra="forbid")
 
-    id: str | None = None  # of a chat completion; None: the latest
+    id: str | None = None  # the id of a chat completion; None means the latest one
     reward: Annotated[float, Field(allow_inf_nan=False)] | None = None
     state: str | None = None
 
@@ -258,7 +265,7 @@ class RewardRequest(ApiRequest):
 
 
 class Choice(NamedTuple):
-    message: Message  # in OpenAI's form
+    message: Message  # the reply, as a message in OpenAI's format
     finish_reason: Literal["stop", "length", "tool_calls"]
     num_tokens: int
 
@@ -266,8 +273,11 @@ class Choice(NamedTuple):
 def completion_reply(
     request: ChatRequest, completion_id: str, choices: Sequence[Choice], prompt_tokens: int
 ) -> HttpReply:
-    """A chat completion, or the events of its stream. Its time is 0, so that an agent that puts a
-    whole reply into its next prompt gives the same run again."""
+    """Builds the HTTP reply with a chat completion, or with the events of its stream.
+
+    The timestamp `created` is always 0. So a run is reproducible even if the agent puts a whole
+    reply into its next prompt.
+    """
     model = (request.model_extra or {}).get("model") or MODEL
     header = {"id": completion_id, "created": 0, "model": model}
     completion_tokens = sum(choice.num_tokens for choice in choices)
@@ -289,7 +299,10 @@ def completion_reply(
 def stream_reply(
     header: dict[str, Any], choices: Sequence[Choice], usage: dict[str, int] | None
 ) -> HttpReply:
-    """Server-sent events: for each choice one with its whole message, and one with its end."""
+    """Builds a reply of server-sent events.
+
+    Each choice has one event with its whole message, and one with its finish reason.
+    """
     chunks: list[dict[str, Any]] = []
     for i, (message, finish_reason, _) in enumerate(choices):
         delta = dict(message)

@@ -1,7 +1,7 @@
-"""The `openai` clients that agents get.
+"""Creates the `openai` clients that are passed to agents.
 
-Their address and key work from any process of the machine. The clients themselves pass their
-requests to the endpoint in memory, so a thousand episodes need no sockets, no call times out while
+A client's address and key work from any process on the machine. The clients themselves pass their
+requests to the endpoint in memory. So a thousand episodes need no sockets, no call times out while
 it waits for the engine, and calls that a coroutine starts together arrive in order.
 """
 
@@ -18,15 +18,15 @@ import openai
 from rlzoo.environments.agents.endpoint import Endpoint
 from rlzoo.environments.agents.outcomes import NotAwaited
 
-# The HTTP library of this version of openai: httpx, or httpx2
+# Imports the HTTP library that the installed version of openai uses: httpx or httpx2.
 httpx = import_module(openai.DefaultHttpxClient.__mro__[1].__module__.partition(".")[0])
 
-# What `set_reward` has returned in the running episode
+# The coroutines that `set_reward` has returned in the current episode, which must all be awaited.
 _reward_calls: ContextVar[list[Coroutine[Any, Any, Any]]] = ContextVar("rlzoo_reward_calls")
 
 
 def make_client(endpoint: Endpoint, key: str) -> Any:
-    """An `openai.OpenAI` for the episode of a key."""
+    """Creates an `openai.OpenAI` client for the episode that has this API key."""
 
     def send(request: Any) -> Any:
         future = endpoint.handle(request.method, request.url.path, request.headers, request.read())
@@ -37,7 +37,7 @@ def make_client(endpoint: Endpoint, key: str) -> Any:
 
 
 async def make_async_client(endpoint: Endpoint, key: str) -> Any:
-    """An `openai.AsyncOpenAI` for the episode of a key."""
+    """Creates an `openai.AsyncOpenAI` client for the episode that has this API key."""
 
     async def send(request: Any) -> Any:
         body = await request.aread()
@@ -46,7 +46,9 @@ async def make_async_client(endpoint: Endpoint, key: str) -> Any:
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(send))
     client = openai.AsyncOpenAI(base_url=endpoint.base_url, api_key=key, http_client=http_client)
-    await client.models.list()  # a first request goes through a thread, and could be overtaken
+    # A warm-up request. A client's first request passes through a thread, so later requests could
+    # overtake it.
+    await client.models.list()
     return client
 
 
@@ -57,7 +59,9 @@ def to_response(status: int, body: bytes, content_type: str) -> Any:
 def set_reward(
     client: Any, reward: float | None = None, state: str | None = None, reply: Any = None
 ) -> Any:
-    """Gives one call of the policy a reward, a state, or both. Await it with `AsyncOpenAI`.
+    """Gives one call of the policy a reward, a state, or both.
+
+    With an `AsyncOpenAI` client, the result must be awaited.
 
     Args:
         client: the client that rlzoo passed to your agent.
@@ -78,7 +82,7 @@ def set_reward(
 
 @contextmanager
 def awaited_rewards() -> Iterator[None]:
-    """Raises NotAwaited after an episode whose `set_reward` was never sent."""
+    """Raises NotAwaited after an episode that called `set_reward` without awaiting it."""
     calls: list[Coroutine[Any, Any, Any]] = []
     _reward_calls.set(calls)
     try:
@@ -86,7 +90,8 @@ def awaited_rewards() -> Iterator[None]:
     finally:
         unsent = [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
         for call in unsent:
-            call.close()  # or Python warns of each
+            # Closing the coroutine avoids Python's warning that it was never awaited.
+            call.close()
     if unsent:
         raise NotAwaited(
             "set_reward was not awaited, so its reward was never given. With an AsyncOpenAI client,"

@@ -1,4 +1,7 @@
-"""The HTTP endpoint of agents. It checks requests, and hands each to the episode of its key."""
+"""The HTTP endpoint that agents call. It checks each request and routes it by its API key.
+
+Every running episode has its own key.
+"""
 
 import asyncio
 import re
@@ -20,17 +23,22 @@ from rlzoo.environments.agents.chat_api import (
 from rlzoo.utils.event_loops import LoopThread
 from rlzoo.utils.open_files import allow_open_files
 
-HOST = "127.0.0.1"  # loopback: no other machine can call the policy
+# Listens only on the loopback address, so that no other machine can call the policy.
+HOST = "127.0.0.1"
 MAX_BODY_BYTES = 16 * 2**20  # about four million tokens
-BACKLOG = 4096  # connections that may wait to be accepted
-MIN_OPEN_FILES = 2**16  # a framework's connection takes two, and Linux allows 1,024 by default
+BACKLOG = 4096  # the number of connections that may wait to be accepted
+# The limit on open files is raised to this. Each connection of an agent framework takes two files,
+# and Linux allows only 1,024 by default.
+MIN_OPEN_FILES = 2**16
 PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"
 REQUESTS: dict[str, type[ChatRequest | RewardRequest]] = {
     "/v1/chat/completions": ChatRequest,
     "/v1/rewards": RewardRequest,
 }
-KEY_HEADERS = ("authorization", "x-api-key", "api-key")  # of OpenAI, Anthropic and Azure
-OTHER_APIS = {  # by the end of their path
+# The headers in which the clients of OpenAI, Anthropic and Azure send their API key.
+KEY_HEADERS = ("authorization", "x-api-key", "api-key")
+# The names of unsupported APIs for error messages, keyed by the last part of their URL path.
+OTHER_APIS = {
     "responses": "OpenAI's Responses API",
     "messages": "Anthropic's Messages API",
 }
@@ -39,23 +47,28 @@ OTHER_APIS = {  # by the end of their path
 class Received(NamedTuple):
     """A request that waits for its reply."""
 
-    request: ChatRequest | RewardRequest | ApiError  # the episode counts what is refused
-    reply: Future[HttpReply]  # is cancelled if the client stops waiting
+    # An invalid request is passed on as its ApiError, so that the episode can count refusals.
+    request: ChatRequest | RewardRequest | ApiError
+    reply: Future[HttpReply]  # The future is cancelled if the client stops waiting.
     is_retry: bool  # whether the client says that it has sent the request before
 
 
 class Endpoint:
-    """Serves the episodes of one process, on a free port and in a thread of its own."""
+    """An HTTP server for the episodes of one process, on a free port and in its own thread."""
 
     def __init__(self) -> None:
         allow_open_files(MIN_OPEN_FILES)
-        self.receivers: dict[str, Callable[[Received], None]] = {}  # by key
+        # Maps each API key to the function that receives the requests of its episode.
+        self.receivers: dict[str, Callable[[Received], None]] = {}
         self.loop = LoopThread("rlzoo-endpoint")
         self.runner = self.loop.submit(self._listen()).result()
         self.base_url = f"http://{HOST}:{self.runner.addresses[0][1]}/v1"
 
     def new_key(self, receive: Callable[[Received], None]) -> str:
-        """A key whose requests are passed to `receive`, in any thread, until it is revoked."""
+        """Creates an API key whose requests are passed to `receive` until the key is revoked.
+
+        `receive` may be called in any thread.
+        """
         key = f"sk-rlzoo-{secrets.token_hex(16)}"
         self.receivers[key] = receive
         return key
@@ -72,10 +85,12 @@ class Endpoint:
     def handle(
         self, method: str, path: str, headers: Mapping[str, str], body: bytes | None
     ) -> Future[HttpReply]:
-        """The reply to a request, from the server or from a client in this process.
+        """Handles a request, and returns a future for its reply.
+
+        The request comes from the HTTP server, or directly from a client in this process.
 
         Args:
-            body: None if it was not read.
+            body: the request's body, or None if it was not read.
         """
         reply: Future[HttpReply] = Future()
         path = re.sub("/+", "/", path).rstrip("/")
@@ -85,7 +100,8 @@ class Endpoint:
         elif (method, path) == ("GET", "/v1/models"):
             reply.set_result(models_reply())
         else:
-            is_retry = headers.get("x-stainless-retry-count", "0") != "0"  # of OpenAI's clients
+            # OpenAI's clients count their retries in this header.
+            is_retry = headers.get("x-stainless-retry-count", "0") != "0"
             receive(Received(read_request(method, path, body), reply, is_retry))
         return reply
 
@@ -105,7 +121,8 @@ class Endpoint:
 
     async def _serve(self, request: web.Request) -> web.Response:
         body = None
-        if self._receiver(request.headers) is not None:  # a stranger's body is not read
+        # The body is read only if the request has a valid API key.
+        if self._receiver(request.headers) is not None:
             with suppress(web.HTTPRequestEntityTooLarge):
                 body = await request.read()
         future = self.handle(request.method, request.path, request.headers, body)
@@ -116,7 +133,7 @@ class Endpoint:
 def read_request(
     method: str, path: str, body: bytes | None
 ) -> ChatRequest | RewardRequest | ApiError:
-    """A request, or why it is refused."""
+    """Parses a request, or returns the ApiError that says why it is refused."""
     if body is None or len(body) > MAX_BODY_BYTES:
         return ApiError(
             f"The request has more than {MAX_BODY_BYTES // 2**20} MiB. Send shorter messages.",
@@ -142,9 +159,12 @@ def unknown_url(method: str, path: str) -> ApiError:
 
 
 async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply]) -> HttpReply:
-    """Keeps a client from timing out while the policy answers, which would drop the episodes with
-    the longest answers. Only OpenAI's Python client names its timeout; others may not understand
-    an interim response."""
+    """Waits for a reply, and sends interim responses so that the client does not time out.
+
+    Timeouts would drop the episodes with the longest answers. Only OpenAI's Python client states
+    its timeout in a header. Other clients get no interim response, since they may not understand
+    it.
+    """
     try:
         interval = max(float(request.headers["x-stainless-read-timeout"]) / 3, 0.01)
     except (KeyError, ValueError):
@@ -157,7 +177,8 @@ async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply])
             if request.transport is not None:
                 request.transport.write(PROCESSING)
     finally:
-        reply.cancel()  # if the client has gone
+        # Tells the episode if the client has disconnected. A finished reply is not affected.
+        reply.cancel()
 
 
 def invalid_key() -> ApiError:

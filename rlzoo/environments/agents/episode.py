@@ -26,16 +26,16 @@ from rlzoo.utils.rng import derive_seed
 
 
 class Limits(NamedTuple):
-    """Of one episode; see conf/environment/agent.yaml."""
+    """The limits of one episode of an agent; see conf/environment/agent.yaml."""
 
     max_turns: int
     max_tokens: int | None
     seconds: float
-    context_tokens: int = 0  # of a prompt with its answer
+    context_tokens: int = 0  # the maximum length of a prompt and its answer together
 
 
 class LimitReached(ApiError):
-    """A request that ends its episode."""
+    """The error for a request that exceeds a limit of its episode, which ends the episode."""
 
     def __init__(self, setting: str, value: float) -> None:
         message = f"The episode has reached environment.{setting}={value:g}, and has ended."
@@ -45,26 +45,31 @@ class LimitReached(ApiError):
 
 @dataclass(eq=False)
 class Completion:
-    """A request for a chat completion, with a call of the policy for each of its choices."""
+    """The state of one chat completion request, with one call of the policy per choice."""
 
     id: str
     request: ChatRequest
-    chat: Chat | None  # None once it is answered
+    chat: Chat | None  # the rendered messages; None once the request is answered
     prompt_ids: tuple[int, ...]
-    first_prompt_tokens: int  # of its sequence
-    turn: int | None  # see `AgentEpisode._turn`
+    # The length of the first prompt of the token sequence that this request continues or starts.
+    first_prompt_tokens: int
+    # The turn number in a plain tool conversation, or None; see `AgentEpisode._turn`.
+    turn: int | None
     stop: StopStrings | None
     max_tokens: int
-    position: int  # among the requests of its episode; equal for those that were made together
-    new_messages: list[dict[str, Any]]  # that no earlier call has read or written
-    waiting: list[Future[HttpReply]]  # one for each time that the client has sent it
-    calls: dict[int, PolicyCall] = field(default_factory=dict)  # by choice
+    # The request's place in the order of its episode. Concurrent requests have the same position.
+    position: int
+    # The messages of this request that no earlier call of the policy has read or written.
+    new_messages: list[dict[str, Any]]
+    # One future for each time that the client has sent this request, including retries.
+    waiting: list[Future[HttpReply]]
+    calls: dict[int, PolicyCall] = field(default_factory=dict)  # keyed by the index of the choice
     answers: dict[int, Answer] = field(default_factory=dict)
     reply: HttpReply | None = None
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether no client has got the reply or waits for it."""
+        """Whether the client cancelled every attempt, so that nobody got or awaits the reply."""
         return all(future.cancelled() for future in self.waiting)
 
 
@@ -78,44 +83,54 @@ class OwnAnswer(NamedTuple):
 
     @property
     def priority(self) -> tuple[int, str, int]:
-        """Of equal answers, a request continues the latest, whichever the engine finished last."""
+        """The sort key that decides which of several identical answers a request continues.
+
+        The answer to the latest request wins, regardless of the order in which the engine finished
+        them.
+        """
         return self.completion.position, self.completion.id, -self.choice
 
 
 class Sampling(NamedTuple):
-    """A call of the policy for the engine."""
+    """One call of the policy that the engine has to generate: one choice of a completion."""
 
     request: Request
     completion: Completion
     choice: int
-    after: PolicyCall | None  # whose tokens it continues
+    after: PolicyCall | None  # the earlier call whose tokens this call continues, if any
 
 
 @dataclass(eq=False)
 class AgentEpisode:
-    """Answers the requests of one episode. Only the thread of the engine uses it."""
+    """Answers the requests of one agent episode. It is used only from the engine's thread."""
 
     record: EpisodeRecord
-    request: Request  # as the engine would get the prompt without an agent
+    request: Request  # the request that the engine would get for this prompt without an agent
     seed: int
     params: SamplingParams
     limits: Limits
     renderer: Renderer
 
     def __post_init__(self) -> None:
-        self.completions: dict[bytes, list[Completion]] = {}  # equal requests, by their digest
-        self.own_answers: dict[bytes, OwnAnswer] = {}  # by `Answer.digest`
+        # The episode's completions, keyed by a digest of the request. Identical requests share a
+        # list.
+        self.completions: dict[bytes, list[Completion]] = {}
+        # The policy's answers so far, keyed by `Answer.digest`.
+        self.own_answers: dict[bytes, OwnAnswer] = {}
         self.num_calls = 0
         self.num_unanswered = 0
         self.num_positions = 0
-        self.num_turns = 0  # see `_turn`
+        # The number of calls that count as turns of a plain tool conversation; see `_turn`.
+        self.num_turns = 0
         self.sampled_tokens = 0
-        self.refusals: list[ApiError] = []  # since the latest call
-        self.running_since = time.monotonic()  # when the agent last had no unanswered call
+        self.refusals: list[ApiError] = []  # the errors of the requests refused since the last call
+        # The time at which the agent's clock last started. The clock runs while no call is
+        # unanswered.
+        self.running_since = time.monotonic()
 
     @property
     def is_over_context(self) -> bool:
-        """Whether the latest request was refused for its length."""
+        """Whether the latest request was refused because its prompt was too long."""
         return bool(self.refusals) and self.refusals[-1].code == CONTEXT_EXCEEDED
 
     @property
@@ -124,16 +139,18 @@ class AgentEpisode:
         return str(self.refusals[-1]) if self.refusals else ""
 
     def seconds(self, now: float) -> float:
-        """The agent's own time, without that in which it waited for the policy."""
+        """Returns the seconds that the agent has run, not counting waits for the policy."""
         running = 0.0 if self.num_unanswered else max(0.0, now - self.running_since)
         return self.record.episode.seconds + running
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        self.running_since = time.monotonic()  # the agent has waited for the engine's thread
+        # The clock restarts at the present time rather than at `now`. In between, the agent was
+        # only waiting for the engine's thread.
+        self.running_since = time.monotonic()
 
     def restart(self) -> None:
-        """Prepares for the agent to run again: requests that it repeats get the same replies."""
+        """Prepares to run the agent from its start. Repeated requests get the same replies."""
         for completion in self.in_order():
             completion.waiting.clear()
         self.record.episode = self.record.episode._replace(seconds=0.0)
@@ -146,7 +163,9 @@ class AgentEpisode:
     # Requests
 
     def receive(self, received: Received) -> list[Sampling]:
-        """What the engine has to generate for a request; nothing if it is answered at once.
+        """Handles a request of the agent, and returns the calls that the engine must generate.
+
+        The list is empty if the request needs no new generation.
 
         Raises:
             ApiError: the request is refused.
@@ -156,7 +175,8 @@ class AgentEpisode:
         except ApiError as error:
             self.record.count(refused_calls=1)
             self.refusals.append(error)
-            if len(self.refusals) > self.limits.max_turns:  # it would try until its time is up
+            # Refusals are limited too, or the agent could keep retrying until its time is up.
+            if len(self.refusals) > self.limits.max_turns:
                 raise LimitReached("max_turns", self.limits.max_turns) from error
             raise
 
@@ -168,7 +188,8 @@ class AgentEpisode:
             deliver(received.reply, self._set_reward(request))
             return []
         chat = self.renderer.render(request, self.record.prompt)
-        # Not of the whole request: the ids that frameworks make up would change the seed
+        # The digest does not cover the whole request, since ids that frameworks make up would then
+        # change the seed.
         key = digest(chat.digests[-1].hex() + request.options_text() + chat.text)
         equal = self.completions.get(key, [])
         retried = [each for each in equal if each.is_abandoned] or equal[-1:] * received.is_retry
@@ -186,7 +207,10 @@ class AgentEpisode:
     def _begin(
         self, request: ChatRequest, chat: Chat, reply: Future[HttpReply], number: int
     ) -> list[Sampling]:
-        """Starts a new completion. `number` tells it from all others of the episode."""
+        """Starts a new completion, and returns a call for the engine for each of its choices.
+
+        `number` distinguishes the completion from all others of the episode.
+        """
         num_choices = request.n or 1
         self._check_limits(num_choices)
         prompt_ids, own, num_known = self._encode(chat)
@@ -227,8 +251,11 @@ class AgentEpisode:
             raise LimitReached("max_tokens", self.limits.max_tokens)
 
     def _encode(self, chat: Chat) -> tuple[tuple[int, ...], OwnAnswer | None, int]:
-        """The tokens of a chat, the policy's latest answer whose tokens they keep, and the number
-        of messages up to that answer."""
+        """Encodes a chat, reusing the sampled tokens of the policy's latest answer in it.
+
+        Returns the tokens, the answer whose tokens were reused (or None), and the number of
+        messages up to and including the policy's latest answer.
+        """
         for index in reversed(range(len(chat.messages))):
             own = self.own_answers.get(chat.digests[index + 1])
             if own is None:
@@ -241,7 +268,10 @@ class AgentEpisode:
         return tuple(self.renderer.encode(chat)), None, 0
 
     def _room(self, prompt_tokens: int, first_prompt_tokens: int) -> int:
-        """The tokens that an answer may have; an ApiError in OpenAI's words if there are none."""
+        """Returns how many tokens the answer to a prompt may have.
+
+        If there is no room, it raises an ApiError that is worded like OpenAI's.
+        """
         if not prompt_tokens:
             raise ApiError("The messages have no tokens.", param="messages")
         limit = self.params.max_response_tokens
@@ -275,8 +305,11 @@ class AgentEpisode:
     def _turn(
         self, prompt_ids: tuple[int, ...], own: OwnAnswer | None, added: Sequence[Message]
     ) -> int | None:
-        """The number of a call in the conversation that `environment=` would have: the prompt of
-        the row, and then results of tools. None for any other call."""
+        """Returns a call's turn number if it continues a plain tool conversation, else None.
+
+        Such a conversation is the one that `environment=` would run: the row's prompt, followed
+        only by answers and tool results.
+        """
         if own is None:
             is_next = not self.num_turns and prompt_ids == self.request.token_ids
         else:
@@ -286,7 +319,7 @@ class AgentEpisode:
         return self.num_turns if is_next else None
 
     def _seed(self, completion: Completion, choice: int) -> int:
-        """A seed that depends on what is asked, and not on when."""
+        """Returns a seed that depends on a request's content, and not on its timing."""
         if completion.turn is not None and choice == 0:
             return turn_seed(self.seed, completion.turn)
         return derive_seed(completion.id, choice)
@@ -302,7 +335,8 @@ class AgentEpisode:
                 param="id",
             )
         choices = chosen[-1].calls.values()
-        for call in choices:  # they share the reward, so that the episode earns it once
+        # The choices split the reward equally, so that the episode earns it only once.
+        for call in choices:
             call.reward = call.reward if request.reward is None else request.reward / len(choices)
             call.state = call.state if request.state is None else request.state
         return json_reply({"id": chosen[-1].id})
@@ -310,10 +344,11 @@ class AgentEpisode:
     # Answers
 
     def answer(self, sampling: Sampling, response: Response) -> PolicyCall:
-        """Records a response of the engine, and replies once all choices have theirs."""
+        """Records a response of the engine, and replies to the agent once all choices are done."""
         completion = sampling.completion
         assert completion.chat is not None
-        response = cut_at_stop(response, completion.stop)  # a custom engine may go beyond it
+        # A custom engine may have generated beyond the stop string.
+        response = cut_at_stop(response, completion.stop)
         call = PolicyCall(as_ids(completion.prompt_ids), response)
         name = f"{completion.id} {sampling.choice}"
         request = completion.request
@@ -343,7 +378,7 @@ class AgentEpisode:
             deliver(future, completion.reply)
 
     def write_calls(self) -> None:
-        """Completes the record with the calls and messages of the episode."""
+        """Writes the episode's calls and messages into its record."""
         record = self.record
         completions = self.in_order()
         for completion in completions:
@@ -353,7 +388,9 @@ class AgentEpisode:
                 record.messages.append(completion.answers[choice].choice.message)
         if completions and record.calls[-1].response.truncated:
             last = completions[-1]
-            record.truncated |= last.max_tokens != last.request.token_limit  # not the agent's own
+            # The episode does not count as truncated if the agent's own `max_tokens` cut the answer
+            # off.
+            record.truncated |= last.max_tokens != last.request.token_limit
 
 
 def is_tool_result(message: Message) -> bool:
@@ -361,5 +398,5 @@ def is_tool_result(message: Message) -> bool:
 
 
 def deliver(future: Future[HttpReply], reply: HttpReply) -> None:
-    with suppress(InvalidStateError):  # the client no longer waits
+    with suppress(InvalidStateError):  # The client may have stopped waiting.
         future.set_result(reply)

@@ -1,7 +1,8 @@
-"""Runs the episodes of an agent beside the engine, whose running batch their calls join.
+"""Runs an agent's episodes alongside the engine, and adds their calls to its running batch.
 
-Agents run in threads, and report requests and their end as events. All else happens in the thread
-that asks for further requests: the engine's, or with `max_staleness` that of the rollout step.
+Agents run in threads, and report their requests and their end as events. Everything else happens in
+the thread that asks for more requests. That is the engine's thread, or with `max_staleness` the
+thread of the rollout step.
 """
 
 import threading
@@ -25,14 +26,17 @@ from rlzoo.environments.record import EpisodeRecord, PolicyCall, write_records
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.ranks import rank_status
 
-Key = tuple[int, int]  # (request, index in it) of a response
+Key = tuple[int, int]  # identifies a response: (request index, response index)
 
-# An engine that repeats its batches exactly waits for the next call of every agent, but only this
-# long after the latest event: an agent may hang, or wait for a lock that another one holds.
+# To form the same batches in every run, an engine waits for the next call of every agent. It waits
+# at most this long after the latest event, since an agent may hang, or wait for a lock that another
+# agent holds.
 PATIENCE_SECONDS = 2.0
-CHECK_SECONDS = 0.1  # between two searches for episodes that are over their time
+# The time between two checks for episodes that have exceeded their time limit.
+CHECK_SECONDS = 0.1
 
-# The episodes of several rollout steps share `max_episodes`, the endpoint and the event loop.
+# This lock guards what the episodes of several rollout steps share: the `max_episodes` limit, the
+# endpoint and the event loop.
 SHARED = threading.RLock()
 
 
@@ -63,24 +67,26 @@ class Event(NamedTuple):
 
 @dataclass(eq=False)
 class Running:
-    """An episode whose function has been started."""
+    """The state of an episode whose agent function has been started."""
 
     key: Key
     episode: AgentEpisode
     api_key: str = ""
     result: Future[Ending] | None = None
     ending: Ending | None = None
-    loop_number: int = 0  # `Runner.num_replaced_loops` at its start
+    loop_number: int = 0  # the value of `Runner.num_replaced_loops` when the episode started
 
 
 class AgentEpisodes:
-    """The episodes of a call of `Engine.generate`; its `follow_ups`.
+    """The agent episodes of one `Engine.generate` call, which is given them as `follow_ups`.
 
     Args:
-        episodes: by their keys, in order.
-        priorities: of their calls, by the same keys.
+        episodes: the episodes by (request index, response index), in order.
+        priorities: the priority of each episode's calls, by the same keys.
         on_response: called for each episode as it ends.
-        notify: see `Environment.begin`. With it, there are no first `requests` to wait for.
+        notify: called when an agent has sent a request or has ended; see `Environment.begin`. If it
+            is given, entering the context does not wait for the first calls, and `requests` stays
+            empty.
 
     Attributes:
         requests: the first calls of the agents, with which the engine starts.
@@ -100,15 +106,20 @@ class AgentEpisodes:
         self.on_response = on_response
         self.records: dict[Key, EpisodeRecord] = {k: each.record for k, each in episodes.items()}
         self.queued = deque(Running(*item) for item in episodes.items())
-        self.running: dict[str, Running] = {}  # by API key
-        self.awaited: set[Running] = set()  # of those: whose next call or end is waited for
+        self.running: dict[str, Running] = {}  # keyed by each episode's API key
+        # The running episodes whose next call, or end, the engine should wait for.
+        self.awaited: set[Running] = set()
         self.events: SimpleQueue[Event] = SimpleQueue()
-        self.new: list[tuple[Running, Sampling]] = []  # that the engine has not yet taken
-        self.in_engine: dict[Key, tuple[Running, Sampling]] = {}  # by the engine's indices
-        self.continuable: dict[PolicyCall, Key] = {}  # answers that no request has continued
+        # The calls that the engine has not taken yet.
+        self.new: list[tuple[Running, Sampling]] = []
+        # The calls that are being generated, by the engine's (request index, response index).
+        self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
+        # The engine's indices of the answers that no later request has continued yet.
+        self.continuable: dict[PolicyCall, Key] = {}
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
-        self.last_idle = 0.0  # see `_has_parallel_calls`
+        # The time at which the event loop was last seen idle; see `_has_parallel_calls`.
+        self.last_idle = 0.0
         self.requests: list[Request] = []
 
     def __enter__(self) -> Self:
@@ -124,7 +135,7 @@ class AgentEpisodes:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        """After an error, no agent is left waiting for a reply."""
+        """Answers all open requests with an error, so that no agent is left waiting."""
         with SHARED:
             self.runner.open_episodes.remove(self)
         for running in self.running.values():
@@ -136,28 +147,30 @@ class AgentEpisodes:
             if isinstance(event.content, Received):
                 deliver(event.content.reply, invalid_key().reply())
 
-    # What the engine calls
+    # The engine calls the following methods.
 
     @property
     def is_open(self) -> bool:
         return bool(self.running or self.queued)
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
-        """See `FollowUps`."""
+        """Returns the agents' new calls as requests for the engine; see `FollowUps.take`."""
         self._wait(wait_for)
         return self._hand_over(share_prompts=self.notify is not None)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        """Gives an answer to its agent; the engine's `on_response`."""
+        """Passes a response to its agent. This is the engine's `on_response` callback."""
         running, sampling = self.in_engine.pop((request, index))
         call = running.episode.answer(sampling, response)
-        if call.response is response:  # else the engine has tokens beyond a stop string
+        # A response that was cut at a stop string cannot be continued from the engine's cache,
+        # which holds tokens beyond that string.
+        if call.response is response:
             self.continuable[call] = (request, index)
         self.last_event = time.monotonic()
         self._update(running)
 
     def responses(self) -> list[Response]:
-        """All sequences of each episode, in order, once all episodes have ended."""
+        """Returns each episode's sequences as one response. Call it after all have ended."""
         return [record.merged.response for record in self.records.values()]
 
     def record(self, rollouts: Rollouts, keys: Sequence[Key] | None = None) -> None:
@@ -165,10 +178,11 @@ class AgentEpisodes:
         write_records(rollouts, [self.records[key] for key in keys])
 
     def _hand_over(self, share_prompts: bool) -> list[Request]:
-        """The new calls as requests, in an order that does not depend on timing.
+        """Converts the new calls to engine requests, in an order that is independent of timing.
 
         Args:
-            share_prompts: whether neighbours that differ only in their seeds are one request.
+            share_prompts: whether adjacent calls that differ only in their seeds are merged into
+                one request.
         """
         self.new.sort(key=lambda new: (new[0].key, new[1].request.seeds))
         requests = []
@@ -193,7 +207,7 @@ class AgentEpisodes:
     # Events
 
     def _wait(self, wait_for: Literal["no", "any", "all"]) -> None:
-        """Handles events until the engine should go on."""
+        """Handles the agents' events until the engine should continue generating."""
         timeout = 0.0
         while True:
             for event in self._drain(timeout):
@@ -212,15 +226,18 @@ class AgentEpisodes:
             timeout = CHECK_SECONDS
 
     def _has_parallel_calls(self) -> bool:
-        """Whether coroutines make further calls without waiting for a reply. These belong in the
-        same batch of the engine in every run, since its rounding depends on the batch."""
+        """Returns whether the agents' coroutines make more calls without waiting for a reply.
+
+        Such calls must join the same batch of the engine in every run, since the engine's rounding
+        depends on the batch.
+        """
         if self.last_idle < self.last_event:
             self.runner.wait_until_idle()
             self.last_idle = time.monotonic()
         return not self.events.empty()
 
     def _drain(self, timeout: float = 0.0) -> Iterator[Event]:
-        """The events that have come, after waiting for the first one."""
+        """Yields the queued events, waiting up to `timeout` seconds for the first one."""
         try:
             yield self.events.get(timeout=timeout)
             for _ in range(self.events.qsize()):
@@ -238,7 +255,9 @@ class AgentEpisodes:
         running.episode.stop_clock(event.time)
         if isinstance(content, Ending):
             if content.error is not None and running.episode.is_over_context:
-                content = content._replace(limit="context")  # frameworks have their own errors
+                # Frameworks raise their own errors for a prompt that is too long, so any error
+                # after such a refusal counts as reaching the context limit.
+                content = content._replace(limit="context")
             self._stop(running, content)
             return
         if isinstance(content.request, ChatRequest):
@@ -265,13 +284,13 @@ class AgentEpisodes:
                 self._launch(self.queued.popleft())
 
     def _has_room(self) -> bool:
-        """Whether a further episode may start: those of older rollout steps come first."""
+        """Returns whether another episode may start. Older rollout steps have precedence."""
         steps = self.runner.open_episodes
         is_next = not any(step.queued for step in steps[: steps.index(self)])
         return is_next and sum(len(step.running) for step in steps) < self.runner.max_episodes
 
     def _offer_room(self) -> None:
-        """Wakes the rollout step whose episode starts next."""
+        """Notifies the oldest rollout step with queued episodes that there is room for one."""
         waiting = next((step for step in [*self.runner.open_episodes] if step.queued), None)
         if waiting is not None and waiting.notify is not None:
             waiting.notify()
@@ -293,12 +312,13 @@ class AgentEpisodes:
         self._update(running)
 
     def _stop_overdue(self) -> None:
-        """Looks, from time to time, for episodes that are over their time."""
+        """Stops the episodes that are over their time limit, at most once per CHECK_SECONDS."""
         now = time.monotonic()
         if now - self.last_check < CHECK_SECONDS or not self.events.empty():
             return
         self.last_check = now
-        # An agent's own work has a time limit. Its wait for the engine has none, and may be a hang.
+        # An agent's own work counts as progress, since it has a time limit. Waiting for the engine
+        # does not count, since it has no limit and may be a hang.
         if any(not running.episode.num_unanswered for running in self.running.values()):
             rank_status.record_progress()
         with SHARED:
@@ -307,8 +327,10 @@ class AgentEpisodes:
             self._restart_stranded()
 
     def _stop_overdue_at(self, now: float) -> None:
-        """Ends the episodes that are over their time. If one of them blocks the event loop, that
-        is replaced."""
+        """Ends the episodes that are over their time limit.
+
+        If one of them blocks the event loop, the loop is replaced.
+        """
         active = [running for running in self.running.values() if running.ending is None]
         overdue = [
             each for each in active if each.episode.seconds(now) > each.episode.limits.seconds
@@ -318,7 +340,9 @@ class AgentEpisodes:
             found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
             blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
-                return  # the others cannot go on, which is not their fault
+                # The overdue episodes are spared, since another episode is blocking their event
+                # loop.
+                return
             overdue = blocking
         for running in overdue:
             running.episode.stop_clock(now)
@@ -327,8 +351,10 @@ class AgentEpisodes:
             self.runner.replace_loop()
 
     def _restart_stranded(self) -> None:
-        """Starts the episodes of a replaced event loop again; they get the replies that they have
-        had."""
+        """Restarts the episodes that were running on an event loop that has been replaced.
+
+        When they repeat their requests, they get the same replies as before.
+        """
         for running in [*self.running.values()]:
             if running.ending is None and running.loop_number != self.runner.num_replaced_loops:
                 self._disconnect(self.running.pop(running.api_key))
@@ -341,13 +367,17 @@ class AgentEpisodes:
         self._update(running)
 
     def _disconnect(self, running: Running) -> None:
-        """Revokes the key and cancels the agent's coroutine or thread."""
+        """Revokes an episode's API key, and cancels its coroutine or thread."""
         self.runner.endpoint.revoke(running.api_key)
         if running.result is not None:
             running.result.cancel()
 
     def _update(self, running: Running) -> None:
-        """Waits for an agent that has all its answers, or ends its episode."""
+        """Updates an episode that has no unanswered call.
+
+        If its agent is still running, the engine will wait for the next call. Otherwise the
+        episode's record is completed and passed on.
+        """
         self.awaited.discard(running)
         if running.episode.num_unanswered:
             return
@@ -365,7 +395,10 @@ class AgentEpisodes:
         self._offer_room()
 
     def _pass_on(self, running: Running, response: Response, conversation: Conversation) -> None:
-        """Completes the record of an episode before another thread may score it."""
+        """Completes an episode's record, then calls `on_response`.
+
+        The record must be complete first, since another thread may score the episode at once.
+        """
         record = running.episode.record
         num_sequences = len({turn.context for turn in record.merged.turns})
         record.episode = record.episode._replace(sequences=num_sequences)

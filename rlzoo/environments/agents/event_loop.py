@@ -1,7 +1,8 @@
 """The event loop that the episodes of an `async def` agent share.
 
-One loop lets them share locks and connections, as in the agent's own program, also with those of a
-later run. An episode can also block it, so the loop knows whose task it runs.
+With a single loop, episodes can share locks and connections, as they would in the agent's own
+program, even with the episodes of a later run. But one episode can also block the loop, so the loop
+tracks which episode owns each task.
 """
 
 import asyncio
@@ -16,11 +17,12 @@ from weakref import WeakKeyDictionary
 from rlzoo.environments.agents.threads import end_later
 from rlzoo.utils.event_loops import LoopThread
 
-RESPONSE_SECONDS = 0.5  # a loop that runs one task for this long is blocked
+# The event loop counts as blocked if one task runs for this long without yielding.
+RESPONSE_SECONDS = 0.5
 
 
 class Owner(NamedTuple):
-    """The episode that has started a task."""
+    """Identifies the episode that has started an asyncio task."""
 
     agent: object
     api_key: str
@@ -30,7 +32,7 @@ _owner: ContextVar[Owner | None] = ContextVar("rlzoo_episode", default=None)
 
 
 class IdleSelector(selectors.DefaultSelector):
-    """Sets events as soon as its loop has nothing more to run."""
+    """A selector that sets the events in `when_idle` once its loop has nothing left to run."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,7 +45,7 @@ class IdleSelector(selectors.DefaultSelector):
 
 
 class AgentLoop(LoopThread):
-    """An event loop that knows the episode of each task."""
+    """An event loop that tracks which episode each task belongs to."""
 
     def make_loop(self) -> asyncio.AbstractEventLoop:
         self.selector = IdleSelector()
@@ -61,7 +63,7 @@ class AgentLoop(LoopThread):
             _owner.reset(token)
 
     def blocking_owner(self) -> Owner | None:
-        """The owner of the task that blocks the loop; None if the loop is free."""
+        """Returns the owner of the task that is blocking the loop, or None if none is."""
         task = asyncio.current_task(self.loop)
         has_run = threading.Event()
         self.call_soon(has_run.set)
@@ -70,14 +72,16 @@ class AgentLoop(LoopThread):
         return self.owners.get(task) if asyncio.current_task(self.loop) is task else None
 
     def wait_until_idle(self) -> None:
-        """Returns when all tasks wait for something, or after `RESPONSE_SECONDS`."""
+        """Waits until all tasks are waiting for something, for at most `RESPONSE_SECONDS`."""
         is_idle = threading.Event()
         self.call_soon(self.selector.when_idle.append, is_idle)
         is_idle.wait(RESPONSE_SECONDS)
 
     def release(self, agent: object) -> None:
-        """Cancels the tasks that the episodes of an agent have left; closes the loop if one of
-        them blocks it."""
+        """Cancels the tasks that an agent's episodes have left behind.
+
+        If one of these tasks blocks the loop, the whole loop is closed instead.
+        """
         owner = self.blocking_owner()
         if owner is not None and owner.agent is agent:
             self.close()

@@ -1,4 +1,4 @@
-"""What the end of an agent means for the reward of its episode."""
+"""Derives the reward of an episode from how its agent ended."""
 
 import math
 import re
@@ -19,10 +19,12 @@ LIBRARY_FOLDERS = (
     "/lib/python3",
     "/rlzoo/environments/agents/",
 )
-MAX_MEMBERS = 3  # of an exception group, in its description
-MAX_MESSAGE = 300  # characters of an exception
-MAX_REWARD = 3.4e38  # in float32
-DEADLINE_MODULES = ("asyncio.", "concurrent.futures.")  # whose TimeoutError ends a wait for code
+# The description of an exception group lists at most this many of its exceptions.
+MAX_MEMBERS = 3
+MAX_MESSAGE = 300  # An exception's message is cut to about this many characters.
+MAX_REWARD = 3.4e38  # about the largest number that float32 can hold
+# A TimeoutError from these modules means that a wait for other code has timed out.
+DEADLINE_MODULES = ("asyncio.", "concurrent.futures.")
 
 
 class InvalidResult(TypeError):
@@ -34,19 +36,19 @@ class NotAwaited(RuntimeError):
 
 
 class Ending(NamedTuple):
-    """How the agent's function ended: it returned a value, raised, or was stopped at a limit."""
+    """How the agent's function ended: it returned a value, raised an error, or hit a limit."""
 
     value: Any = None
     error: BaseException | None = None
-    limit: str | None = None  # the name of its setting
+    limit: str | None = None  # the name of the limit's setting, if one was reached
 
 
 def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str = "") -> None:
-    """Completes the record of an episode that has its calls.
+    """Writes an episode's outcome into its record, which must already hold its calls.
 
-    An outage, and an episode without a call, say nothing about the policy and do not train. After
-    any other error and at a limit, the episode gets the lowest reward, because the policy may have
-    caused it.
+    An episode does not train if a service had an outage or if the agent never called the policy,
+    since neither says anything about the policy. After any other error, and at a limit, the episode
+    gets the lowest reward, because the policy may have caused it.
 
     Args:
         refusal: why the endpoint has refused the latest request, if it has.
@@ -87,13 +89,16 @@ def why_no_call(limit: str | None, refusal: str) -> str:
 
 
 def add_final_answer(record: EpisodeRecord, text: str) -> None:
-    """Makes a text the last message, which rewards score."""
+    """Makes `text` the episode's last message, which is the one that rewards score."""
     if not record.messages or record.messages[-1]["content"] != text:
         record.messages.append({"role": "assistant", "content": text})
 
 
 def with_checked_value(ending: Ending) -> Ending:
-    """An ending whose value is None, text or a float. A scalar of NumPy or PyTorch is a number."""
+    """Returns the ending with a value that is None, a string or a float.
+
+    NumPy and PyTorch scalars count as numbers. Any other value becomes an `InvalidResult` error.
+    """
     value = ending.value
     if value is None or isinstance(value, str):
         return ending
@@ -108,7 +113,10 @@ def with_checked_value(ending: Ending) -> Ending:
 
 
 def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
-    """Whether a value is a whole number above the usual rewards, and stands in a message."""
+    """Returns whether `value` is a whole number above 1 that appears in the message.
+
+    Such a number is above the usual range of rewards.
+    """
     if not (isinstance(value, int | float) and 1 < value <= MAX_REWARD and value == int(value)):
         return False
     calls = (call["function"]["arguments"] for call in message.get("tool_calls", ()))
@@ -116,8 +124,11 @@ def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
 
 
 def is_deadline(error: BaseException) -> bool:
-    """Whether the agent's own code has stopped waiting, as with `asyncio.wait_for`. Like
-    environment.seconds, that may have ended a program of the policy."""
+    """Returns whether the error is a timeout that the agent set, as with `asyncio.wait_for`.
+
+    Such a timeout is not an outage. Like `environment.seconds`, it may have ended a program that
+    the policy wrote.
+    """
     if type(error) is not TimeoutError:
         return False
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -134,10 +145,11 @@ def is_users_file(path: str) -> bool:
 
 
 def describe_error(error: BaseException, groups: tuple[BaseException, ...] = ()) -> str:
-    """An exception with its first cause, or the members of a group of exceptions.
+    """Describes an exception with its root cause, or the members of an exception group.
 
     Args:
-        groups: that are being described. A member that is raised again has its group as a cause.
+        groups: the exception groups that are already being described. They are skipped as causes,
+            since a member that is raised again has its own group as its cause.
     """
     if isinstance(error, BaseExceptionGroup):
         members = (describe_error(member, (*groups, error)) for member in error.exceptions)
@@ -149,13 +161,13 @@ def describe_error(error: BaseException, groups: tuple[BaseException, ...] = ())
     if isinstance(cause, BaseExceptionGroup):
         wrapper = "" if error in cause.exceptions else f"{text}, caused by "
         return wrapper + describe_error(cause, groups)
-    if cause is error or one_line(cause) in text:  # the exception says it already
+    if cause is error or one_line(cause) in text:  # The message already includes the cause.
         return text
     return f"{text}, caused by {describe_exception(cause)}"
 
 
 def first_cause(error: BaseException) -> BaseException:
-    """The exception at the top of a traceback, which frameworks wrap in their own."""
+    """Returns the root cause of an exception, which frameworks wrap in their own exceptions."""
     chain = [error]
     while not isinstance(chain[-1], BaseExceptionGroup):
         earlier = [cause for cause in causes(chain[-1]) if cause not in chain]
@@ -166,7 +178,7 @@ def first_cause(error: BaseException) -> BaseException:
 
 
 def describe_exception(error: BaseException) -> str:
-    """An exception, with the last line of the user's own code on its way."""
+    """Describes an exception, with the last line of the user's own code in its traceback."""
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if is_users_file(frame.filename)]
     place = f" ({own[-1].filename.rpartition('/')[2]}, line {own[-1].lineno})" if own else ""
@@ -174,7 +186,7 @@ def describe_exception(error: BaseException) -> str:
 
 
 def shorten(text: str, length: int) -> str:
-    """A text of at most about this length, cut between words if it has any."""
+    """Cuts a text to about `length` characters, between words if possible."""
     if len(text) <= length:
         return text
     return f"{text[:length].rpartition(' ')[0] or text[:length]} ..."

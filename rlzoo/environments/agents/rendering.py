@@ -1,9 +1,9 @@
-"""From the messages of an agent to the tokens that the policy reads, and from its tokens back.
+"""Converts an agent's messages to prompt tokens, and the policy's tokens back to a message.
 
-Encoding an answer again may give other tokens than the policy sampled, and would begin a new
-sequence at every turn. So a conversation that goes on after one of the policy's own answers keeps
-that answer's tokens, and only what follows is encoded. Where the chat template changes the history,
-as by dropping earlier thoughts, the policy reads what the template writes.
+Encoding an answer again may give different tokens than the policy sampled, which would start a new
+training sequence at every turn. So if a conversation continues after one of the policy's own
+answers, it keeps that answer's tokens, and only the rest is encoded. If the chat template changes
+the history, for example by dropping earlier thoughts, the policy reads what the template writes.
 """
 
 import hashlib
@@ -34,66 +34,79 @@ from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
 
-LAYOUT = re.compile(r"\s+|</?think>")  # in which templates write one answer differently later on
+# Matches whitespace and think tags. Comparisons ignore them, since templates may write them
+# differently once an answer is part of the history.
+LAYOUT = re.compile(r"\s+|</?think>")
 END_OF_THOUGHTS = "</think>"
-MAX_FORMATS = 256  # sets of tools whose formats are kept
+# The cache of tool formats holds at most this many different sets of tools.
+MAX_FORMATS = 256
 
 
 class AgentToolFormat(ToolFormat):
     def check(self) -> None:
-        """Refuses no template: one that changes earlier messages begins a new sequence."""
+        """Accepts every chat template.
+
+        If a template changes earlier messages, the agent's next call just starts a new sequence.
+        """
 
     def _checked(self, name: str, arguments: Any) -> Call:
-        if not are_readable(json.dumps(arguments)):  # the agent could not send the call back
+        # Such a call counts as invalid, since the agent could not send it back in its next request.
+        if not are_readable(json.dumps(arguments)):
             return Call(error=UNREADABLE_ARGUMENTS)
         return super()._checked(name, arguments)
 
 
 class Chat(NamedTuple):
-    """The messages of a request, rendered."""
+    """The messages of an agent's request, with their text as the chat template renders it."""
 
-    messages: list[Message]  # as the agent has sent them
-    digests: list[bytes]  # [i]: of the tools and the first i messages
+    messages: list[Message]  # the messages as the agent sent them
+    digests: list[bytes]  # Entry i is a digest of the tools and the first i messages.
     tool_format: ToolFormat | None
-    prompt: Prompt  # of the episode, with the request's arguments of the chat template
+    prompt: Prompt  # the episode's prompt, with the request's chat template arguments added
     has_prefill: bool  # whether the answer continues the last message
-    instructions: str  # about the form of the reply
-    text: str = ""  # up to the begin of the answer
+    instructions: str  # the text that tells the policy which format the reply must have
+    text: str = ""  # the rendered prompt, up to where the answer starts
 
     @property
     def prefill(self) -> str:
-        """The begin of the answer, which the agent has written."""
+        """The start of the answer, if the agent has written it for the policy to continue."""
         return str(self.messages[-1]["content"]) if self.has_prefill else ""
 
     @property
     def opens_think(self) -> bool:
-        """Whether the policy's text begins within thoughts."""
+        """Whether the policy's text starts inside an open <think> block."""
         before = self.text.rstrip().removesuffix(self.prefill.strip()).rstrip()
         is_opened = before.endswith("<think>") or "<think>" in self.prefill
         return is_opened and END_OF_THOUGHTS not in self.prefill
 
 
 class Answer(NamedTuple):
-    """A response as the agent gets it."""
+    """A decoded response of the policy, in the form in which the agent gets it."""
 
     choice: Choice
-    text: str  # of its message, with a prefill and the stop string
-    digest: bytes  # of a conversation that ends with it; see `Chat.digests`
-    history: bytes  # digest of the text that the policy has read, and of its thoughts
+    text: str  # the message's content, including any prefill and the stop string
+    digest: bytes  # identifies the conversation that ends with this answer; see `Chat.digests`
+    history: bytes  # a digest of the text that the policy read, followed by its thoughts
     history_length: int
     invalid_calls: int
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Identifies a conversation, whatever a framework does to ids, JSON, the spaces around an
-    answer and the form of its thoughts."""
+    """Returns the digest of a conversation, from its last message and the digest before it.
+
+    The digest ignores what frameworks tend to change: ids, JSON formatting, the spaces around an
+    answer, and the form of its thoughts.
+    """
     content = split_thoughts(message) if message["role"] == "assistant" else message["content"]
     identity = [message["role"], content, called_functions(message)]
     return digest(before.hex() + json.dumps(identity, sort_keys=True))
 
 
 def split_thoughts(message: Mapping[str, Any]) -> tuple[str, str]:
-    """The thoughts of an answer, from a key of their own or from its text, and the other text."""
+    """Splits an answer into its thoughts and the remaining text.
+
+    The thoughts may be in a separate key of the message, or in its content.
+    """
     apart = next((str(message[key]) for key in THOUGHT_KEYS if key in message), "")
     thoughts, tag, text = message["content"].partition(END_OF_THOUGHTS)
     if not tag:
@@ -111,10 +124,11 @@ class Renderer:
 
     template: PromptTemplate
     tokenizer: PreTrainedTokenizerBase
-    stop_ids: Sequence[int]  # tokens that end an answer
+    stop_ids: Sequence[int]  # the ids of the tokens that end an answer
     describe: bool = True  # whether prompts describe the tools of a request
-    describe_format: bool = True  # and the form that it demands of the reply
-    formats: dict[str, ToolFormat] = field(default_factory=dict)  # by the JSON of the tools
+    describe_format: bool = True  # whether prompts describe the reply format that is requested
+    # A cache of tool formats, keyed by the JSON of the tools.
+    formats: dict[str, ToolFormat] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.options = self.template.options(self.tokenizer)
@@ -124,7 +138,7 @@ class Renderer:
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
 
     def has_made(self, prompt: Prompt) -> bool:
-        """Whether the tokens of a prompt come from this template."""
+        """Returns whether this renderer's template produced the tokens of a prompt."""
         try:
             (encoded,) = self.template.encode([prompt], self.tokenizer, ANY_LENGTH)
         except UserError:
@@ -132,10 +146,10 @@ class Renderer:
         return encoded.token_ids == prompt.token_ids
 
     def render(self, request: ChatRequest, prompt: Prompt) -> Chat:
-        """The messages of a request in the episode of a prompt.
+        """Renders the messages of a request that was made in the episode of `prompt`.
 
         Raises:
-            ApiError: the chat template fails, or would leave out a part of them.
+            ApiError: the chat template fails, or would leave out a part of the messages.
         """
         messages = [message.for_template() for message in request.messages]
         tools = json.dumps(request.tools or [])
@@ -158,11 +172,11 @@ class Renderer:
     def continuation(
         self, chat: Chat, index: int, answer: Answer, last_token: int
     ) -> list[int] | None:
-        """The tokens of a chat that follow the policy's own answer, which is message `index`.
+        """Encodes the part of a chat that follows message `index`, the policy's own answer.
 
         Returns:
-            None if the template writes what came before in another way than the policy read it, or
-            marks no end of an answer.
+            The tokens. The result is None if the template renders the earlier messages differently
+            than the policy read them, or if it does not mark the end of an answer.
         """
         history = LAYOUT.sub("", chat.text)[: answer.history_length]
         if digest(history) != answer.history:
@@ -172,7 +186,9 @@ class Renderer:
         before = self._for_template(chat.messages[: index + 1], chat)
         messages = self._for_template(chat.messages, chat)
         functions = called_functions(before[-1])
-        if functions:  # some templates leave out the text beside a call
+        # The marker goes into the last tool call, since some templates drop the text next to a
+        # call.
+        if functions:
             functions[-1] = functions[-1] | {"arguments": {"end": PROBE}}
             marked = with_functions(before[-1], functions)
         else:
@@ -183,7 +199,8 @@ class Renderer:
         if not ends:
             return None
         start, end = min(ends)
-        if rest[:start].strip() and not functions:  # it ends a later message
+        # The end token that was found belongs to a later message, not to this answer.
+        if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:
             start += len(end)
@@ -192,12 +209,14 @@ class Renderer:
     def answer(
         self, request: ChatRequest, chat: Chat, response: Response, stop: Sequence[str], name: str
     ) -> Answer:
-        """Decodes a response, and reads its calls of tools. If one of them is invalid, the agent
-        gets all as text.
+        """Decodes a response, and parses its tool calls.
+
+        If any call is invalid, the agent gets the whole response as plain text.
 
         Args:
-            stop: the stop strings of the run. Those of the request are cut off, as OpenAI does.
-            name: from which the ids of the calls are made.
+            stop: the run's stop strings. The request's own stop strings are cut off the text, as
+                OpenAI does.
+            name: a unique string from which the ids of the tool calls are derived.
         """
         whole = without_stop(response_text(self.tokenizer, response.token_ids, self.stop_ids), stop)
         text = min([whole, *(whole.partition(string)[0] for string in request.stop)], key=len)
@@ -232,15 +251,18 @@ class Renderer:
         return self.formats[tools]
 
     def _for_template(self, messages: Sequence[Message], chat: Chat) -> list[Message]:
-        """Messages of a chat with its instructions, and with calls and results as `environment=`
-        writes them for this template."""
+        """Prepares messages for the chat template, and adds the chat's instructions.
+
+        Tool calls and results are written as `environment=` would write them for this template.
+        """
         tool_format = chat.tool_format
         if tool_format is None:
             return with_instructions([*messages], chat.instructions)
         calls = (call for message in messages for call in message.get("tool_calls", ()))
         names = {call["id"]: call["function"]["name"] for call in calls}
         written: list[Message] = []
-        results: list[tuple[str, str]] = []  # of the latest calls
+        # (name, text) of each result since the last other message
+        results: list[tuple[str, str]] = []
         for message in messages:
             if message["role"] != "tool":
                 results = []
@@ -251,7 +273,8 @@ class Renderer:
             if tool_format.native:
                 written.append(message | {"name": name, "content": text})
                 continue
-            if results:  # they share one message
+            # Consecutive results share one message, so the previous one is replaced.
+            if results:
                 written.pop()
             results.append((name, text))
             written += tool_format.messages(results)
@@ -271,7 +294,7 @@ class Renderer:
 
 
 def with_instructions(messages: list[Message], instructions: str) -> list[Message]:
-    """Messages with a text before the first one of the user."""
+    """Returns the messages with `instructions` prepended to the first user message."""
     if not instructions:
         return messages
     first = next((i for i, message in enumerate(messages) if message["role"] == "user"), 0)
@@ -280,14 +303,17 @@ def with_instructions(messages: list[Message], instructions: str) -> list[Messag
 
 
 def calls_as_text(message: Message) -> Message:
-    """A message with its calls in its text, for a template that knows no tools."""
+    """Moves a message's tool calls into its text, for a template that does not support tools."""
     calls = (json.dumps(function, ensure_ascii=False) for function in called_functions(message))
     text = message["content"] + "".join(f"<tool_call>{call}</tool_call>" for call in calls)
     return {key: value for key, value in message.items() if key != "tool_calls"} | {"content": text}
 
 
 def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
-    """An answer with calls, in OpenAI's form. Mistral's template wants ids of nine characters."""
+    """Builds an assistant message with tool calls, in OpenAI's format.
+
+    The ids of the calls have nine characters, which Mistral's chat template requires.
+    """
     tool_calls = [
         {
             "id": digest(f"{name} {i}").hex()[:9],
@@ -303,9 +329,10 @@ def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
 
 
 def text_before_calls(text: str, tool_format: ToolFormat) -> str:
-    """The thoughts of an answer, and what it says before its first call."""
+    """Returns an answer's thoughts and the text before its first tool call."""
     thoughts, tag, rest = text.partition(END_OF_THOUGHTS)
-    if not tag or not tool_format.parse(rest):  # the tag stands in a call
+    # If no call follows the </think> tag, the tag is inside a call and does not end any thoughts.
+    if not tag or not tool_format.parse(rest):
         thoughts = tag = ""
         rest = text
     markers = [tool_format.open or "{", *["<function="] * tool_format.is_xml]
@@ -313,6 +340,8 @@ def text_before_calls(text: str, tool_format: ToolFormat) -> str:
 
 
 def through_stop(whole: str, text: str, stop: Sequence[str]) -> str:
-    """An answer with the stop string that ended it. The policy's tokens have that string, so an
-    agent that leaves it out has changed the answer."""
+    """Returns `text` with the stop string that ended it appended.
+
+    The policy's tokens include that string. So an agent that omits it has changed the answer.
+    """
     return text + next((string for string in stop if whole.startswith(string, len(text))), "")

@@ -1,8 +1,9 @@
-"""Tells the policy what a request demands of the reply: JSON of a schema, or a call of a tool.
+"""Tells the policy which reply a request demands: JSON that follows a schema, or a tool call.
 
-Other servers enforce this while they sample. The loss assumes free sampling, so here the policy
-reads the demand and learns to meet it. It reads a schema as the form of a reply, because small
-models that are shown the schema itself copy it (experiments/agents).
+Other servers enforce the format by constrained decoding. The loss assumes unconstrained sampling,
+so here the policy reads the demand in its prompt and learns to meet it. A schema is shown as a
+template of the reply with placeholders, because small models that see the schema itself copy it
+(experiments/agents).
 """
 
 import json
@@ -11,16 +12,19 @@ from typing import Any
 
 from rlzoo.environments.agents.chat_api import ChatRequest, ResponseFormat
 
-# Keywords that say nothing about a reply
+# These keywords of a JSON schema do not constrain the reply, so they are not shown to the policy.
 ANNOTATIONS = ("title", "$defs", "definitions", "$schema", "$id", "$comment")
 
 
 class NoForm(ValueError):
-    """A schema cannot be written as one form, such as that of a tree."""
+    """Raised if a schema cannot be shown as one template, such as the schema of a tree."""
 
 
 def reply_instructions(request: ChatRequest, describes_tools: bool) -> str:
-    """The text before the user's first message; empty if the request demands nothing."""
+    """Returns the instructions on the reply's format, or "" if the request demands none.
+
+    They are placed before the user's first message.
+    """
     if request.forces_call:
         sentence = call_instruction(request.tool_choice) if describes_tools else ""
     else:
@@ -48,13 +52,13 @@ def format_instruction(response_format: ResponseFormat | None) -> str:
 
 
 def reply_form(schema: Any, root: Mapping[str, Any], references: tuple[str, ...] = ()) -> str:
-    """A value of a schema with placeholders, such as `{"age": <integer> (minimum: 0)}`.
+    """Renders a JSON schema as a template, such as `{"age": <integer> (minimum: 0)}`.
 
-    Keywords that the form does not show follow it in parentheses, so that none is lost.
+    Keywords that the template does not express follow it in parentheses, so that none is lost.
 
     Args:
         root: the whole schema, into which `$ref` points.
-        references: those that have led to this schema.
+        references: the `$ref` values that have led to this schema, to detect recursion.
     """
     if not isinstance(schema, Mapping):
         raise NoForm
@@ -93,7 +97,8 @@ def reply_form(schema: Any, root: Mapping[str, Any], references: tuple[str, ...]
 
 
 def keyword_notes(keywords: Mapping[str, Any]) -> str:
-    if '"$ref"' in as_json(keywords):  # the definitions are not shown
+    # A `$ref` cannot be shown as a note, since the policy does not see the definitions.
+    if '"$ref"' in as_json(keywords):
         raise NoForm
     notes = [
         str(value) if key == "description" else f"{key}: {as_json(value)}"
@@ -103,7 +108,7 @@ def keyword_notes(keywords: Mapping[str, Any]) -> str:
 
 
 def resolve(reference: Any, root: Mapping[str, Any]) -> Any:
-    """The part of a schema that a `$ref` such as `#/$defs/Person` names."""
+    """Returns the part of a schema to which a `$ref` such as `#/$defs/Person` points."""
     document, *keys = str(reference).split("/")
     part: Any = root
     for key in keys:

@@ -1,7 +1,7 @@
-"""Threads of agents that go on after their episode has ended.
+"""Stops agent threads that keep running after their episode has ended.
 
-One that computes for ever, as in a program that the policy wrote, would hold Python's lock for half
-of the rest of the run.
+A thread that computes forever, such as in a program that the policy wrote, would hold the GIL half
+of the time for the rest of the run.
 """
 
 import threading
@@ -12,12 +12,13 @@ from typing import TypeVar
 
 from rlzoo.rewards.threads import in_background, raise_in_thread
 
-GRACE_SECONDS = 5.0  # in which an agent may clean up and end by itself
+# An agent has this long to clean up and exit by itself before its thread is stopped.
+GRACE_SECONDS = 5.0
 T = TypeVar("T")
 
 
 def in_thread(call: Callable[[], T], generator: Random) -> Future[T]:
-    """Runs a call in a thread, which is ended if the result is cancelled."""
+    """Runs `call` in a thread, and stops the thread if the returned future is cancelled."""
     started: Future[threading.Thread] = Future()
 
     def run() -> T:
@@ -34,8 +35,10 @@ def in_thread(call: Callable[[], T], generator: Random) -> Future[T]:
 
 
 def end_later(thread: threading.Thread) -> None:
-    """Raises SystemExit in a thread that is still alive after the time of grace. One that waits, or
-    runs compiled code, gets it at its next line of Python."""
+    """Raises SystemExit in a thread if it is still alive after GRACE_SECONDS.
+
+    A thread that is waiting or running native code gets the exception at its next line of Python.
+    """
 
     def end() -> None:
         thread.join(GRACE_SECONDS)
