@@ -262,7 +262,7 @@ class VLLMServerEngine(VLLMBase):
             self.local = None
 
     def wake(self) -> None:
-        """On the first call, waits for the replicas and checks that they serve this model.
+        """Waits for the replicas and checks that they serve this model, on the first call.
 
         All ranks must call it.
         """

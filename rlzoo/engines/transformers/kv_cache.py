@@ -45,7 +45,7 @@ class KVLayer(DynamicLayer):
         return self.set_views()
 
     def join(self, parts: Sequence[tuple[Self, RowSelection]], width: int, spare: int) -> None:
-        """See `KVCache.join`."""
+        """Replaces this layer's rows with rows of several layers; see `KVCache.join`."""
         for name in ("key_buffer", "value_buffer"):
             sources = [getattr(layer, name) for layer, _ in parts]
             _, heads, _, dim = sources[0].shape
