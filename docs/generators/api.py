@@ -27,7 +27,8 @@ SECTIONS = {
     " learning.losses.zero_without_advantage learning.losses.token_level"
     " learning.selection.unsolved_groups types.StoredResponse types.Turn types.turn_tokens"
     " learning.requirements.learns_from"
-    " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm",
+    " learning.traits.Traits algos.base.needs.Needs testing.check_algorithm"
+    " testing.explain_algorithm testing.Explanation",
     "Algorithms": "loop.supervised.SFT algos.distillation.OPD algos.distillation.OPSD"
     " algos.distillation.SDPO algos.distillation.HDPO algos.distillation.Distillation",
     "Writing a sampler": "Sampler samplers.base.Observation samplers.round_to_total",
@@ -56,6 +57,7 @@ MEMBERS = {  # the methods and properties that users call or override
     "Distillation": "token_divergence",
     "OPSD": "hints",
     "AvgAtK": "update",
+    "Explanation": "pushes differences figure save",
     "Rollouts": "correct lengths masks excluded is_stored is_added is_given sources prompt_ids at"
     " join without_added store",
     "Sampler": "choose allocate observe done keep weigh estimates metrics bounds state_dict"
@@ -121,8 +123,10 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     for node in ast.walk(arguments):
         if isinstance(node, ast.arg):
             node.annotation = None
+    is_class_method = any(ast.unparse(x) == "classmethod" for x in function.decorator_list)
+    hidden = ("", "cls" if is_class_method else "self")
     # A comma within a default splits it too, which `signature` only shows as a break of the line.
-    return [x for x in ast.unparse(arguments).split(", ") if x not in ("", "self", "cls")]
+    return [x for x in ast.unparse(arguments).split(", ") if x not in hidden]
 
 
 def signature(name: str, items: list[str]) -> str:

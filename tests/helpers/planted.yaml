@@ -618,6 +618,8 @@
 - [an empty update is called an overflow, GroupUpdates.report_overflow, 'module.update_watch.skipped != "empty"', "True", tests/strategies/test_skipped_updates.py]
 
 # rlzoo/testing
+- [an explanation marks no row with an error, measurements.are_close, return False, return True, tests/testing/test_explain_algorithm.py -k marked]
+- [an explanation keeps the averaging in rows with A, ExampleStep.pushes, "1 / float(shares[i])", float(num_tokens), tests/testing/test_explain_algorithm.py -k dr_grpo]
 - [an advisory law fails the check, Findings.add, "self.warnings if law in ADVISORY else self.broken", self.broken, tests/testing/test_check_algorithm.py -k advisory_laws_warn]
 - [the law of the temperature compares a step with itself, advisory_laws.check_temperature, "update_with_scaled_logits(probe, 2)", "update_with_scaled_logits(probe, 1)", tests/testing/test_check_algorithm.py -k advisory_laws_warn]
 - [an argument that only acts in a run is called unused, ArgumentCheck.changes_run, "repeated.checksums != run.checksums", "False", tests/testing/test_check_algorithm.py -k acts_elsewhere]
