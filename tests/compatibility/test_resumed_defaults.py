@@ -13,18 +13,12 @@ from rlzoo.compatibility import find_data_state
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.errors import UserError
 from rlzoo.samplers import Neyman
-from tests.api.plain_trainers import plain_trainer
+from tests.compatibility.short_runs import LORA, SIZES, fit, train
 from tests.helpers import warm
 from tests.lightning_table.programs import make_trainer
 from tests.loop.supervised.chat_models import assistant, user
 
 pytestmark = pytest.mark.slow
-LORA = {"r": 2}
-SIZES = {
-    **{"num_train": 16, "num_val": 2, "val_responses": 1, "max_response_tokens": 32},
-    **{"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16},
-    "engine": "transformers",
-}
 
 
 def make_released(file, target, has_record=True):
@@ -39,17 +33,6 @@ def make_released(file, target, has_record=True):
 
 def settings_of(sampler):
     return {name: getattr(sampler, name) for name in RELEASED_GVM}
-
-
-def fit(folder, sampler, epochs, ckpt_path=None, lr=None, **settings):
-    """Trains; returns the Trainer and its checkpoint."""
-    trainer = plain_trainer(folder, max_epochs=epochs, limit_val_batches=0)
-    data = RolloutDataModule(sampler=sampler, seed=0, **SIZES, **settings)
-    with warm.process_kept():
-        algo = GRPO("tiny", lora=LORA, lr=lr, updates=1, seed=0)
-        trainer.fit(algo, datamodule=data, ckpt_path=ckpt_path)
-    trainer.save_checkpoint(folder / f"{epochs}.ckpt")
-    return trainer, folder / f"{epochs}.ckpt"
 
 
 @pytest.fixture(scope="module")
@@ -87,12 +70,6 @@ def test_only_a_released_run_reuses_pilots_in_one_step(tmp_path):
     assert trainer.lightning_module.lr_choice.configured == "auto"
     trainer, _ = fit(tmp_path, Neyman(reuse=True), 2, make_released(file, file))
     assert trainer.datamodule.sampler.reuse == "first_step"
-
-
-def train(run_dir, epochs, **settings):
-    common = {"sampler": "gvm", "model.lora": LORA, "trainer.max_epochs": epochs}
-    with warm.process_kept():
-        return rlzoo.train(run_dir=run_dir, report=False, logger="csv", **SIZES | common | settings)
 
 
 def test_run_keeps_the_released_defaults_unless_they_are_given(tmp_path):

@@ -589,7 +589,7 @@
 - [a long template hides the questions, Auto.choose, "self.difficulty.learn_template(prompts)\na, b, lengths = self.predict(prompts)", "a, b, lengths = self.predict(prompts)", tests/samplers/test_auto.py]
 - [auto forgets the results of a prompt, Auto.observe, "self.memory.observe(observation)\nself.difficulty.observe(observation)", self.difficulty.observe(observation), tests/samplers/test_auto.py]
 - [auto ignores the variance of rewards, Auto.choose, "not self.difficulty.has_verdicts", "False", tests/samplers/test_auto.py]
-- [auto ignores its discount, Auto.__init__, AcceptRateEstimates(discount), AcceptRateEstimates(MEMORY), tests/samplers/test_auto.py -k discount]
+- [auto ignores its discount, Auto.__init__, "self.memory = AcceptRateEstimates(discount)", "self.memory = AcceptRateEstimates(MEMORY)", tests/samplers/test_auto.py -k discount]
 - [a resumed auto takes the new discount, set_released_discount, "sampler.memory.discount = RELEASED_DISCOUNT", "sampler.memory.discount = MEMORY", tests/samplers/test_resumed_discount.py -k trainer-object]
 - [a source without verdicts looks unsolved, successes, "rollouts.has_verdicts and rollouts.sources_without_verdicts", "False", tests/rewards/test_by_source.py]
 - [what rounding leaves goes to the highest rates, round_to_total, wanted - counts if first is None else -first, wanted - counts if first is None else first, tests/samplers/test_gvm.py]

@@ -7,7 +7,7 @@ from lightning import Callback
 from rlzoo import Auto
 from rlzoo.compatibility import find_data_state
 from rlzoo.errors import UserError
-from tests.compatibility.test_resumed_defaults import fit, train
+from tests.compatibility.short_runs import fit, train
 
 
 class OpenAuto(Auto):
