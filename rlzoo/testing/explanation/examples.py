@@ -163,7 +163,7 @@ class ExampleStep(Step):
         passes = algo.logprob_passes
         has_own_scores = not self.replaced_results or overrides(algo, "score_batch")
         needs_models = has_own_scores or {*passes.read_scores} - {*MODEL_SCORES}
-        score = passes.score if needs_models else self._declare_scores
+        score: Callable[..., None] = passes.score if needs_models else self._declare_scores
         # The scores are replaced before `add_scores`, which may read them, and again after it.
         with (
             mock.patch.object(algo.mismatch, "check"),

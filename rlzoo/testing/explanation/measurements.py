@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -170,7 +171,7 @@ class Measurements:
         changes: list[dict[str, Any]] = [
             {field: on_middle_token(x, 1) if one_token else x} for x in factors
         ]
-        read = partial(torch.select, dim=0, index=LENGTH // 2) if one_token else torch.mean
+        read: Callable[[Tensor], Tensor] = itemgetter(LENGTH // 2) if one_token else torch.mean
         responses = [replace(plain, **change) for change in changes]
         return self.by_loss(responses, read, half_precision=field == "engine_ratio")
 
@@ -340,7 +341,7 @@ class Measurements:
     def token_block(self, field: str, values: tuple[float, ...]) -> Block:
         """Measures responses whose tokens differ in their "probability" or their "entropy"."""
         responses = group(1, 0, **{field: (values, values)})
-        rows = {}
+        rows: dict[str, Values] = {}
         has_effect = False
         for i, name in enumerate(("correct", "wrong")):
             row = rows[f"{name} response of 1 0"] = self.by_token(responses, i)
