@@ -12,6 +12,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
+from rlzoo.errors import is_out_of_memory
+
 # These operations only move or pick values, so their results are still booleans or integers.
 REARRANGING = frozenset(
     {
@@ -45,8 +47,12 @@ class DiscreteFloats(Tensor):
             named = {name: unwrap(value, choice) for name, value in (kwargs or {}).items()}
             return func(*unwrap(args, choice), **named)
 
-        with suppress(*REFUSALS):
+        try:
             result = call(None)
+        except REFUSALS as error:
+            if is_out_of_memory(error):
+                raise
+        else:
             is_rearranged = args and getattr(func, "__name__", "") in REARRANGING
             is_discrete = is_rearranged and isinstance(args[0], DiscreteFloats)
             return result.as_subclass(type(args[0])) if is_discrete else result

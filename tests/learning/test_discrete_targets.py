@@ -8,6 +8,7 @@ import torch
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.microbatching import Assignment, microbatch
 from rlzoo.types import Credit
+from rlzoo.types.discrete import BooleanFloats
 from tests.helpers.recorded import recorded_rollouts
 
 TABLE = torch.tensor([0.5, 1.5, 2.5])
@@ -71,3 +72,16 @@ def test_targets_keep_their_type_on_another_device():
 def test_targets_of_a_step_without_responses_fit_both_types():
     empty = recorded_rollouts((3,)).at([])
     check_uses(microbatch(empty, Assignment([], torch.ones(0), 0.0), Credit(torch.zeros(0)), 0))
+
+
+def test_lack_of_memory_is_not_taken_for_a_refused_type():
+    attempts = []
+
+    def allocate(flag):
+        attempts.append(flag.dtype)
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    flag = torch.ones(2).as_subclass(BooleanFloats)
+    with pytest.raises(torch.OutOfMemoryError):
+        BooleanFloats.__torch_function__(allocate, (), (flag,))
+    assert attempts == [torch.float32]
