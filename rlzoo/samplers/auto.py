@@ -19,8 +19,6 @@ NUM_FEATURES = 256
 # The regressions and `Auto.sums` multiply the weight of past observations by this factor in each
 # rollout step.
 DECAY = 0.95
-# The default of `Auto`'s `discount`. It decays slowly, since a prompt recurs once per pass.
-MEMORY = 0.999
 # The precision of the Gaussian prior on each regression weight. The intercept has a hundredth of
 # it.
 PRIOR_PRECISION = 0.5

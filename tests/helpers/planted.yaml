@@ -320,7 +320,7 @@
 - [the overlong filter keeps everything, excluded_responses, "rollouts.truncated & overlong_filter", "torch.zeros(len(rollouts), dtype=torch.bool)", tests/algos/test_algorithms.py]
 - [pairs are split, selected_groups, "[list(unit) for unit in selection]", "[[i] for unit in selection for i in unit]", tests/learning/test_laws.py tests/algos/test_iterative_dpo.py]
 - [what a sampler leaves out trains, excluded_responses, "barred if rollouts.sampler_mask is None else barred | ~rollouts.sampler_mask", barred, tests/samplers/test_samplers.py]
-- [a docstring cites a section that is not there, mixed_groups, '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; official code keeps it (docs/formulas.md 7.2).\n    ''', '''[N] bool, rollouts of groups with correct and wrong responses (Reinforce-Rej, DAPO).\n\n    A group of one is never mixed and is dropped; official code keeps it (docs/formulas.md 7.9).\n    ''', tests/test_docs.py]
+- [a docstring cites a section that is not there, mixed_groups, "\"\"\"Marks the rollouts of groups that have both correct and wrong responses, [N] bool.\\n\\n    Reinforce-Rej and DAPO train on these. A group of one is never mixed and is dropped, while the\\n    authors' code keeps it (docs/formulas.md 7.2).\\n    \"\"\"", "\"\"\"Marks the rollouts of groups that have both correct and wrong responses, [N] bool.\\n\\n    Reinforce-Rej and DAPO train on these. A group of one is never mixed and is dropped, while the\\n    authors' code keeps it (docs/formulas.md 7.9).\\n    \"\"\"", tests/test_docs.py]
 - [what nobody could verify is blamed, plus_minus_one, rollouts.verdicts == int(Verdict.WRONG), ~rollouts.correct, tests/algos/test_algorithms.py]
 - [a reference takes no memory, traits.needs_reference_model, "'ref_logprobs' in (*algo.scores, *algo.credit_scores)", "False", tests/memory/test_forecast.py]
 
@@ -344,7 +344,7 @@
 
 # rlzoo/loop
 - [a method that lacks its input trains in silence, RolloutLoop.next_updates, "self.requirement_checks.warn_of_missing(requirements, rollouts)", pass, tests/loop/test_requirements.py]
-- [a step without solutions warns though other rows have some, RequirementChecks.describe_missing_solutions, self.data_has_solutions, "False", tests/loop/test_requirements.py]
+- [a step without solutions warns though other rows have some, RequirementChecks.describe_missing_solutions, "any(prompt.solution for prompt in rollouts.prompts) or self.data_has_solutions", "any(prompt.solution for prompt in rollouts.prompts)", tests/loop/test_requirements.py]
 - [a resumed run repeats the algorithm's warnings, RolloutLoopBase.on_load_checkpoint, 'state.get("warnings", [])', "[]", tests/loop/test_requirements.py]
 - [a group that the sampler drops counts as trained, prompt_choice.count_prompts, "rollouts.group_ids[rollouts.sampler_mask]", "rollouts.group_ids", tests/samplers/test_prompt_choice.py]
 - [a repeat in a mixture counts as another prompt, id_in_data, "prompt_id if is_in_data else original_id", "prompt_id", tests/samplers/test_prompt_choice.py]
@@ -589,8 +589,8 @@
 - [a long template hides the questions, Auto.choose, "self.difficulty.learn_template(prompts)\na, b, lengths = self.predict(prompts)", "a, b, lengths = self.predict(prompts)", tests/samplers/test_auto.py]
 - [auto forgets the results of a prompt, Auto.observe, "self.memory.observe(observation)\nself.difficulty.observe(observation)", self.difficulty.observe(observation), tests/samplers/test_auto.py]
 - [auto ignores the variance of rewards, Auto.choose, "not self.difficulty.has_verdicts", "False", tests/samplers/test_auto.py]
-- [auto ignores its discount, Auto.__init__, "self.memory = AcceptRateEstimates(discount)", "self.memory = AcceptRateEstimates(MEMORY)", tests/samplers/test_auto.py -k discount]
-- [a resumed auto takes the new discount, set_released_discount, "sampler.memory.discount = RELEASED_DISCOUNT", "sampler.memory.discount = MEMORY", tests/samplers/test_resumed_discount.py -k trainer-object]
+- [auto ignores its discount, Auto.__init__, "self.memory = AcceptRateEstimates(discount)", "self.memory = AcceptRateEstimates(0.999)", tests/samplers/test_auto.py -k discount]
+- [a resumed auto takes the new discount, set_released_discount, "sampler.memory.discount = RELEASED_DISCOUNT", "sampler.memory.discount = 0.999", tests/samplers/test_resumed_discount.py -k trainer-object]
 - [a source without verdicts looks unsolved, successes, "rollouts.has_verdicts and rollouts.sources_without_verdicts", "False", tests/rewards/test_by_source.py]
 - [what rounding leaves goes to the highest rates, round_to_total, wanted - counts if first is None else -first, wanted - counts if first is None else first, tests/samplers/test_gvm.py]
 - [budgets above the cap, GVM.budgets, "round_to_total(weights, total, low, self.largest_budget(len(weights), total), first)", "round_to_total(weights, total, low, None, first)", tests/samplers/test_gvm.py]

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from rlzoo.samplers import Auto, Observation
-from rlzoo.samplers.auto import MEMORY
 from rlzoo.samplers.rates import beta_parameters
 from rlzoo.types import Prompt
 
@@ -134,7 +133,7 @@ def test_own_results_update_the_prediction_as_a_beta_prior():
     assert sampler.estimates(prompts)["accept_rate"] == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("settings", "discount"), [({}, MEMORY), ({"discount": 0.99}, 0.99)])
+@pytest.mark.parametrize(("settings", "discount"), [({}, 0.999), ({"discount": 0.99}, 0.99)])
 def test_own_results_fade_by_the_discount(settings, discount):
     sampler = Auto(**settings)
     early, late = questions(2)

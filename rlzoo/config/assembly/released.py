@@ -38,7 +38,7 @@ from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
-from rlzoo.samplers.auto import MEMORY, Auto
+from rlzoo.samplers.auto import Auto
 from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
 from rlzoo.utils.targets import ancestors, is_kind, target_of
 from rlzoo.utils.values import value_at
@@ -172,7 +172,8 @@ def restore_discount(cfg: Settings) -> None:
         set_released_discount(sampler)
     elif is_kind(sampler, Auto):
         argument = constructor_signature(sampler).parameters.get("discount")
-        is_omitted = "discount" not in cfg.sampler and argument and argument.default == MEMORY
+        default = constructor_signature(Auto).parameters["discount"].default
+        is_omitted = "discount" not in cfg.sampler and argument and argument.default == default
         if is_omitted or "discount" in unset_sampler_keys(cfg, "auto"):
             add_settings(cfg.sampler, {"discount": RELEASED_DISCOUNT})
 
