@@ -20,7 +20,8 @@ from rlzoo.logs.machine import machine_bytes
 from rlzoo.loop.launch.run_dir import installed
 from rlzoo.utils.cluster import DRIVER, driver_version, why_no_cuda
 
-EXTRAS = {  # optional packages and their use, by extra of setup.cfg
+# Maps each extra of setup.cfg to its optional package and the feature that needs the package.
+EXTRAS = {
     "vllm": ("vllm", "sampling on GPUs"),
     "deepspeed": ("deepspeed", "strategy=deepspeed_*"),
     "peft": ("peft", "model.lora"),
@@ -32,9 +33,10 @@ EXTRAS = {  # optional packages and their use, by extra of setup.cfg
     "wandb": ("wandb", "logger=wandb"),
     "mlflow": ("mlflow-skinny", "logger=mlflow"),
 }
-MIN_MEMORY = 4e9  # bytes, for the tiny policy
-MIN_DISK = 5e9  # bytes, for its checkpoints
-STEP = (  # one rollout step
+MIN_MEMORY = 4e9  # bytes of memory that training the tiny policy needs
+MIN_DISK = 5e9  # bytes of disk space for the tiny policy's checkpoints
+# These overrides make a run that ends after one rollout step.
+STEP = (
     "sampler=uniform engine=transformers datamodule.prompts_per_epoch=8 limits.max_responses=64"
     " datamodule.responses_per_step=64 data.num_val=8 val_every=0 report=false"
     " callbacks.export=null"
@@ -42,13 +44,13 @@ STEP = (  # one rollout step
 
 
 class Finding(NamedTuple):
-    mark: Literal["ok", "-", "FIX"]  # "-" is a note
+    mark: Literal["ok", "-", "FIX"]  # "-" marks a note that needs no action.
     name: str
     text: str
 
 
 def findings(quick: bool) -> Iterator[Finding]:
-    """The result of each check, the fastest first."""
+    """Runs the checks, the fastest first, and yields the result of each."""
     yield packages(metadata.requires("rlzoo-llm") or [])
     for extra, (package, use) in EXTRAS.items():
         if release := installed(package) or installed(f"{package}-cpu"):
@@ -66,10 +68,10 @@ def findings(quick: bool) -> Iterator[Finding]:
 
 
 def packages(required: Sequence[str]) -> Finding:
-    """Whether the required packages are installed in supported versions.
+    """Checks whether the required packages are installed in supported versions.
 
     Args:
-        required: requirements in the package's metadata, extras included.
+        required: the requirements in rlzoo's package metadata. Those of extras are skipped.
     """
     missing = []
     for requirement in map(Requirement, required):
@@ -102,7 +104,7 @@ def enough(name: str, size: float, minimum: float, description: str) -> Finding:
 
 
 def training_step() -> Finding:
-    """Trains for one rollout step, as a user would."""
+    """Trains for one rollout step in a subprocess, as a user would, and reports the outcome."""
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.executable, "-m", "rlzoo.run", *STEP, f"run_dir={folder}/run"]
         began = time.monotonic()

@@ -1,4 +1,4 @@
-"""What `plan=true` knows without loading anything: the sizes of the recipes' models."""
+"""The sizes of the recipes' models, built in so that `plan=true` does not have to download them."""
 
 from typing import Any
 
@@ -6,8 +6,8 @@ from transformers import AutoConfig, PretrainedConfig
 
 from rlzoo.models.loading import load_config
 
-# Published config.json of the recipes' models, so that `plan=true` needs no hub. A run reads the
-# model's own file.
+# KEYS and SIZES hold values from the published config.json of the recipes' models, so that
+# `plan=true` works without the Hugging Face hub. A real run reads the model's own file.
 KEYS = (
     "model_type",
     "vocab_size",
@@ -33,7 +33,7 @@ SIZES: dict[str, tuple[Any, ...]] = {
 def read_config(
     path: str, trust_remote_code: bool = False, key: str = "model.path"
 ) -> PretrainedConfig:
-    """`load_config`, which reads no file for a hub name in SIZES."""
+    """Returns a model's configuration from SIZES if it is listed, or else from `load_config`."""
     if path not in SIZES:
         return load_config(path, trust_remote_code, key)
     config: PretrainedConfig = AutoConfig.for_model(**dict(zip(KEYS, SIZES[path], strict=True)))

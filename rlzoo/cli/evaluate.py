@@ -40,15 +40,18 @@ from rlzoo.utils.values import (
     Threads,
 )
 
-# Settings of all suites
+# These top-level settings apply to every evaluation suite.
 SHARED_SETTINGS = ("k", "temperature", "top_p", "top_k", "max_response_tokens", "stop")
-READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k")}  # instead of generating
-DERIVED = {  # keys that an evaluation overwrites, and what to do instead
+# `compare=` and `rescore=` generate no responses. This lists the settings that each still reads.
+READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k")}
+# The evaluation sets these keys itself. Each maps to the advice for a user who tries to set it.
+DERIVED = {
     "datamodule.max_prompt_tokens": "Leave it out: no question is dropped for its length.",
     "datamodule.max_response_tokens": "Set max_response_tokens.",
     "model.init_from": "Set model=CHECKPOINT.",
 }
-EVALUATE: dict[str, Any] = {  # keys of evaluate.yaml
+# The types of the settings in conf/evaluate.yaml.
+EVALUATE: dict[str, Any] = {
     "run_dir": PathText,
     "copies": PathText | None,
     "seed": Seed,
@@ -75,7 +78,7 @@ EVALUATE: dict[str, Any] = {  # keys of evaluate.yaml
 
 
 def main() -> None:
-    """Entry point; exits with 2 after a user's mistake and with 130 after Ctrl-C."""
+    """Runs `rlzoo evaluate`. Exits with code 2 after an error and with 130 after Ctrl-C."""
     log_to_terminal()
     show_warnings()
     arguments = sys.argv[1:]
@@ -105,24 +108,25 @@ def main() -> None:
         message = user_message(error, run_dir)
         if message is None or "debug=true" in arguments:
             traceback.print_exc()
-        if os.environ.get("LOCAL_RANK", "0") == "0":  # once on every machine
+        # Only the first process on each machine prints the error.
+        if os.environ.get("LOCAL_RANK", "0") == "0":
             print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
         sys.exit(2)
 
 
 def chooses_reward(arguments: Sequence[str]) -> bool:
-    """Whether a command line has `reward=`."""
+    """Returns whether the command line sets `reward=`."""
     return any(text.lstrip("+").startswith("reward=") for text in arguments)
 
 
 def command_overrides(arguments: Sequence[str]) -> list[str]:
-    """The overrides that a command line stands for."""
+    """Converts command-line arguments to Hydra overrides, expanding shorthands such as `model=`."""
     overrides = quoted_homes([*expand_rewards(arguments)])
     return [re.sub("^model=", "model.path=", text) for text in overrides]
 
 
 def user_message(error: BaseException, run_dir: Path) -> str | None:
-    """The message for an error that the user can fix; None for a bug."""
+    """Returns the message for an error that the user can fix, or None if the error is a bug."""
     next_step = "The responses generated so far are saved: run the same command again to continue."
     cause: BaseException | None = error
     while cause is not None:
@@ -136,9 +140,10 @@ def user_message(error: BaseException, run_dir: Path) -> str | None:
 
 
 def configuration(overrides: Sequence[str]) -> DictConfig:
-    """conf/evaluate.yaml with the overrides of a command line.
+    """Returns the settings of conf/evaluate.yaml with the command line's overrides applied.
 
-    Settings of all suites are copied to each suite that the command line does not set by name.
+    A top-level setting such as `k` is copied to every suite, unless the command line sets it for
+    that suite, as in `eval.NAME.k=`.
     """
     cfg = compose_config(overrides, "evaluate")
     if cfg.template is not None:

@@ -1,4 +1,4 @@
 """`rlzoo curate`: stages that make a training set from raw questions.
 
-Begin with `pipeline.py`, then `stage.py`.
+To read this package, begin with `pipeline.py`, then `stage.py`.
 """

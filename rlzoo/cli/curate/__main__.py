@@ -21,7 +21,8 @@ from rlzoo.run import INTERRUPTED, explain
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.values import PathText, Text
 
-SETTINGS: dict[str, Any] = {  # of curate.yaml itself
+# The types of the top-level settings of conf/curate.yaml.
+SETTINGS: dict[str, Any] = {
     "run_dir": PathText,
     "columns": Sequence[Text] | None,
     "debug": bool,
@@ -29,7 +30,7 @@ SETTINGS: dict[str, Any] = {  # of curate.yaml itself
 
 
 def main() -> None:
-    """Entry point; exits with 2 on a user error and 130 on Ctrl-C."""
+    """Runs `rlzoo curate`. Exits with code 2 after an error and with 130 after Ctrl-C."""
     log_to_terminal()
     overrides = quoted_homes(sys.argv[1:])
     if {"-h", "--help"} & set(overrides) or not overrides:
@@ -56,7 +57,7 @@ def main() -> None:
 
 
 def configuration(overrides: Sequence[str]) -> DictConfig:
-    """conf/curate.yaml with the overrides of a command line.
+    """Returns the settings of conf/curate.yaml with the command line's overrides applied.
 
     Raises:
         UserError: unknown keys or invalid values.

@@ -1,4 +1,4 @@
-"""Builds the source and the stages of a configuration, runs them, and writes the results."""
+"""Builds the data source and the curation stages from settings, runs them and saves the results."""
 
 import logging
 from pathlib import Path
@@ -27,10 +27,10 @@ REPORT = "report.markdown"
 
 
 def curate(cfg: DictConfig) -> None:
-    """Runs the rows of `data` through the stages of `curate` and writes the remaining ones.
+    """Runs the rows of `cfg.data` through the stages of `cfg.curate` and saves those that remain.
 
     Raises:
-        UserError: anything that the user can correct.
+        UserError: a setting, the data or the run directory has a problem that the user can correct.
     """
     if not cfg.curate:
         raise UserError("curate= names no stage. Set 'curate=[exact_duplicates,overlap]'.")
@@ -51,7 +51,9 @@ def curate(cfg: DictConfig) -> None:
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
         records = stage_records(cfg)
-        reserved = [*source_rows.schema.names, RECORDED]  # `rows` lacks long texts and lists
+        # No stage may add a column with one of these names. They come from the source, because
+        # `rows` omits the columns that hold long texts or lists.
+        reserved = [*source_rows.schema.names, RECORDED]
         folder = reserve(run_dir, STAGES)
         remaining, results = run_stages(rows, stages, folder, records, reserved)
         source_rows.write(remaining, reserve(run_dir, ROWS), excluded)

@@ -1,8 +1,8 @@
-"""Stages that remove repeated questions and questions of evaluation sets.
+"""Curation stages that remove duplicate questions, and questions that are in evaluation sets.
 
-Shared n-grams find copies, but only a tenth of the questions that a language model reworded. A
-reworded question keeps its answer, its numbers and some of its rare words, which find most of them
-(experiments/benchmarks/README.md has the figures).
+Matching n-grams finds copies, but only a tenth of the questions that a language model reworded. A
+reworded question keeps its answer, its numbers and some of its rare words, and comparing these
+finds most such questions (experiments/benchmarks/README.md has the figures).
 """
 
 import inspect
@@ -52,39 +52,54 @@ log = logging.getLogger(__name__)
 
 Array = NDArray[Any]
 
-NUM_PERMUTATIONS = 128  # of a MinHash sketch; its Jaccard estimates have an error of about 0.04
+# The length of a MinHash sketch. It estimates the Jaccard index with an error of about 0.04.
+NUM_PERMUTATIONS = 128
 PAIRS_AT_ONCE = 1 << 16
-OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}  # equal in near duplicates, like numbers
-# Likewise, but only between operands, unlike in "x-axis" or "90^\circ". "/" has many spellings, and
-# is in neither set: a division still differs from all other operations.
+# Two questions are near duplicates only if they have the same numbers and the same operators.
+OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}
+# These signs count as operators only between two operands, so not in "x-axis" or "90^\circ". "/" is
+# in neither set because division has many spellings. A division still differs from every other
+# operation, since those are counted.
 INFIX_OPERATORS = {"-", "^"}
 
-NGRAM = 5  # words
-COPIED = 0.5  # share of an evaluation question's n-grams that a copy has
-# A question with the same reference answer is a reworded one if it has
-PARTLY_COPIED = 0.2  # this share of the n-grams, such as those of a formula,
-SAME_NUMBERS = 0.75  # or this share of the numbers of both,
-SAME_WEIGHT = 0.2  # this share of the word weight of the longer one,
-MIN_WEIGHT = 15.0  # and common words of this weight, which has a chance of e^-15
+NGRAM = 5  # words in an n-gram
+# A question is a copy if it contains at least this share of an evaluation question's n-grams.
+COPIED = 0.5
+# A question is a rewording of an evaluation question if both have the same reference answer, and it
+# reaches either PARTLY_COPIED or all three thresholds after that.
+# The share of the evaluation question's n-grams that it contains, for example from a formula.
+PARTLY_COPIED = 0.2
+# The share of all numbers in the two questions that occur in both.
+SAME_NUMBERS = 0.75
+# The weight of the words in both questions, as a share of the larger of their total weights. A
+# word's weight is its inverse document frequency.
+SAME_WEIGHT = 0.2
+# The absolute weight of the words in both questions. Words this rare match with a chance of e^-15.
+MIN_WEIGHT = 15.0
 
-NUM_BACKGROUND = 20_000  # rows that shared phrases and the weights of words are estimated from
-MAX_SHORT_CHARS = 80  # of a sentence that may have fewer words than an n-gram
+# About this many rows are sampled to find shared phrases and to estimate how rare each word is.
+NUM_BACKGROUND = 20_000
+# A sentence of at most this many characters may have fewer words than an n-gram.
+MAX_SHORT_CHARS = 80
 QUESTIONS_AT_ONCE = 512
 
-# The words of a question
+# The following patterns and tables split a question into normalized words.
 
-_LAYOUT = re.compile(  # LaTeX commands for looks and grouping
+# Matches LaTeX commands that affect only appearance or grouping.
+_LAYOUT = re.compile(
     r"\\(?:left|right|[bB]igg?[lrm]?|displaystyle|text(?:bf|it|rm)?|math(?:rm|bf|it)|mbox|q?quad"
     r"|begin\{\w+\*?\}|end\{\w+\*?\})(?![a-z])|\\[,;:! \\]|[${}~]"
 )
 _THOUSANDS = re.compile(r"(?<=\d)(?:,|\{,\}|\\,|,\\!)(?=\d{3}(?!\d))")
 _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHORT_FRACTION = re.compile(r"(frac)\s*(\d)\s*(\d)(?!\d)")
-_UNSPACED = r"\u0e01-\u0e4e\u3040-\u30ff\u3400-\u9fff"  # Thai, Japanese, Chinese: each is a word
+# Thai, Japanese and Chinese are written without spaces, so each character counts as a word.
+_UNSPACED = r"\u0e01-\u0e4e\u3040-\u30ff\u3400-\u9fff"
 _TOKEN = re.compile(rf"\d+(?:\.\d+)?|[^\W\d_{_UNSPACED}]+|[-+*/=<>^!|,;{_UNSPACED}]")
 _SPELLINGS = {"dfrac": "frac", "tfrac": "frac", "cfrac": "frac", "times": "*", "cdot": "*"}
 _SPELLINGS |= {"leq": "le", "leqslant": "le", "geq": "ge", "geqslant": "ge", "neq": "ne"}
-_UP_TO_19 = (  # without "one", which may be a pronoun
+# The list omits "one", which may be a pronoun and not a number.
+_UP_TO_19 = (
     "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen"
     " seventeen eighteen nineteen"
 )
@@ -94,10 +109,10 @@ _NUMBERS |= {word: 10 * value for value, word in enumerate(_TENS.split(), start=
 
 
 def words(question: str) -> list[str]:
-    r"""The lower-case words, numbers and signs of a question, in order.
+    r"""Splits a question into lower-case words, numbers and signs, in their original order.
 
-    12,000 becomes 12000, ninety-three 93 and \dfrac frac. Figures, dollar signs, braces and spacing
-    are removed.
+    Spellings are normalized: 12,000 becomes 12000, ninety-three becomes 93 and \dfrac becomes frac.
+    Pictures, dollar signs, braces and spacing are removed.
     """
     text = unicodedata.normalize("NFKC", FIGURE.sub(" ", question)).lower().replace("\u2212", "-")
     text = _LAYOUT.sub(" ", _THOUSANDS.sub("", text))
@@ -109,8 +124,12 @@ def words(question: str) -> list[str]:
 
 
 def numbers_in_digits(tokens: Sequence[str]) -> Iterator[str]:
-    """Tokens, with numbers below a thousand in digits: two hundred five becomes 205."""
-    total: int | None = None  # value of the number words so far
+    """Yields the tokens, with spelled-out numbers below a thousand turned into digits.
+
+    For example, "two hundred five" becomes 205.
+    """
+    # The value of the spelled-out number that is being read, or None outside a number.
+    total: int | None = None
     for token, following in zip(tokens, [*tokens[1:], ""], strict=True):
         value = _NUMBERS.get(token)
         if total is not None:
@@ -135,7 +154,7 @@ def is_number(word: str) -> bool:
 
 
 def numbers_and_operators(tokens: Sequence[str]) -> list[str]:
-    """The words that near duplicates must agree in, sorted."""
+    """Returns a question's numbers and operators, sorted. Near duplicates must agree in them."""
     found = [word for word in tokens if is_number(word) or word in OPERATORS]
     for left, sign, right in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if sign in INFIX_OPERATORS and is_operand(left) and is_operand(right):
@@ -149,14 +168,14 @@ def is_operand(word: str) -> bool:
 
 @lru_cache(maxsize=1 << 16)
 def answer_key(answer: str) -> str:
-    """A reference answer in a spelling that equal answers share: 1/2 for 0.5."""
+    """Normalizes a reference answer so that equal answers get the same text: 0.5 becomes 1/2."""
     text = normalise(answer)
     value = number(text)
     return text if value is None else str(value)
 
 
 def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
-    """The cells of a column, or None for each row."""
+    """Iterates over the cells of a column, or yields None for each row if the column is missing."""
     return cells(rows, name) if name in rows.column_names else repeat(None, len(rows))
 
 
@@ -166,7 +185,7 @@ def split_questions(rows: Dataset, task: str) -> Iterator[Question]:
 
 
 def background_rows(rows: Dataset) -> Dataset:
-    """About NUM_BACKGROUND rows from all over the data."""
+    """Returns about NUM_BACKGROUND evenly spaced rows, as a sample of the whole data set."""
     return rows.select(range(0, len(rows), max(1, len(rows) // NUM_BACKGROUND)))
 
 
@@ -175,18 +194,24 @@ def answer_keys(rows: Dataset) -> list[str]:
 
 
 def row_hashes(rows: Dataset) -> Array:
-    """[R] `Prompt.row_hash`: of tools, a column of system prompts, or what an environment reads."""
+    """Returns the `Prompt.row_hash` of each row, as an array of shape [R].
+
+    The hash tells apart rows that have the same question but differ in their tools, in a column of
+    system prompts, or in data that an environment reads.
+    """
     return np.fromiter(
         (int(x or 0) for x in optional_cells(rows, "row_hash")), np.uint64, len(rows)
     )
 
 
-# Questions that repeat earlier ones
+# The stages in this section remove questions that repeat an earlier row.
 
 
 def exact_duplicates(rows: Dataset) -> list[str | None]:
-    """Removes questions that equal an earlier one, or that have its answer and differ from it only
-    in case and white space."""
+    """Removes questions that are identical to an earlier one.
+
+    If two questions have the same answer, differences in case and white space are ignored.
+    """
     answers = answer_keys(rows)
     keys = np.empty((2, len(rows)), np.uint64)
     for i, question in enumerate(cells(rows, "question", "exact duplicates")):
@@ -205,15 +230,16 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
 def near_duplicates(
     rows: Dataset, *, likeness: ShareAbove0 = 0.5, together: AtLeast1 = 3
 ) -> list[str | None]:
-    """Removes questions with nearly the words of an earlier one, its numbers and its answer.
+    """Removes questions that have the numbers, answer and nearly the words of an earlier one.
 
-    Sentences and phrases that the questions share do not count. Similarity is transitive: the first
-    question of each connected group stays. Sketches and the number of bands come from datasketch.
-    Its index takes several KB a row, so bands are sorted here instead.
+    Sentences and phrases that many questions share, such as an instruction, are ignored. Similarity
+    is transitive: the first question of each connected group is kept. The MinHash sketches and the
+    LSH bands come from datasketch. Its index needs several KB per row, so this function finds equal
+    bands by sorting instead.
 
     Args:
-        likeness: smallest Jaccard index of two similar questions.
-        together: words in the n-grams that it is computed from.
+        likeness: the smallest Jaccard index at which two questions count as similar.
+        together: the number of words in the n-grams from which the Jaccard index is computed.
 
     Raises:
         UserError: datasketch is not installed.
@@ -221,7 +247,8 @@ def near_duplicates(
     purpose = "near_duplicates (~curate.near_duplicates removes this stage)"
     datasketch = import_optional("datasketch", "curate", purpose)
     sketches = np.empty((len(rows), NUM_PERMUTATIONS), np.uint32)
-    exact = np.empty(len(rows), np.uint64)  # hashes of numbers and answer, which must be equal
+    # A hash of each row's numbers, operators and answer. Near duplicates must have equal hashes.
+    exact = np.empty(len(rows), np.uint64)
     empty = datasketch.MinHash(NUM_PERMUTATIONS, hashfunc=xxhash.xxh32_intdigest)
     answers = answer_keys(rows)
     sentences = shared_sentences(split_questions(rows, "shared sentences"), answers)
@@ -256,11 +283,14 @@ def near_duplicates(
 def warn_of_possible_copies(
     rows: Dataset, exact: Array, sentences: SharedParts, phrases: SharedParts
 ) -> None:
-    """Names questions with equal numbers and answers whose text is mostly in ambiguous parts.
+    """Warns about kept questions that may be copies whose text was mistaken for an instruction.
+
+    Such questions have equal numbers and answers, and most of their text is in
+    `SharedParts.ambiguous`.
 
     Args:
-        rows: the R rows that stay.
-        exact: [R] see `first_of_group`.
+        rows: the R rows that `near_duplicates` keeps.
+        exact: [R] the hash of each row's numbers, operators and answer.
     """
     if not sentences.ambiguous and not phrases.ambiguous:
         return
@@ -283,7 +313,7 @@ def warn_of_possible_copies(
 
 
 def num_distinctive_words(question: Question, sentences: set[int], phrases: set[int]) -> int:
-    """The number of words outside of some shared sentences and phrases."""
+    """Counts the words of a question that are outside the given shared sentences and phrases."""
     return sum(distinctive_mask(words(question.without(sentences)), phrases))
 
 
@@ -294,17 +324,20 @@ def keep_different_questions(
     shared: set[int],
     differ: Callable[[str, str], bool],
 ) -> None:
-    """Takes rows out of their groups, in place, if their answer has no digit and their text differs
-    from those that stay. Unlike a number, an answer such as "yes" or "B" is no sign that two
-    questions ask the same.
+    """Keeps rows that resemble earlier ones but ask something else, by changing `first` in place.
+
+    A row leaves its group of near duplicates if its answer has no digit and its text differs from
+    that of the rows kept so far. Unlike a number, an equal answer such as "yes" or "B" is no
+    evidence that two questions ask the same.
 
     Args:
-        first: [R] see `first_of_group`.
-        shared: see `shared_sentences`.
+        first: [R] for each row, the index of the first row in its group; see `first_of_group`.
+        shared: the hashes of the sentences to ignore, from `shared_sentences`.
     """
     grouped = np.flatnonzero(np.bincount(first)[first] > 1).tolist()
     doubtful = [i for i in grouped if not any(map(str.isdigit, answers[i]))]
-    kept = defaultdict[int, dict[int, str]](dict)  # by group: the texts of its rows that stay
+    # Maps each group to the indices and texts of the rows that are kept from it.
+    kept = defaultdict[int, dict[int, str]](dict)
     for i, question in zip(doubtful, split_questions(rows.select(doubtful), ""), strict=True):
         text = question.without(shared)
         group = kept[first[i]]
@@ -315,8 +348,11 @@ def keep_different_questions(
 
 
 def differ_in_rest(first: str, second: str, together: int, likeness: float) -> bool:
-    """Whether two texts have sentences in common, such as a passage, and each has others that are
-    not similar, such as a question about it. The arguments are those of `near_duplicates`."""
+    """Returns whether two texts have sentences in common, but are dissimilar in the rest.
+
+    An example is one passage with two different questions about it. `together` and `likeness` are
+    the arguments of `near_duplicates`.
+    """
     texts = [[tuple(words(x)) for x in SENTENCE_END.split(text)] for text in (first, second)]
     common = {*texts[0]} & {*texts[1]} - {()}
     rests = [[word for x in text if x not in common for word in x] for text in texts]
@@ -327,7 +363,10 @@ def differ_in_rest(first: str, second: str, together: int, likeness: float) -> b
 
 
 def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:
-    """The n-grams that have a word of the mask; the full text if it is shorter."""
+    """Returns the n-grams of `size` tokens that contain a token for which `mask` is true.
+
+    A text with fewer than `size` tokens is returned whole, as a single n-gram.
+    """
     starts = [i for i in range(len(tokens) - size + 1) if any(mask[i : i + size])]
     return {" ".join(tokens[i : i + size]) for i in starts or [0]}
 
@@ -335,16 +374,18 @@ def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:
 def first_of_group(
     sketches: Array, exact: Array, bands: list[tuple[int, int]], likeness: float
 ) -> Array:
-    """[R] the first row of the group of similar rows that each row belongs to.
+    """Groups similar rows, and returns for each row the index of its group's first row, as [R].
 
     Args:
         sketches: [R, NUM_PERMUTATIONS] MinHash values.
         exact: [R] hashes that must be equal in similar rows.
-        bands: columns of the sketches; only rows that agree on a band are compared.
+        bands: ranges of columns of `sketches`. Two rows are compared only if they are equal in a
+            whole band.
     """
     pairs = []
     for start, end in bands:
-        keys = exact.copy()  # [R] equal for rows with equal `exact` and equal band
+        # [R] hashes that are equal for rows that agree in both `exact` and this band.
+        keys = exact.copy()
         with np.errstate(over="ignore"):
             for column in sketches[:, start:end].T:
                 keys = (keys ^ column) * np.uint64(0x9E3779B97F4A7C15)
@@ -361,35 +402,42 @@ def first_of_group(
     return first_occurrences(connected_components(graph, directed=False)[1])
 
 
-# Questions of evaluation sets
+# The rest of this module removes questions that are in evaluation sets.
 
 
 class Match(NamedTuple):
     """An evaluation question that a training question repeats."""
 
-    prompt: Prompt  # of the evaluation set
-    is_copy: bool  # word for word; otherwise reworded
+    prompt: Prompt  # the question of the evaluation set
+    is_copy: bool  # True for a verbatim copy, False for a rewording
 
 
 class Features(NamedTuple):
     ngrams: set[str]
     numbers: set[str]
-    words: set[str]  # with numbers, without single letters
+    words: set[str]  # includes numbers, but no single letters
 
 
 def features(question: str, phrases: Collection[int] = ()) -> Features:
-    """Of the words outside of some shared phrases."""
+    """Extracts the n-grams, numbers and words by which a question is compared.
+
+    N-grams and words that lie wholly within the shared `phrases` are left out.
+    """
     tokens = words(question)
     mask = distinctive_mask(tokens, phrases)
     return Features(
         ngrams(tokens, NGRAM, mask),
-        {token for token in tokens if is_number(token) and token != "1"},  # may be spelled "a"
+        # The number 1 is ignored, because a rewording may write it as "a".
+        {token for token in tokens if is_number(token) and token != "1"},
         {token for token in compress(tokens, mask) if len(token) > 1 or is_number(token)},
     )
 
 
 def short_sentences(question: str) -> set[str]:
-    """The words of each sentence that may be a whole question with fewer words than an n-gram."""
+    """Returns the short sentences of a question, each as its normalized words.
+
+    Such a sentence may be a whole evaluation question that has fewer words than an n-gram.
+    """
     sentences = SENTENCE_END.split(question)
     return {" ".join(words(x)) for x in sentences if len(x) <= MAX_SHORT_CHARS} - {""}
 
@@ -399,8 +447,9 @@ class EvaluationIndex:
 
     Args:
         prompts: [Q] the evaluation questions.
-        background: other questions, to estimate how rare words are.
-        phrases: that evaluation questions share, and that are no sign of a copy.
+        background: a sample of other questions, used to estimate how rare each word is.
+        phrases: the hashes of phrases that many evaluation questions share. They are ignored, since
+            they are no evidence of a copy.
     """
 
     def __init__(
@@ -426,11 +475,15 @@ class EvaluationIndex:
         )
         self.num_ngrams, self.num_numbers, self.weights = (
             np.asarray(matrix.sum(1)).ravel() for matrix in (by_ngram, by_number, by_weight)
-        )  # [Q] each
+        )  # each has shape [Q]
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """[B, V] of ones for each kind of feature; features of no evaluation question are left
-        out."""
+        """Returns a 0/1 matrix [B, V] for each kind of feature, marking the features of B
+        questions.
+
+        The V columns are the features that occur in an evaluation question; all others are left
+        out.
+        """
         return [
             incidence([question[kind] for question in questions], vocabulary)
             for kind, vocabulary in enumerate(self.vocabularies)
@@ -439,8 +492,11 @@ class EvaluationIndex:
     def matches(
         self, questions: Sequence[str], answers: Sequence[str | None]
     ) -> list[Match | None]:
-        """[B] the evaluation question that each question repeats, or None. Of several it is the
-        most similar one, and a copy counts as more similar than any rewording."""
+        """Returns, for each of B questions, the evaluation question that it repeats, or None.
+
+        If several match, the most similar one is chosen. A copy always counts as more similar than
+        a rewording.
+        """
         batch = [features(question) for question in questions]
         for question, own in zip(questions, batch, strict=True):
             own.ngrams.update(short_sentences(question))
@@ -470,7 +526,7 @@ class EvaluationIndex:
 
 
 def incidence(sets: Sequence[set[str]], vocabulary: Mapping[str, int]) -> csr_matrix:
-    """[sets, vocabulary] matrix of ones."""
+    """Returns a sparse 0/1 matrix [sets, vocabulary] that marks the members of each set."""
     columns = [[vocabulary[name] for name in names if name in vocabulary] for names in sets]
     ends = np.cumsum([0, *map(len, columns)])
     indices = np.fromiter((column for row in columns for column in row), np.int32, ends[-1])
@@ -478,7 +534,7 @@ def incidence(sets: Sequence[set[str]], vocabulary: Mapping[str, int]) -> csr_ma
 
 
 def file_suite(settings: Mapping[str, Any]) -> FilePrompts:
-    """The evaluation set that has all questions of a file, from settings of `data=file`."""
+    """Builds an evaluation set of all questions in a file, from the settings of `data=file`."""
     others = {key: value for key, value in settings.items() if key != "path"}
     if unknown := others.keys() - inspect.signature(FilePrompts).parameters.keys():
         raise UserError(f"data.{min(unknown)} is no setting of a file. Check its spelling.")
@@ -486,7 +542,10 @@ def file_suite(settings: Mapping[str, Any]) -> FilePrompts:
 
 
 def load_suite(name: str, suite: PromptSource | Mapping[str, Any]) -> Sequence[Prompt]:
-    """The test questions of an evaluation set; errors name its settings in this command."""
+    """Loads the test questions of an evaluation set.
+
+    Error messages are rewritten to name the settings of `rlzoo curate` instead of `data.*`.
+    """
     try:
         source = file_suite(suite) if isinstance(suite, Mapping) else suite
         return source.load("test")
@@ -500,14 +559,15 @@ def load_suite(name: str, suite: PromptSource | Mapping[str, Any]) -> Sequence[P
 
 @checked
 class Overlap:
-    """A stage that removes questions of evaluation sets.
+    """A curation stage that removes training questions that also occur in evaluation sets.
 
-    The constants at the top of this module define copies and reworded questions. A match must also
-    hold without the text that the training questions share, so a common instruction removes none.
+    The thresholds at the top of this module define what counts as a copy or a rewording. A match
+    must also hold without the text that many training questions share, so a common instruction
+    alone removes no question.
 
     Args:
-        suites: for each evaluation set a `PromptSource`, whose test questions are compared, or the
-            settings of a file, such as `{"path": "benchmark.jsonl"}`.
+        suites: the evaluation sets by name. Each is a `PromptSource`, whose test split is compared,
+            or the settings of a file, such as `{"path": "benchmark.jsonl"}`.
         reworded: whether to remove reworded questions too, not only copies. About one question in a
             thousand is removed by mistake.
     """
@@ -518,8 +578,10 @@ class Overlap:
 
     def __call__(self, rows: Dataset) -> list[str | None]:
         prompts = list[Prompt]()
-        shared = set[int]()  # by the questions of a suite, and so no sign of a copy
-        phrases = set[int]()  # likewise
+        # Hashes of the sentences and phrases that many questions of an evaluation set share. Such
+        # text is no evidence of a copy.
+        shared = set[int]()
+        phrases = set[int]()
         for name, source in self.suites.items():
             loaded = load_suite(name, source)
             questions = [split_question(prompt.question, prompt.turns) for prompt in loaded]
@@ -546,7 +608,7 @@ class Overlap:
 
 
 def find_matches(index: EvaluationIndex, rows: Dataset, shared: set[int]) -> list[Match | None]:
-    """[R] `EvaluationIndex.matches` of the questions without some shared sentences."""
+    """Returns each row's match in `index`, or None, ignoring the `shared` sentences."""
     texts = (question.without(shared) for question in split_questions(rows, "overlap"))
     pairs = zip(texts, cells(rows, "answer"), strict=True)
     matches: list[Match | None] = []
@@ -562,12 +624,15 @@ def confirm_matches(
     shared: set[int],
     phrases: set[int],
 ) -> list[Match | None]:
-    """[R] the matches that do not rest on the text that training questions share, such as an
-    instruction that only a few evaluation questions have.
+    """Returns `matches` with None for those that rest only on text that training questions share.
+
+    An example is an instruction that many training questions have, but only a few evaluation
+    questions.
 
     Args:
         prompts: the evaluation questions.
-        shared, phrases: the sentences and phrases that these share.
+        shared, phrases: the hashes of the sentences and phrases that the evaluation questions
+            share.
     """
     matched = [i for i, match in enumerate(matches) if match]
     if not matched:
@@ -582,7 +647,8 @@ def confirm_matches(
         replace(p, question=split_question(p.question, None).without(all_shared)) for p in prompts
     ]
     index = EvaluationIndex(own, background["question"], phrases)
-    # With the shared sentences too: an evaluation question that has no others has kept them.
+    # Each row is matched both with and without the sentences that training questions share, because
+    # an evaluation question that consists only of such sentences has kept them.
     results = [find_matches(index, rows.select(matched), x) for x in (shared, all_shared)]
     confirmed: list[Match | None] = [None] * len(matches)
     for i, *pair in zip(matched, *results, strict=True):

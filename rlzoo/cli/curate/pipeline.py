@@ -1,7 +1,7 @@
 """Runs rows through the stages of a curation, and reports why each stage removed rows.
 
-The result of each stage is saved. The same command after a kill reads it instead of running the
-stage again, and ends with the same rows.
+The result of each stage is saved. If the command is killed and run again, it reads the saved
+results instead of repeating those stages, and ends with the same rows.
 """
 
 import json
@@ -28,21 +28,27 @@ from rlzoo.errors import UserError, atomic_write
 
 log = logging.getLogger(__name__)
 
-ROW = "place"  # first column of a stage's file: the index of the row
-WHY = "why"  # second column: why the row is removed
-NUM_EXAMPLES = 5  # removed rows of each stage in the report
+# The first column of a stage's result file, which holds the index of the row.
+ROW = "place"
+# The second column, which holds the reason why the row was removed, or null if it was kept.
+WHY = "why"
+# The report shows this many removed rows for each stage.
+NUM_EXAMPLES = 5
 
 
 class StageResult(NamedTuple):
     """The saved result of a stage."""
 
     name: str
-    table: pyarrow.Table  # [R] ROW, WHY and the columns that the stage added
+    # Has one row per input row, with the columns ROW and WHY and those that the stage added.
+    table: pyarrow.Table
     seconds: float
 
     @property
     def reasons(self) -> Counter[str]:
-        """Number of removed rows by the text before the first colon of the reason."""
+        """The number of removed rows per reason, where a reason is the text before the first
+        colon.
+        """
         return Counter(
             why.partition(":")[0] for why in self.table[WHY].to_pylist() if why is not None
         )
@@ -55,14 +61,16 @@ def run_stages(
     records: Mapping[str, Record] | None = None,
     reserved: Collection[str] = (),
 ) -> tuple[Dataset, list[StageResult]]:
-    """Runs rows through stages.
+    """Runs the rows through each stage in order, reusing the saved results of an earlier attempt.
 
     Args:
-        rows: see `Stage`.
-        stages: by name, in order.
-        folder: for the results of the stages.
-        records: of each stage by name; results with another record are an error.
-        reserved: names that no new column may have, besides those of `rows`.
+        rows: the rows to curate, with the columns that `Stage` describes.
+        stages: the stages by name, in the order in which they run.
+        folder: the folder in which each stage's result is saved.
+        records: the current settings of each stage, by name. A saved result that was made with
+            other settings is an error.
+        reserved: names that a stage may not give to a new column, in addition to the columns of
+            `rows`.
 
     Returns:
         The remaining rows with the columns that stages added, and the result of each stage.
@@ -93,7 +101,8 @@ def run_stages(
             seconds = time.perf_counter() - started
             write_result(path, indices, result, records[name], seconds)
         table = pyarrow.parquet.read_table(path)
-        check_new_columns(name, table.column_names[2:], taken)  # also of a saved result
+        # The check is repeated here so that it also covers a result that was saved earlier.
+        check_new_columns(name, table.column_names[2:], taken)
         results.append(StageResult(name, table, read_metadata(path)["seconds"]))
         for column in table.column_names[2:]:
             rows = add_column(rows, column, indices, table[column])
@@ -127,7 +136,10 @@ def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Record]]) -> N
 
 
 def refused_changes(path: Path, name: str, now: Record) -> str:
-    """The changes that make the result of a stage stale. Those that only may do so are logged."""
+    """Describes the changes since a stage's result was saved that make it invalid, if any.
+
+    Changes that only might affect the result are logged as a warning.
+    """
     stored = upgrade_stage_record(read_metadata(path), name, now.digests)
     differences = compare(Record.from_dict(stored), now)
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
@@ -147,7 +159,7 @@ def write_result(
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """Record and seconds of the stage that wrote a file."""
+    """Returns the metadata of a stage's result file: the stage's settings and its duration."""
     metadata = pyarrow.parquet.read_schema(path).metadata[b"about"]
     return json.loads(metadata)  # type: ignore[no-any-return]
 
@@ -155,7 +167,7 @@ def read_metadata(path: Path) -> dict[str, Any]:
 def add_column(
     rows: Dataset, name: str, indices: NDArray[np.int64], values: pyarrow.ChunkedArray
 ) -> Dataset:
-    """All rows with a new column, which is null except at `indices`."""
+    """Returns `rows` with a new column that holds `values` at `indices`, and null elsewhere."""
     positions = np.full(len(rows), -1)
     positions[indices] = np.arange(len(indices))
     column = values.combine_chunks().take(pyarrow.array(positions, mask=positions < 0))
@@ -163,7 +175,7 @@ def add_column(
 
 
 def summary_table(results: Sequence[StageResult]) -> list[str]:
-    """Lines of a Markdown table with the rows before and after each stage."""
+    """Returns the lines of a Markdown table with the number of rows before and after each stage."""
     lines = ["| stage | rows | removed | left | seconds |", "|---|---|---|---|---|"]
     for name, table, seconds in results:
         rows = len(table)
@@ -173,11 +185,11 @@ def summary_table(results: Sequence[StageResult]) -> list[str]:
 
 
 def report(rows: Dataset, results: Sequence[StageResult], head: Mapping[str, object]) -> str:
-    """The report in Markdown.
+    """Returns the curation report as Markdown.
 
     Args:
         rows: all rows of the source.
-        head: facts above the table, by name.
+        head: the facts to list above the table, by name.
     """
     lines = ["# Curation", "", *(f"- {name}: {value}" for name, value in head.items()), ""]
     lines += summary_table(results)
@@ -193,7 +205,10 @@ def report(rows: Dataset, results: Sequence[StageResult], head: Mapping[str, obj
 
 
 def removed_examples(rows: Dataset, result: StageResult) -> list[tuple[str, str]]:
-    """(question, why) of some removed rows, first one of each reason; always the same ones."""
+    """Returns (question, reason) for a few rows that a stage removed.
+
+    The list begins with one row for each reason. The choice is seeded, so it is always the same.
+    """
     why = result.table[WHY].to_pylist()
     removed = [i for i, reason in enumerate(why) if reason is not None]
     random.Random(0).shuffle(removed)

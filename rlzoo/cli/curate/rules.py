@@ -1,4 +1,4 @@
-"""Stages that remove rows by their text, by columns, or by a model's pass rate."""
+"""Curation stages that remove rows based on their text, their columns or a model's pass rate."""
 
 import json
 import logging
@@ -41,7 +41,8 @@ from rlzoo.utils.values import (
 
 log = logging.getLogger(__name__)
 
-# The label of a part: (a), a) or (i) after a space; 1. only at the start of a line or sentence
+# These patterns match the label of a subquestion: "(a)", "a)" or "(i)" after a space, and "1." only
+# at the start of a line or sentence.
 _LABELS = "[a-h]|[1-9]|[ivx]{1,4}"
 _LABEL = re.compile(
     rf"(?:(?:^|(?<=\s))\(?(?P<name>{_LABELS})\)|(?:^|(?<=\n)|(?<=[.;:,?!)$]\s))(?P<number>{_LABELS})\.)"
@@ -54,11 +55,13 @@ _VERBS = (
 _TASK = re.compile(
     rf"\?|(?:^|[.,;:]\s)\W*(?:{_VERBS})\b|^\W*(?:how (?:many|much)|what|which)\b", re.IGNORECASE
 )
-# "Solve: a) " before the first part
+# Matches an instruction that precedes the first subquestion and applies to all, as in "Solve: a) ".
 _SHARED_TASK = re.compile(rf"\b(?:{_VERBS})\s*:?\s*\(?\w{{1,4}}[).]:?\s*$", re.IGNORECASE)
 _SEQUENCES = (tuple("abcdefgh"), tuple("123456789"), tuple("i ii iii iv v vi vii viii".split()))
-QUESTIONS_AT_ONCE = 50_000  # that one evaluation process holds in memory
-ID_COLUMN = "rlzoo_prompt_id"  # in the file that is evaluated
+# One evaluation process gets at most this many questions, since it holds them all in memory.
+QUESTIONS_AT_ONCE = 50_000
+# The column that holds the prompt ids in the file that is passed to `rlzoo evaluate`.
+ID_COLUMN = "rlzoo_prompt_id"
 
 
 def boxed(rows: Dataset) -> list[str | None]:
@@ -98,7 +101,10 @@ def multi_part(rows: Dataset) -> list[str | None]:
 
 
 def parts(question: str) -> list[str]:
-    """The texts after (a), (b), ... or 1., 2., ... or (i), (ii), ..., if these are in order."""
+    """Splits a question into its subquestions, and returns the text after each label.
+
+    The labels are (a), (b), ... or 1., 2., ... or (i), (ii), ..., and must appear in order.
+    """
     labels = list(_LABEL.finditer(question))
     for sequence in _SEQUENCES:
         matches: list[re.Match[str]] = []
@@ -113,7 +119,10 @@ def parts(question: str) -> list[str]:
 
 
 def numeric_cells(rows: Dataset, column: str) -> Iterator[float | None]:
-    """The cells of a column as numbers, also if they are text, as in a CSV file; None if empty."""
+    """Yields the cells of a column as numbers, or None for an empty cell.
+
+    Text, as in a CSV file, is parsed.
+    """
     for cell in cells(rows, column):
         yield parse_number(cell, column) if isinstance(cell, str) else cell
 
@@ -133,7 +142,10 @@ def parse_number(text: str, column: str) -> float | None:
 def between(
     rows: Dataset, *, column: Text, low: float | None = None, high: float | None = None
 ) -> list[str | None]:
-    """Keeps rows with a number from `low` to `high` in a column; None is no bound."""
+    """Keeps the rows whose number in `column` is between `low` and `high`, inclusive.
+
+    A bound of None is not checked.
+    """
 
     def why(value: float | None) -> str | None:
         if value is None:
@@ -153,13 +165,13 @@ def graded(
     highest: Sequence[float],
     into: Text = "level",
 ) -> Sifted:
-    """Adds a column with each row's level, which depends on a number; removes nothing.
+    """Adds a column that assigns each row to a level, based on a number. Removes no rows.
 
     Args:
-        column: with the number.
-        levels: names, such as hard, medium and easy.
+        column: the column that holds the number.
+        levels: the names of the levels, such as hard, medium and easy.
         highest: the largest number of each level, ascending.
-        into: name of the new column.
+        into: the name of the new column.
 
     Raises:
         UserError: `levels` and `highest` do not fit together, or a number is above the last level.
@@ -185,11 +197,14 @@ def labelled(rows: Dataset, *, column: Text, value: Text) -> Sifted:
 def mix(
     rows: Dataset, *, by: Sequence[Text], counts: Mapping[Text, AtLeast1], seed: Seed = 0
 ) -> list[str | None]:
-    """Keeps a number of rows of each group, sampled independently of the order of the rows.
+    """Keeps a random sample of a given size from each group of rows.
+
+    The sample does not depend on the order of the rows.
 
     Args:
-        by: columns whose texts, joined by slashes, are the name of a row's group.
-        counts: rows to keep of each group; rows of other groups are removed.
+        by: the columns that define the groups. A row's values in them, joined by slashes, are the
+            name of its group.
+        counts: the number of rows to keep, by group name. Rows of other groups are removed.
 
     Raises:
         UserError: a group in `counts` has no rows.
@@ -218,26 +233,29 @@ def mix(
 
 @checked
 class PassRate:
-    """A stage that measures how often a model solves each question, and removes questions by that.
+    """A curation stage that measures how often a model solves each question, and filters on that
+    rate.
 
-    `rlzoo evaluate` generates and grades the responses in its own process. It saves them,
-    and continues after a kill.
+    `rlzoo evaluate` generates and grades the responses in a separate process. It saves them, so it
+    can continue after being killed.
 
     Args:
-        model: see `rlzoo.cli.evaluate`.
-        k: responses to each question.
-        folder: for the responses.
-        temperature, top_p, max_response_tokens: of sampling.
-        template: a name of conf/data/template.
-        at_least, at_most: share of correct responses, in [0, 1], of the questions to keep.
-        column: name of the new column with the share.
+        model: the model to evaluate, as in `rlzoo.cli.evaluate`.
+        k: the number of responses to each question.
+        folder: the folder in which the responses are saved.
+        temperature, top_p, max_response_tokens: the sampling settings.
+        template: the name of a prompt template in conf/data/template.
+        at_least, at_most: a question is kept if its share of correct responses is within these
+            bounds, which are in [0, 1].
+        column: the name of the new column, which holds the share of correct responses.
         evaluate: other settings of `rlzoo.cli.evaluate`.
 
     Raises:
-        UserError: no model, or no share is within the bounds.
+        UserError: `model` is None, or `at_least` is above `at_most`.
     """
 
-    source_rows: SourceRows  # the whole rows, which the command sets
+    # The source's rows with all their columns. `rlzoo curate` sets this after construction.
+    source_rows: SourceRows
 
     def __init__(
         self,
@@ -287,7 +305,7 @@ class PassRate:
         return f"solved too often: {rate:.2f} are correct" if rate > self.at_most else None
 
     def evaluate(self, rows: Dataset, folder: Path) -> dict[str, tuple[int, int]]:
-        """(correct, all) responses to each question, by prompt id."""
+        """Runs `rlzoo evaluate`, and returns (correct, total) response counts by prompt id."""
         path = reserve(folder, "questions.parquet")
         self.source_rows.write(rows, path, ids=ID_COLUMN)
         settings = {

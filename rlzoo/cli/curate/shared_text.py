@@ -1,11 +1,12 @@
-"""Finds the text that questions share, such as an instruction, which tells none apart.
+"""Finds boilerplate that many questions share, such as an instruction, so comparisons can skip it.
 
-A sentence is shared if it is in the system prompts or earlier messages of two different chats, or
-in `MANY` different questions, or in `FEW` that have different answers or are over half of all.
+A sentence counts as shared if it is in the system prompt or the earlier messages of two different
+chats. It also counts if it is in `MANY` different questions, or in `FEW` questions that have
+different answers or make up over half of all questions.
 
 A template within a sentence, such as "How many times does the letter r occur in the word", is found
-by the last two rules on each run of `PHRASE` words. Different answers then need `SEVERAL` questions
-instead of `FEW`.
+by applying the `MANY` and `FEW` rules to each sequence of `PHRASE` words. The rule for different
+answers then needs `SEVERAL` questions instead of `FEW`.
 """
 
 import re
@@ -19,20 +20,26 @@ import numpy as np
 from rlzoo.data.messages import message_text
 from rlzoo.types.prompts import text_hash
 
-FEW = 3  # questions that share a sentence at least
-MANY = 20  # a sentence in this many questions is shared text, even if their answers are equal
-PHRASE = 8  # words in a row that make a template within a sentence
-SEVERAL = 5  # questions with different answers that share a phrase at least
+# A sentence of the last message must be in at least this many questions to count as shared.
+FEW = 3
+# A sentence in this many questions counts as shared, even if all of them have the same answer.
+MANY = 20
+# Templates within a sentence are detected as repeated phrases of this many consecutive words.
+PHRASE = 8
+# A phrase counts as shared if it is in this many questions and their answers are not all equal.
+SEVERAL = 5
 FIGURE = re.compile(r"\[asy\].*?\[/asy\]|!\[[^\]]*\]\([^)]*\)", re.DOTALL)
 SENTENCE_END = re.compile(r"(?<=[.?!:]\s)|(?<=[\n。？！：])")
 
 
 class Question(NamedTuple):
     context: list[str]  # sentences of the system prompt and of the messages before the last one
-    rest: list[str]  # of the last message
+    rest: list[str]  # sentences of the last message
 
     def without(self, shared: set[int]) -> str:
-        """The text without the shared sentences; all of it if it has no others."""
+        """Returns the text without the `shared` sentences, or the whole text if nothing would
+        remain.
+        """
         sentences = [*self.context, *self.rest]
         own = "".join(x for x in sentences if sentence_hash(x) not in shared)
         return own if own.strip() else "".join(sentences)
@@ -42,13 +49,14 @@ class SharedParts(NamedTuple):
     """The hashes of sentences or phrases that questions share."""
 
     hashes: set[int]
-    # Those of `hashes` whose questions all have one answer. They may be an instruction, or the
-    # common text of many copies of one question: the text does not tell which.
+    # The subset of `hashes` whose questions all have the same answer. Such text may be an
+    # instruction, or it may be one question that was copied many times. The text alone does not
+    # tell which.
     ambiguous: set[int]
 
 
 def split_question(question: str, turns: Sequence[Mapping[str, Any]] | None) -> Question:
-    """The sentences of a question, or of its chat if it has one, without figures."""
+    """Splits a question, or its chat if it has one, into sentences, and removes pictures."""
     split = Question([], [])
     turns = turns or [{"role": "user", "content": question}]
     for i, turn in enumerate(turns, start=1):
@@ -63,9 +71,15 @@ def sentence_hash(sentence: str) -> int:
 
 
 def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> SharedParts:
-    """The sentences that are `shared_parts`, or in the contexts of two questions."""
+    """Finds the sentences that many questions share.
+
+    A sentence counts if it meets the rules of `shared_parts`, or if it is in the `context` (the
+    system prompt or earlier messages) of two different questions.
+    """
     distinct = set[int]()
-    entries = array("Q")  # of each sentence: its hash, and its answer's
+    # Holds two numbers per sentence: the hash of the sentence, and the hash of its question's
+    # answer.
+    entries = array("Q")
     num_contexts = Counter[int]()
     for question, answer in zip(questions, answers, strict=True):
         key = sentence_hash("".join([*question.context, *question.rest]))
@@ -82,7 +96,10 @@ def shared_sentences(questions: Iterable[Question], answers: Iterable[str]) -> S
 
 
 def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -> SharedParts:
-    """The phrases that are `shared_parts` of some questions, given as words."""
+    """Finds the phrases that many questions share, by the rules of `shared_parts`.
+
+    Each question is given as a list of words.
+    """
     distinct = dict(zip(map(tuple, questions), map(text_hash, answers), strict=True))
     entries = array("Q")
     for words, answer in distinct.items():
@@ -92,12 +109,15 @@ def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -
 
 
 def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> SharedParts:
-    """The parts that several different questions have, unless these may be versions of one
-    question: a few of all, with one answer.
+    """Finds the parts (sentences or phrases) that occur in several different questions.
+
+    A part does not count if only a small share of the questions have it and these all have the same
+    answer, since they may be versions of one question.
 
     Args:
-        entries: for each part of each question, its hash and then that of the answer.
-        least: questions with different answers that make a part a shared one.
+        entries: for each part of each question, the part's hash followed by the hash of the
+            question's answer.
+        least: the number of questions that makes a part shared if their answers are not all equal.
     """
     parts, answers = np.array(entries, np.uint64).reshape(-1, 2).T
     unique, first, ids, counts = np.unique(
@@ -115,7 +135,10 @@ def phrase_hashes(words: Sequence[str]) -> list[int]:
 
 
 def distinctive_mask(words: Sequence[str], phrases: Collection[int]) -> list[bool]:
-    """Whether each word is outside of the shared phrases; all are if the question has no others."""
+    """Returns, for each word, whether it lies outside the shared `phrases`.
+
+    If the question consists only of shared phrases, all words are marked True.
+    """
     mask = [True] * len(words)
     for i, phrase in enumerate(phrase_hashes(words) if phrases else ()):
         if phrase in phrases:

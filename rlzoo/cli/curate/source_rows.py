@@ -1,4 +1,4 @@
-"""The rows of a source as it has them, and the file of those that a curation keeps."""
+"""Reads a data source's rows with their original columns, and writes the rows that are kept."""
 
 import json
 import logging
@@ -25,7 +25,8 @@ from rlzoo.types import Prompt, get_cell
 
 log = logging.getLogger(__name__)
 
-JSON_TYPE = pyarrow.json_(pyarrow.large_string())  # holds any value unchanged
+# The type for columns that fit no scalar type. JSON can hold any value unchanged.
+JSON_TYPE = pyarrow.json_(pyarrow.large_string())
 SCALAR_TYPES = {
     frozenset(): pyarrow.null(),
     frozenset({str}): pyarrow.string(),
@@ -33,15 +34,16 @@ SCALAR_TYPES = {
     frozenset({int}): pyarrow.int64(),
     frozenset({float}): pyarrow.float64(),
 }
-Cells = tuple[Row, Columns]  # a row, and where it has the parts of its prompt
+# A row, and the names of the columns that hold its question, answer and other prompt fields.
+Cells = tuple[Row, Columns]
 
 
 class SourceRows:
-    """The training rows of a source, in the order of `load_rows`.
+    """The training rows of a source with their original columns, in the same order as `load_rows`.
 
     Attributes:
-        schema: of all their columns.
-        used: the columns that the prompts are made of.
+        schema: the Arrow schema of all columns.
+        used: the names of the columns from which the prompts are built.
     """
 
     def __init__(self, source: PromptSource) -> None:
@@ -58,10 +60,14 @@ class SourceRows:
                 log.warning("Curated rows are graded by their reference answers, not by the task.")
         schemas = [batch.schema for batch in self.batches]
         is_uniform = bool(schemas) and all(schema == schemas[0] for schema in schemas)
-        self.is_arrow = is_uniform and JSON not in schemas[0].names  # its types then stay
+        # If all batches share one Arrow schema, the columns keep their types. Otherwise the types
+        # are inferred from the cells.
+        self.is_arrow = is_uniform and JSON not in schemas[0].names
         self.used = set[str]()
-        self.has_more_than_text = False  # chats or options, for which `question` cannot stand
-        self.sizes: list[int] = []  # rows of each chunk
+        # True if a row has a chat or answer options, which a plain `question` column cannot
+        # represent.
+        self.has_more_than_text = False
+        self.sizes: list[int] = []  # the number of rows in each chunk
         kinds: dict[str, set[type]] = {}
         num_chunks = len(self.batches) or math.ceil(len(self.prompts) / BATCH)
         for number in range(num_chunks):
@@ -79,11 +85,12 @@ class SourceRows:
         self.schema = schemas[0].remove_metadata() if self.is_arrow else pyarrow.schema(types)
 
     def read_chunk(self, number: int) -> dict[int, Cells]:
-        """The rows of a chunk by their positions in it, without empty lines."""
+        """Returns the rows of a chunk, keyed by their position in it. Empty lines are skipped."""
         if not self.batches:
             prompts = self.prompts[number * BATCH : (number + 1) * BATCH]
             return dict(enumerate(map(prompt_cells, prompts)))
-        self.table.free_memory()  # of the chunk before
+        # Releases the memory-mapped pages of the previous chunk.
+        self.table.free_memory()
         rows = {}
         for i, row in enumerate(parse(self.batches[number])):
             if row is not None:
@@ -93,7 +100,7 @@ class SourceRows:
         return rows
 
     def select(self, indices: Sequence[int]) -> Iterator[pyarrow.RecordBatch]:
-        """Some rows in batches, with the column RECORDED; `indices` ascend."""
+        """Yields the rows at the ascending `indices` in batches, adding the column RECORDED."""
         chosen = np.array(indices)
         starts = np.cumsum([0, *self.sizes])
         bounds = np.searchsorted(chosen, starts)
@@ -113,10 +120,13 @@ class SourceRows:
             yield pyarrow.record_batch(named | {RECORDED: [records[x] for x in columns]})
 
     def excluded_columns(self, kept: Sequence[str] | None) -> set[str]:
-        """The columns that are no part of the prompts, and that the setting `columns` lacks.
+        """Returns the names of the columns to omit from the output.
+
+        These are the columns that the prompts do not use and that `kept`, the setting `columns`,
+        does not list. If `kept` is None, no column is omitted.
 
         Raises:
-            UserError: it names a column that does not exist.
+            UserError: `kept` names a column that does not exist.
         """
         others = {*self.schema.names, SOURCE_ROW} - self.used - {RECORDED}
         if missing := set(kept or ()) - others - self.used:
@@ -129,13 +139,15 @@ class SourceRows:
     def write(
         self, rows: Dataset, path: Path, excluded: Collection[str] = (), ids: str = ""
     ) -> None:
-        """Writes rows as parquet for `data=file`, atomically: the source's columns unchanged, and
-        those of `rows` whose names the source does not have.
+        """Atomically writes rows to a parquet file that `data=file` can read.
+
+        The file has the source's columns unchanged, plus the columns of `rows` that the source does
+        not have.
 
         Args:
-            rows: of `load_rows`, with the columns of stages.
+            rows: rows from `load_rows`, with the columns that stages have added.
             excluded: columns to leave out.
-            ids: the name of a further column with `prompt_id`.
+            ids: if given, the name of an extra column that holds each row's `prompt_id`.
         """
         unwanted = ({*self.schema.names} - {SOURCE_ROW}) | {*STAGE_ONLY, *excluded}
         if self.has_more_than_text:
@@ -163,7 +175,9 @@ class SourceRows:
 
 
 def prompt_cells(prompt: Prompt) -> Cells:
-    """A row from which a prompt of another source than files is read again."""
+    """Converts a prompt that does not come from a file into a row that `data=file` can read
+    back.
+    """
     row = {
         **prompt.row,
         "prompt_id": prompt.id,
@@ -181,8 +195,11 @@ def prompt_cells(prompt: Prompt) -> Cells:
 
 
 def plain_row(row: Row, columns: Columns) -> Row:
-    """A row with the numbers of Python. Those of its question and answer that would lose digits,
-    such as the answer 1.50, become text."""
+    """Converts the numbers in a row to Python's int and float.
+
+    A number in the question or answer that would lose digits, such as the answer 1.50, becomes text
+    instead.
+    """
     names = [name for field, name in columns.names() if field in ("question", "answer", "options")]
     exact = set[str]() if columns.answer_format == ANY else {x.partition(".")[0] for x in names}
     return {name: plain_cell(cell, name in exact) for name, cell in row.items()}
@@ -193,7 +210,8 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
         return {name: plain_cell(value, keeps_digits) for name, value in cell.items()}
     if isinstance(cell, list):
         return [plain_cell(value, keeps_digits) for value in cell]
-    if isinstance(cell, InvalidRow):  # a key that the row has twice
+    # The JSON reader puts an InvalidRow in place of a key that occurs twice.
+    if isinstance(cell, InvalidRow):
         return None
     value = json_value(cell)
     if (
@@ -209,7 +227,7 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
 
 
 def kind_of(cell: Any) -> type:
-    """The type of a cell; `object` if Arrow's column of this type cannot hold it."""
+    """Returns the type of a cell, or `object` if an Arrow column of that type cannot hold it."""
     if isinstance(cell, str) and not cell.isascii():
         return object if re.search("[\ud800-\udfff]", cell) else str
     return object if isinstance(cell, int) and abs(cell) > 2**53 else type(cell)

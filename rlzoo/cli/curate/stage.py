@@ -21,42 +21,49 @@ from rlzoo.errors import UserError, atomic_write
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 
-BATCH = 4096  # rows in memory at a time
-STAGE_ONLY = ("turns", "row_hash", "fault")  # columns that the result does not get
-TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)  # columns of every source
+BATCH = 4096  # the number of rows that are read at a time
+# Only the stages use these columns. They are not written to the output.
+STAGE_ONLY = ("turns", "row_hash", "fault")
+# `load_rows` gives every source these text columns.
+TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)
 SOURCE_ROW = "source_row"
-MAX_CELL_CHARS = 200  # of the source's other columns; stages get none with longer texts
+# A further column of the source is hidden from the stages if it has a text longer than this.
+MAX_CELL_CHARS = 200
 
 
 class Sifted(NamedTuple):
     """The result of a stage for R rows."""
 
-    why: Sequence[str | None]  # [R] why a row is removed; None keeps it
-    columns: Mapping[str, Sequence[Any]] = {}  # [R] each: new columns by name
+    why: Sequence[str | None]  # [R] why each row is removed, or None to keep it
+    # The columns that the stage adds, by name. Each has R values.
+    columns: Mapping[str, Sequence[Any]] = {}
 
 
 class Stage(Protocol):
-    """Any callable with this signature: a function (`_partial_: true` in its YAML), or an object
-    with `__call__`."""
+    """A curation stage, which is any callable with this signature.
+
+    It can be a function (with `_partial_: true` in its YAML file) or an object with `__call__`.
+    """
 
     def __call__(self, rows: Dataset, /) -> Sifted | Sequence[str | None]:
-        """Decide on R rows, R > 0.
+        """Decides which of R rows to remove. R is at least 1.
 
         Args:
-            rows: `prompt_id`, `question`, `answer` (the reference answer as plain text), `solution`
-                (text or None), and the other columns of the source and of earlier stages.
+            rows: a data set with the columns `prompt_id`, `question`, `answer` (the reference
+                answer as plain text) and `solution` (text or None), plus the other columns of the
+                source and of earlier stages.
 
         Returns:
-            [R] why each row is removed, or None to keep it. The report counts reasons by the text
-            before the first colon. `Sifted` adds columns.
+            [R] why each row is removed, or None to keep it. The report groups reasons by the text
+            before the first colon. Return a `Sifted` to add columns as well.
         """
 
 
 def cells(rows: Dataset, name: str, task: str = "") -> Iterator[Any]:
-    """The cells of a column in order, read in batches.
+    """Yields the cells of a column in order, reading them in batches.
 
     Args:
-        task: label of a progress bar; empty: no bar.
+        task: the label of a progress bar. If it is empty, no bar is shown.
 
     Raises:
         UserError: there is no such column.
@@ -74,22 +81,22 @@ def cells(rows: Dataset, name: str, task: str = "") -> Iterator[Any]:
 
 
 def short(text: str, max_chars: int = 80) -> str:
-    """A text on one line, shortened."""
+    """Returns a text on one line, cut to at most `max_chars` characters."""
     line = " ".join(text.split())
     return line if len(line) <= max_chars else f"{line[: max_chars - 3]}..."
 
 
 def load_rows(source: PromptSource, path: Path) -> Dataset:
-    """The training rows of a source, memory-mapped from a file that is written once.
+    """Loads the training rows of a source, memory-mapped from a cache file that is written once.
 
     Returns:
-        Columns: TEXTS, where `turns` is a chat as JSON, `row_hash` is that of the prompt, and
-        `fault` says why a row is no valid prompt; `source_row`, the row's index in the source; and
-        the source's other columns if they hold only short texts, numbers and booleans. A column of
-        mixed types becomes text.
+        Columns: first TEXTS, in which `turns` is the chat as JSON, `row_hash` is `Prompt.row_hash`,
+            and `fault` says why the row is not a valid prompt. Then `source_row`, the row's index
+            in the source. Then the source's other columns, if they hold only short texts, numbers
+            and booleans. A column of mixed types becomes text.
 
     Raises:
-        UserError: the source cannot be read, or the file holds the rows of another one.
+        UserError: the source cannot be read, or the cache file holds the rows of another source.
     """
     if isinstance(source, FilePrompts):
         table, reader = source.open_split("train")
@@ -126,16 +133,21 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
 
 
 def column_settings(columns: Columns) -> list[Any]:
-    """The fields without `parser_version`, so that a curation of an earlier version continues."""
+    """Returns the fields of `columns` that identify the data in the cache file.
+
+    `parser_version` is left out, so that a curation begun by an earlier version of rlzoo can
+    continue.
+    """
     return [value for name, value in columns._asdict().items() if name != "parser_version"]
 
 
 def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:
-    """Raises a UserError if a file of `load_rows` was written for another description.
+    """Raises a UserError if the cache file of `load_rows` was written for other data or settings.
 
     Args:
-        description: `source` identifies the data and its columns. `by_row`, which files of earlier
-            versions lack, says whether `row_hash` depends on all columns.
+        description: the metadata that the file should have. `source` identifies the data and its
+            columns. `by_row` says whether `row_hash` depends on all columns; files of earlier
+            versions lack this key.
     """
     with pyarrow.memory_map(str(path)) as file:
         stored = description | pyarrow.ipc.open_stream(file).schema.metadata
@@ -152,13 +164,18 @@ def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:
 
 
 def without_last_nulls(description: bytes) -> bytes:
-    """So that fields which a later version adds to `Columns` count only if they are set."""
+    """Removes the trailing nulls from each list in a JSON description of a source.
+
+    A field that a later version adds to `Columns` then changes the description only if it is set.
+    """
     return re.sub(rb"(, null)+]", b"]", description)
 
 
 def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
-    """TEXTS and the other columns of each row."""
-    used = {  # columns that TEXTS contain; options are part of the question
+    """Yields each row of a table with the columns in TEXTS and the source's remaining columns."""
+    # The content of these source columns is already in TEXTS. Answer options are part of the
+    # question.
+    used = {
         name.partition(".")[0]
         for columns in reader.layout.variants
         for field, name in columns.names()
@@ -167,7 +184,7 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
     for start in range(0, len(table), BATCH):
         for row in table.rows(slice(start, start + BATCH)):
             try:
-                if row is not None:  # an empty line
+                if row is not None:  # None stands for an empty line.
                     yield to_row(reader.prompt(row), used)
             except InvalidRow as problem:
                 is_long = isinstance(problem, LongRow)
@@ -175,7 +192,7 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
 
 
 def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
-    """TEXTS and the other columns of a prompt's source."""
+    """Converts a prompt to a row with the columns in TEXTS and the source's remaining columns."""
     if prompt.images is not None:
         raise UserError(
             f"Prompt {prompt.id!r} has images, which rlzoo curate does not support: it compares"
@@ -190,13 +207,13 @@ def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
 
 
 def short_cell(cell: Any) -> Any:
-    """A cell that is a short text, a number, a boolean or null; `...` for any other."""
+    """Returns the cell if it is a short text, a number, a boolean or None, and `...` otherwise."""
     is_short = isinstance(cell, str) and len(cell) <= MAX_CELL_CHARS
     return cell if cell is None or is_short or isinstance(cell, Real) else ...
 
 
 def typed(values: list[Any]) -> pyarrow.Array:
-    """A column of one type, which is text if the values have several."""
+    """Converts values to an Arrow array. Values of mixed types are converted to text."""
     try:
         return pyarrow.array(values)
     except (pyarrow.ArrowInvalid, pyarrow.ArrowTypeError, OverflowError):
@@ -204,5 +221,8 @@ def typed(values: list[Any]) -> pyarrow.Array:
 
 
 def readable(rows: Dataset) -> list[str | None]:
-    """Removes rows without a readable question or reference answer; always the first stage."""
+    """Removes rows without a readable question or reference answer.
+
+    This stage always runs first.
+    """
     return list(cells(rows, "fault"))
