@@ -1,4 +1,4 @@
-"""The settings of a run: how they are composed from conf/, checked, recorded and compared.
+"""Composes a run's settings from conf/, and checks, records and compares them.
 
-Begin with `composition.py`. `assembly/` builds the objects that the settings describe.
+Start reading at `composition.py`. `assembly/` builds the objects that the settings describe.
 """

@@ -1,7 +1,8 @@
-"""Gives Hydra a node for each class of algorithm, with the defaults of its signature.
+"""Registers a Hydra config node for each algorithm class, with its constructor's defaults.
 
-A file of conf/algo lists the import path of its class in `defaults`, and has only the values that
-differ. conf/algorithms.yaml has the arguments that a run derives from other settings or builds.
+A file in conf/algo lists its class's import path under `defaults`, and contains only the values
+that differ from the constructor's. conf/algorithms.yaml lists the arguments that a run builds, or
+derives from other settings.
 """
 
 import re
@@ -20,15 +21,17 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.utils.targets import ancestors
 
 BASE = "rlzoo.algos.PolicyAlgorithm"
-UNCLIPPED = f"{BASE}.unclipped"  # the node of conf/algo/shared.yaml
+# The name of the config node that conf/algo/shared.yaml includes.
+UNCLIPPED = f"{BASE}.unclipped"
 CLIPS = ("clip_low", "clip_high", "dual_clip")
-# Arguments that are keys elsewhere, or that the run takes from the tokenizer and the reward
+# These constructor arguments get no key under `algo`. They are either set elsewhere in the config,
+# or taken from the run's tokenizer and reward.
 NOT_KEYS = ("lr", "lora", "quantization", "pad_token_id", "right_reward", "overlong_filter")
 
 
 @cache
 def class_files() -> dict[str, str]:
-    """The name of the file of conf/algo for each class, by its import path."""
+    """Maps each algorithm class's import path to the name of its file in conf/algo."""
     return {
         path: file.stem
         for file in sorted((conf_dir() / "algo").glob("*.yaml"))
@@ -37,7 +40,7 @@ def class_files() -> dict[str, str]:
 
 
 def nearest_class(algorithm: str | type) -> str:
-    """The import path of the first class with a node among a class and its ancestors.
+    """Returns the import path of the class, or its nearest ancestor, with a file in conf/algo.
 
     Args:
         algorithm: a class, or its import path.
@@ -52,13 +55,13 @@ def derived_file() -> Path:
 
 @cache
 def derived_arguments() -> dict[str, dict[str, Any]]:
-    """The arguments in conf/algorithms.yaml, by the name of a class."""
+    """Returns the arguments in conf/algorithms.yaml, keyed by class name."""
     arguments: dict[str, dict[str, Any]] = yaml.safe_load(derived_file().read_text("utf-8"))
     return arguments
 
 
 def class_node(path: str) -> dict[str, Any]:
-    """The node `algo` of one of rlzoo's classes, if nobody sets anything."""
+    """Returns the default `algo` config node for one of rlzoo's algorithm classes."""
     values = literal_defaults(path)
     for cls in reversed([*lineage(path)]):
         values |= derived_arguments().get(cls.name, {})
@@ -67,8 +70,11 @@ def class_node(path: str) -> dict[str, Any]:
 
 
 def store_nodes() -> None:
-    """Adds the nodes to the config group `algo`. Hydra copies its whole store whenever it composes,
-    so a node includes the one that all share instead of repeating it."""
+    """Registers every algorithm's node in Hydra's config group `algo`.
+
+    Hydra copies its whole ConfigStore each time it composes a config. To keep the store small, each
+    node includes the shared settings through its defaults list instead of repeating them.
+    """
     shared = {key: x for key, x in class_node(BASE).items() if key not in ("_target_", *CLIPS)}
     store_node(UNCLIPPED, shared, includes=[])
     for path in class_files():

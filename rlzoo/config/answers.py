@@ -1,4 +1,4 @@
-"""Adapts the settings of the data to whether the reward reads reference answers."""
+"""Adapts the data settings to whether the reward needs reference answers."""
 
 import logging
 from typing import Any
@@ -20,13 +20,16 @@ def reward_parts(reward: DictConfig) -> list[DictConfig]:
 
 
 def has_verifier(reward: DictConfig) -> bool:
-    """Whether a part of a reward is the math verifier, which needs reference answers as text."""
+    """Returns whether the reward includes the math verifier, which needs answers as text."""
     return any("MathReward" in ancestors(part["_target_"]) for part in reward_parts(reward))
 
 
 def reads_answers(reward: DictConfig) -> bool:
-    """Whether a part of a reward needs reference answers: the math verifier unless it counts votes,
-    and functions with a parameter `answer` or `ground_truth`."""
+    """Returns whether any part of the reward needs reference answers.
+
+    The math verifier needs them, unless it is a `MajorityVote`. So does any function with a
+    parameter named `answer` or `ground_truth`.
+    """
     names = {name for part in reward_parts(reward) for name in signature_of(part).arguments}
     classes = [ancestors(part["_target_"]) for part in reward_parts(reward)]
     verifies = any("MathReward" in bases and "MajorityVote" not in bases for bases in classes)
@@ -34,24 +37,30 @@ def reads_answers(reward: DictConfig) -> bool:
 
 
 def adapt_to_rewards(cfg: DictConfig) -> None:
-    """`accept_missing_answers` for the data of a run, or for each source with its reward."""
+    """Applies `accept_missing_answers` to each data source of a run, with that source's reward."""
     rewards = reward_nodes(cfg)
     for name, data in data_nodes(cfg).items():
         reward = rewards.get(name or "") or cfg.reward
         if reward is not None:
             accept_missing_answers(data, reward, cfg.get("environment"))
-        elif data.get("answer_column") == AUTO:  # the program has built the reward
+        elif data.get("answer_column") == AUTO:
+            # The user passed the reward as an object, so the settings do not show whether it needs
+            # answers.
             data.answer_column = OPTIONAL
 
 
 def accept_missing_answers(data: DictConfig, reward: DictConfig, environment: Any = None) -> None:
-    """Lets the column of reference answers be missing if the reward does not need it, or if an
-    agent may return the reward; and have objects if only functions read them."""
+    """Relaxes the requirements on the data's reference answers as far as the reward allows.
+
+    The answer column becomes optional if the reward does not need it, or if an agent may return the
+    reward. Answers may be arbitrary objects unless the math verifier reads them.
+    """
     needs_answers = reads_answers(reward) and not is_agent_node(environment)
     if data.get("answer_column") == AUTO and not needs_answers:
         data.answer_column = OPTIONAL
     if data.get("answer_format") == ANY and has_verifier(reward):
-        # No error, since `config.yaml` of a run with another reward has this value.
+        # This is only a warning, because the saved `config.yaml` of a run with another reward
+        # contains this value.
         log.warning(
             "data.answer_format=any keeps reference answers as objects, which the math verifier"
             " cannot read, so the format is detected. Leave it out, or use a reward function."

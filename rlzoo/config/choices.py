@@ -1,5 +1,7 @@
-"""Settings for the arguments of `rlzoo.train` and `RolloutDataModule`, which may be names, paths
-or objects of the program."""
+"""Converts the arguments of `rlzoo.train` and `RolloutDataModule` into settings.
+
+An argument may be a name, a path or a Python object.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def option_names(group: str) -> list[str]:
-    """The names of the files of a config group."""
+    """Returns the options of a config group: the names of its YAML files."""
     return sorted(file.stem for file in (conf_dir() / group).glob("*.yaml"))
 
 
@@ -50,7 +52,7 @@ def sampler_choice(sampler: Any) -> dict[str, Any]:
 
 
 def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
-    """The sampler of the run if the callback is one, else a further callback with number `i`."""
+    """Returns the settings that add a callback, as the sampler or as `callbacks.custom_{i}`."""
     if hasattr(callback, "allocate"):
         return sampler_choice(callback)
     if not hasattr(callback, "on_exception"):
@@ -62,20 +64,23 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
 
 
 def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) -> Any:
-    """The argument `reward`, or the environment's reward if there is none; None: the default."""
+    """Returns `reward`, or else "environment" if that gives rewards, or else None for the
+    default.
+    """
     if not reward:
         return "environment" if has_reward(environment) else None
     names = {name.removeprefix("reward.") for name in settings}
     if callable(reward) and names & {"correct_above", "whole_text", "truncated"}:
-        return [reward]  # they are settings of the sum of several
+        # These settings belong to a sum of rewards, so wrap the function in a sum with one part.
+        return [reward]
     return reward
 
 
 def reward_choice(reward: Any, prefix: str = "") -> dict[str, Any]:
-    """A name of conf/reward, or a node for a function or several.
+    """Returns the settings for a reward: a name in conf/reward, a function, or a list of them.
 
     Args:
-        prefix: of the names of objects that have no import path.
+        prefix: a prefix for the names under which objects without an import path are registered.
     """
     if isinstance(reward, str):
         return {"reward": reward}
@@ -91,7 +96,7 @@ def reward_choice(reward: Any, prefix: str = "") -> dict[str, Any]:
 
 
 def tool_choice(tools: Sequence[Any], environment: Any, agent: Any = None) -> dict[str, Any]:
-    """A name of conf/environment, `tools` with import paths, or `agent` with one."""
+    """Returns the `environment` settings for the arguments `tools`, `environment` and `agent`."""
     if agent is not None:
         check_agent_alone(tools, environment)
         return agent_choice(agent)
@@ -121,7 +126,7 @@ def check_agent_alone(tools: Any, environment: Any) -> None:
 
 
 def agent_choice(agent: Any) -> dict[str, Any]:
-    """The settings for an agent, or for its import path."""
+    """Returns the settings for an agent, which is given as an object or as an import path."""
     if not isinstance(agent, str):
         check_agent(agent)
         agent = local.path_of(agent, "agent")
@@ -129,7 +134,10 @@ def agent_choice(agent: Any) -> dict[str, Any]:
 
 
 def model_choice(model: Any) -> dict[str, Any]:
-    """A name of conf/model; or a path, which `add_inputs` sets for a loaded model."""
+    """Returns the settings for a model: a name in conf/model, a path or a loaded model.
+
+    For a loaded model, `add_inputs` sets the path later.
+    """
     if isinstance(model, str) and model in option_names("model"):
         return {"model": model}
     if isinstance(model, str | os.PathLike):
@@ -138,7 +146,10 @@ def model_choice(model: Any) -> dict[str, Any]:
 
 
 def data_choice(data: Any) -> dict[str, Any]:
-    """A name of conf/data; `file` with a path; or what `add_inputs` completes: rows, a mixture."""
+    """Returns the settings for `data=`: a name in conf/data, a path, rows or a mixture.
+
+    For rows and mixtures, `add_inputs` completes the settings later.
+    """
     if isinstance(data, str) and data in option_names("data"):
         return {"data": data}
     if isinstance(data, str) and data.isidentifier() and not Path(data).exists():
@@ -151,7 +162,7 @@ def data_choice(data: Any) -> dict[str, Any]:
 
 
 def mixed_sources(data: Any) -> dict[str, Arguments] | None:
-    """The arguments of each source by name, if `data=` is a mixture and no single data set."""
+    """Returns each source's arguments by name if `data=` is a mixture, and None otherwise."""
     if isinstance(data, Source):
         return named_sources([data])
     if isinstance(data, Mapping):
@@ -166,22 +177,26 @@ def mixed_sources(data: Any) -> dict[str, Arguments] | None:
 
 
 def is_column(value: Any) -> bool:
-    """Whether a value of a dict is a list of cells, as in `Dataset.from_dict`."""
+    """Returns whether a dict value is a column of cells, as in `Dataset.from_dict`."""
     if not isinstance(value, list | tuple) or not value:
         return False
     return not is_data_set(value) and not all(map(is_data_name, value))
 
 
 def is_data_set(item: Any) -> bool:
-    """Whether an item of a list is a whole data set, and no row, prompt or chat."""
+    """Returns whether a list item is a whole data set, and not a row, a prompt or a chat."""
     if isinstance(item, list | tuple):
         return bool(item) and isinstance(item[0], Mapping) and not item[0].keys() & {"role", "from"}
-    is_table = hasattr(item, "column_names") or hasattr(item, "columns")  # Dataset, DataFrame
+    # A `Dataset` has `column_names`, and a `DataFrame` has `columns`.
+    is_table = hasattr(item, "column_names") or hasattr(item, "columns")
     return is_table or is_source(item) or is_data_name(item)
 
 
 def is_data_name(item: Any) -> bool:
-    """Whether an item of a list names data, which need not exist, and is no prompt."""
+    """Returns whether a list item looks like the name or path of a data set, and not a prompt.
+
+    The data set does not have to exist.
+    """
     if not isinstance(item, str):
         return isinstance(item, os.PathLike)
     is_path = re.fullmatch(r"\S+", item) and SUFFIXES.search(item)
@@ -190,10 +205,10 @@ def is_data_name(item: Any) -> bool:
 
 
 def is_source(data: Any) -> bool:
-    """Whether an argument is a `PromptSource`."""
+    """Returns whether `data` is a `PromptSource`."""
     return hasattr(data, "template") and callable(getattr(data, "load", None))
 
 
 def is_rows(data: Any) -> bool:
-    """Whether `data=` has the rows themselves, not their name or files."""
+    """Returns whether `data=` holds the rows themselves, and not a name or a path."""
     return not isinstance(data, str | os.PathLike | None) and not mixed_sources(data)

@@ -12,13 +12,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-ROOT = Path(__file__).resolve().parents[2]  # the folder that has the package
+ROOT = Path(__file__).resolve().parents[2]  # the folder that contains the rlzoo package
 ARGS_SECTION = re.compile(r"^Args:\n((?: .*\n?)+)", re.MULTILINE)
 ARGS_ENTRY = re.compile(r"^ {4}(\w[\w, ]*): (.*(?:\n {5}.*)*)", re.MULTILINE)
 
 
 class ClassSource(NamedTuple):
-    """A class statement, with the module that has it."""
+    """The parsed `class` statement of a class, and the name of the module that defines it."""
 
     module: str
     statement: ast.ClassDef
@@ -37,7 +37,7 @@ class ClassSource(NamedTuple):
         return next((method for method in methods if method.name == "__init__"), None)
 
     def explanations(self) -> dict[str, str]:
-        """What the docstrings of the class and of its constructor say of each argument."""
+        """Returns each argument's description from the class and constructor docstrings."""
         texts = documented_arguments(ast.get_docstring(self.statement))
         if self.constructor is not None:
             texts |= documented_arguments(ast.get_docstring(self.constructor))
@@ -45,7 +45,7 @@ class ClassSource(NamedTuple):
 
 
 def documented_arguments(docstring: str | None) -> dict[str, str]:
-    """The text for each name in the sections `Args:` of a docstring without indentation."""
+    """Maps each name in a docstring's `Args:` sections to its text. The input must be dedented."""
     entries = ARGS_ENTRY.findall("".join(ARGS_SECTION.findall(docstring or "")))
     return {name: " ".join(text.split()) for names, text in entries for name in names.split(", ")}
 
@@ -57,14 +57,17 @@ def module_file(module: str) -> Path:
 
 @cache
 def statements(module: str) -> list[ast.stmt]:
-    """The statements of a module, with those under `if TYPE_CHECKING`."""
+    """Returns a module's top-level statements, including those under `if TYPE_CHECKING`."""
     body = ast.parse(module_file(module).read_text("utf-8")).body
     return [*body, *(inner for x in body if isinstance(x, ast.If) for inner in x.body)]
 
 
 @cache
 def find_class(module: str, name: str) -> ClassSource | None:
-    """The class that a module of rlzoo defines or imports; None if it is another package's."""
+    """Finds a class that an rlzoo module defines or imports.
+
+    Returns None for third-party classes.
+    """
     for statement in statements(module):
         if isinstance(statement, ast.ClassDef) and statement.name == name:
             return ClassSource(module, statement)
@@ -75,7 +78,7 @@ def find_class(module: str, name: str) -> ClassSource | None:
 
 
 def lineage(path: str) -> Iterator[ClassSource]:
-    """The class at an import path, and then each first base, as long as it is rlzoo's."""
+    """Yields the class at an import path, and then its chain of first base classes within rlzoo."""
     module, _, name = path.rpartition(".")
     cls = find_class(module, name)
     while cls is not None:
@@ -85,8 +88,10 @@ def lineage(path: str) -> Iterator[ClassSource]:
 
 
 def source_arguments(path: str) -> dict[str, ast.expr | None]:
-    """The arguments of a class with their defaults, as in `constructor_signature`; those of its
-    ancestors come first."""
+    """Returns a class's arguments and their defaults, like `constructor_signature` but unevaluated.
+
+    Inherited arguments come first.
+    """
     arguments: dict[str, ast.expr | None] = {}
     for cls in lineage(path):
         if cls.constructor is None:
@@ -98,7 +103,7 @@ def source_arguments(path: str) -> dict[str, ast.expr | None]:
 
 
 def own_arguments(signature: ast.arguments) -> dict[str, ast.expr | None]:
-    """The named arguments of a method, without `self`; None for one without a default."""
+    """Maps a method's named arguments, except `self`, to their defaults, or to None if required."""
     positional = signature.args[1:]
     required = [None] * (len(positional) - len(signature.defaults))
     defaults = [*required, *signature.defaults, *signature.kw_defaults]
@@ -107,7 +112,7 @@ def own_arguments(signature: ast.arguments) -> dict[str, ast.expr | None]:
 
 
 def literal_defaults(path: str) -> dict[str, Any]:
-    """The defaults of a class that are written as numbers, texts, None and the like."""
+    """Returns those defaults of a class that are literals, such as numbers, strings and None."""
     defaults = {}
     for name, expression in source_arguments(path).items():
         if expression is not None:

@@ -1,5 +1,7 @@
-"""What has changed between two records, and whether that matters to a resume, a study, an
-evaluation or a curation."""
+"""Compares the recorded settings of two runs, and decides which differences matter.
+
+Resumes, studies, evaluations and curations all use this comparison.
+"""
 
 import json
 import re
@@ -33,26 +35,34 @@ from rlzoo.models.weight_digests import are_same_weights
 from rlzoo.utils.targets import is_node
 from rlzoo.utils.values import leaves, value_at
 
-MISSING = object()  # the value of a key that a record lacks
-NUM_NAMED = 8  # differences in a line
-MAX_CHARS = 80  # of a value in a message
-# A resume refuses these also if only one of the two runs states the value.
+# Stands in for the value of a key that a record lacks.
+MISSING = object()
+# A one-line summary lists at most this many differences.
+NUM_NAMED = 8
+# Values in messages are cut to this many characters.
+MAX_CHARS = 80
+# A resume rejects a change with one of these effects even if only one of the two runs sets the
+# value explicitly.
 GUARDED = (Effect.OPTIMIZER, Effect.REWARDS, Effect.SCORES)
 
 
 class Difference(NamedTuple):
-    """A setting, a module or a file that two records disagree on."""
+    """A setting, module or file that differs between the records of two runs."""
 
     key: str
     old: Any
     new: Any
     effect: Effect
-    num_stated: int = 2  # records in which a setting states the value; see `Record.implied`
+    # How many of the two records set the value explicitly. See `Record.implied`.
+    num_stated: int = 2
     is_digest: bool = False
 
     def action(self, caller: Caller) -> Action:
-        """What a caller does about it. A value that the user has not stated, such as a default or
-        an argument of an object, may differ for harmless reasons, and so only warns."""
+        """Returns how `caller` reacts to this difference.
+
+        A value that the user did not set explicitly, such as a default or an object's argument, may
+        differ for harmless reasons. So it gives a warning instead of an error.
+        """
         action = ACTIONS[self.effect][caller]
         min_stated = 2 if caller in RESUMES and self.effect not in GUARDED else 1
         return WARN if action is REFUSE and self.num_stated < min_stated else action
@@ -74,7 +84,7 @@ class Difference(NamedTuple):
 
 
 def compare(old: Record, new: Record) -> list[Difference]:
-    """The differences between two records; those of files first, then those of short keys."""
+    """Returns the differences between two records: files first, then settings by nesting depth."""
     settings = sorted(SettingComparison(old, new).differences(), key=lambda x: x.key.count("."))
     return [*digest_differences(old, new), *settings]
 
@@ -82,11 +92,11 @@ def compare(old: Record, new: Record) -> list[Difference]:
 class SettingComparison:
     """Compares the settings of two records.
 
-    A key that only one record has counts if the two are alike: written by the same version, and
-    both from a configuration or both from a program's Trainer. Otherwise it only counts if it is a
-    component that was added to or removed from a collection, such as the parts of a reward. An
-    argument that the user has added to an own reward is no work of another version either, and
-    gives a warning.
+    A key that only one record has is a difference if the records are comparable: the same rlzoo
+    version wrote them, and both come from settings or both from a user's Trainer. Otherwise, such a
+    key counts only if it is a component that was added to or removed from a collection, such as the
+    parts of a reward. An argument that users add to their own reward cannot come from a version
+    change either, so it gives a warning.
     """
 
     def __init__(self, old: Record, new: Record) -> None:
@@ -110,10 +120,13 @@ class SettingComparison:
         for name in dict.fromkeys([*old, *new]):
             child = f"{key}.{name}" if key else name
             pair = old.get(name, MISSING), new.get(name, MISSING)
-            if child == "lr" and MISSING in pair:  # the node `algo` has the rate that trains
+            # Ignore a missing top-level `lr`, because the `algo` node records the rate that is
+            # used.
+            if child == "lr" and MISSING in pair:
                 continue
             if key == "algo" and pair == (MISSING, RELEASED_ARGUMENTS.get(name)):
-                continue  # The run acts as it did before this argument existed.
+                # The run behaves as it did before this argument existed.
+                continue
             if name in BECAME_AUTO and pair == (BECAME_AUTO[name], "auto"):
                 continue
             is_member = is_collection and any(map(is_node, pair))
@@ -142,9 +155,12 @@ class SettingComparison:
         if is_moved and effect not in (Effect.NOTHING, Effect.EXECUTION):
             effect = Effect.CODE
         has_weights = all(record.digests.get(weights_key(key)) for record in (self.old, self.new))
-        if has_weights:  # their values are compared, wherever they are
+        # Both records have hashes of the weights, so those are compared and the path does not
+        # matter.
+        if has_weights:
             effect = Effect.CONTENT
-        elif key == "model.path" and old and new:  # it may be another model
+        elif key == "model.path" and old and new:
+            # Without hashes, a changed path may point to a different model.
             effect = Effect.CODE
         return Difference(key, none_if_missing(old), none_if_missing(new), effect, num_stated)
 
@@ -162,26 +178,31 @@ def is_stated(record: Record, key: str, value: Any) -> bool:
 
 
 def are_equal(old: Any, new: Any) -> bool:
-    """Whether two values mean the same, however each of them is written."""
+    """Returns whether two values mean the same, even if they are written differently."""
     old, new = none_if_missing(old), none_if_missing(new)
     if old == new or old == numbers_or_digest(new) or new == numbers_or_digest(old):
         return True
-    if is_node(old) != is_node(new):  # an argument may take a node or an import path
+    # Some arguments accept either a node with `_target_` or just its import path.
+    if is_node(old) != is_node(new):
         old, new = (value["_target_"] if is_node(value) else value for value in (old, new))
     old, new = only_item(old), only_item(new)
     if isinstance(old, str) and isinstance(new, str):
         return is_same_definition(old, new)
-    return old == new or json.dumps(old, default=str) == json.dumps(new, default=str)  # NaN too
+    # Comparing the JSON texts also makes NaN equal to NaN.
+    return old == new or json.dumps(old, default=str) == json.dumps(new, default=str)
 
 
 def only_item(value: Any) -> Any:
-    """A list of one value stands for that value."""
+    """Unwraps a list with a single item, and returns any other value unchanged."""
     return value[0] if isinstance(value, list) and len(value) == 1 else value
 
 
 def is_same_definition(old: str, new: str) -> bool:
-    """Whether two texts are import paths of one class or function. It may have been renamed, have
-    an equivalent in rlzoo, or be exported by its library in several places."""
+    """Returns whether two import paths refer to the same class or function.
+
+    It may have been renamed, have an equivalent in rlzoo, or be exported from several modules of
+    its library.
+    """
     old, new = (present_name(EQUIVALENTS.get(path, path)) for path in (old, new))
     if old == new:
         return True
@@ -190,7 +211,7 @@ def is_same_definition(old: str, new: str) -> bool:
 
 
 def last_name(text: str) -> str:
-    """The class or function of an import path; any other text as it is."""
+    """Returns the last component of an import path, and any other text unchanged."""
     return text.rpartition(".")[2] if re.fullmatch(IMPORT_PATH, text) else text
 
 
@@ -201,8 +222,11 @@ def value_text(value: Any) -> str:
 
 
 def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
-    """A file that only one record has counts if it has joined or left others of its folder, unless
-    a setting names it: a run may write that one."""
+    """Yields the differences between the hashes of files and weights in two records.
+
+    A file that only one record has counts if both records have other files from its folder. It does
+    not count if a setting names it, because the run itself may write that file.
+    """
     common = old.digests.keys() & new.digests.keys()
     named = {str(value) for record in (old, new) for _, value in leaves(record.settings)}
     for key in sorted(old.digests.keys() | new.digests.keys()):
@@ -227,7 +251,7 @@ def are_same_digests(old: Any, new: Any) -> bool:
 
 
 def has_sibling(name: str, others: Iterable[str]) -> bool:
-    """Whether one of some files is in the same folder as a file, with the same ending."""
+    """Returns whether any of `others` has the same folder and extension as the file `name`."""
     file = Path(name)
     return any((x.parent, x.suffix) == (file.parent, file.suffix) for x in map(Path, others))
 
@@ -239,7 +263,7 @@ def with_action(
 
 
 def summary(differences: Sequence[Difference]) -> str:
-    """The first differences in a line."""
+    """Returns the first few differences as one line of text."""
     texts = [*map(str, differences[:NUM_NAMED])]
     return "; ".join(texts if len(differences) <= NUM_NAMED else [*texts, "and more"])
 
@@ -247,17 +271,20 @@ def summary(differences: Sequence[Difference]) -> str:
 def without_followers(
     differences: Sequence[Difference], written: Mapping[str, Any]
 ) -> list[Difference]:
-    """The differences, without those of keys that only follow another one.
+    """Drops the differences of keys that changed only because they reference another changed key.
 
     Args:
-        written: the settings with their `${...}`.
+        written: the unresolved settings, which still have their `${...}` references.
     """
     changes = {x.key: (x.old, x.new) for x in differences}
     return [x for x in differences if changes.get(source_of(x.key, written)) != (x.old, x.new)]
 
 
 def source_of(key: str, written: Mapping[str, Any]) -> str:
-    """The key that this one, or a node above it, refers to with `${...}`; empty if none."""
+    """Returns the key from which `key` gets its value through `${...}`, or "" if there is none.
+
+    The reference may be on `key` itself or on one of its parent nodes.
+    """
     for prefix in key_prefixes(key):
         value = value_at(written, prefix)
         if reference := isinstance(value, str) and re.fullmatch(r"\$\{([\w.]+)\}", value):

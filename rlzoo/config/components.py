@@ -1,7 +1,7 @@
-"""The settings of the data, reward, engine, tools and sampler that a data module gets by name.
+"""Composes the settings of the data, reward, engine, tools and sampler of a data module.
 
-A name such as "gsm8k" or "vllm" is a file of conf/, and a setting such as `num_train` is a key of
-that file. Components that the program has built itself are used as they are.
+A name such as "gsm8k" or "vllm" selects a file in conf/, and a setting such as `num_train` is a key
+of that file. Components that the user passes as objects are used unchanged.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,8 +38,10 @@ GROUPS = ("data", "reward", "engine", "environment", "sampler")
 ALGORITHM = "Pass it to the algorithm: GRPO(..., {name}=...)."
 LOADING = "Pass it with the algorithm's model: GRPO(partial(load_policy, MODEL, {name}=...))."
 RUN = "It is a setting of rlzoo.train and rlzoo run."
-RUN_GROUPS = ("eval", "experiment")  # which have no key until they are chosen
-OWNERS = {  # what takes a setting of `rlzoo run` in a program with a Trainer, by its key or group
+# These groups of `rlzoo run` have no keys until one of their options is chosen.
+RUN_GROUPS = ("eval", "experiment")
+# Maps a key or group of `rlzoo run` to advice on where to pass it in a program with a Trainer.
+OWNERS = {
     "lr": ALGORITHM,
     "critic_lr": "Pass it to the algorithm: PPO(..., critic_lr=...).",
     "algo.optimizer": "Pass it to the optimizer: GRPO(..., optimizer=partial(AdamW, {name}=...)).",
@@ -65,7 +67,7 @@ OWNERS = {  # what takes a setting of `rlzoo run` in a program with a Trainer, b
 
 
 class Choices(NamedTuple):
-    """The arguments of `RolloutDataModule` that name or are its components."""
+    """The arguments of `RolloutDataModule` that give its components, as names or as objects."""
 
     data: Any
     reward: Any
@@ -77,7 +79,7 @@ class Choices(NamedTuple):
     agent: Any = None
 
     def built(self) -> set[str]:
-        """The groups of conf/ for which the program has passed an object."""
+        """Returns the config groups whose component the user passed as a built object."""
         is_built = {
             "data": is_source(self.data),
             "reward": isinstance(self.reward, WeightedReward),
@@ -88,10 +90,10 @@ class Choices(NamedTuple):
         return {group for group in GROUPS if is_built[group]}
 
     def settings(self, given: Mapping[str, Any]) -> dict[str, Any]:
-        """The settings of `rlzoo run` that choose the components that are not built.
+        """Returns the `rlzoo run` settings that select the components still to be built.
 
         Args:
-            given: the further settings of the program.
+            given: the additional settings that the user passed.
         """
         built = self.built()
         settings: dict[str, Any] = {}
@@ -112,16 +114,16 @@ class Choices(NamedTuple):
 
 
 def is_environment(environment: Any) -> bool:
-    """Whether an argument is a built `rlzoo.data.environment.Environment`."""
+    """Returns whether an argument is an instance of `rlzoo.data.environment.Environment`."""
     return hasattr(environment, "check_episodes") and not isinstance(environment, type)
 
 
 def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings under their full names. Short names mean what they mean in `rlzoo.train`.
+    """Returns the settings with their full dotted keys. Short names work as in `rlzoo.train`.
 
     Raises:
-        UserError: a name does not exist, or a setting belongs to something else than the data
-            module's components.
+        UserError: a name does not exist, or a setting does not belong to one of the data module's
+            components.
     """
     built = choices.built()
     if choices.template is not None and "data" in built:
@@ -130,25 +132,29 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
         raise built_error("tools", choices.tools, "environment")
     if choices.agent is not None:
         check_agent_alone(choices.tools, choices.environment)
-    if not settings and "data" in built:  # `setup` may have nothing to build
+    # Avoid composing a config here, because `setup` may have nothing to build.
+    if not settings and "data" in built:
         return {}
     for name, value in settings.items():
-        if name in OWNERS or name in RUN_GROUPS:  # whatever its value is
+        # These names are rejected first, regardless of their value.
+        if name in OWNERS or name in RUN_GROUPS:
             raise UserError(refusal(name, value, name))
     names = choices.settings(settings)
     if choices.sampler is None:
-        names["sampler"] = "gvm"  # so that its settings are recognized
+        # Compose with a sampler, so that sampler settings are recognized and get specific advice.
+        names["sampler"] = "gvm"
     cfg = compose(names, "train" if settings else "components")
     values = dict(leaves(settings, whole="_target_")) if settings else {}
     return {component_key(cfg, name, value, built): value for name, value in values.items()}
 
 
 def component_key(cfg: DictConfig, name: str, value: Any, built: set[str]) -> str:
-    """The full name of a setting of data, reward, engine, tools or sampler."""
+    """Returns the full dotted key of a setting of the data, reward, engine, tools or sampler."""
     key = full_name(cfg, name)
     if key is None:
         with open_dict(cfg):
-            set_values(cfg, {name: value})  # raises unless it is a new key of an existing node
+            # This raises an error unless `name` adds a new key to an existing node.
+            set_values(cfg, {name: value})
         key = name
     group = key.partition(".")[0]
     if group not in GROUPS or (group == "sampler" and group in built):
@@ -159,7 +165,7 @@ def component_key(cfg: DictConfig, name: str, value: Any, built: set[str]) -> st
 
 
 def refusal(name: str, value: Any, key: str) -> str:
-    """The message for a setting that the data module does not read."""
+    """Returns the error message for a setting that does not belong to the data module."""
     parts = key.split(".")
     owners = (".".join(parts[:end]) for end in range(len(parts), 0, -1))
     advice = next((OWNERS[owner] for owner in owners if owner in OWNERS), RUN)
@@ -187,12 +193,15 @@ def component_config(
     context: Mapping[str, Any],
     folder: Path,
 ) -> DictConfig:
-    """The checked configuration of the components that are not built; the others are null.
+    """Composes and validates the config of the components to build.
+
+    Those passed as objects are null.
 
     Args:
         settings: the result of `check_component_settings`.
-        context: what the files of conf/ refer to, such as `model.path` and `trainer.devices`.
-        folder: gets the rows that the program passed as data.
+        context: the settings that the files in conf/ refer to, such as `model.path` and
+            `trainer.devices`.
+        folder: where to save the rows that the user passed as data.
     """
     cfg = compose(choices.settings(settings) | dict(settings), "components")
     OmegaConf.set_struct(cfg, False)
@@ -200,7 +209,8 @@ def component_config(
     for group in choices.built():
         cfg[group] = None
     if cfg.data is not None and is_rows(choices.data):
-        may_repeat = cfg.data.get("environment") is not None  # `reset` makes them different
+        # With an environment, rows may be duplicates, because its `reset` makes them differ.
+        may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(choices.data, folder, may_repeat))
     expand_sources(cfg, mixed_sources(choices.data), folder)
     groups = [group for group in GROUPS if cfg.get(group) is not None]

@@ -1,4 +1,4 @@
-"""Composes the configuration, and explains overrides that do not fit it."""
+"""Composes the Hydra configuration, and gives helpful errors for invalid overrides."""
 
 import difflib
 import re
@@ -47,17 +47,22 @@ from rlzoo.utils.values import QUOTES
 placeholders.register()
 algorithm_nodes.store_nodes()
 
-HOME = re.compile(r"(?<=[=,\[:])~[^\s,\[\]{}()=:]*")  # a path under the home folder in an override
-PARTS = ("shared", "clipped")  # files that only other files include
-SYNONYMS = (  # names of the same setting for different data
+# Matches a path that starts with `~` within an override.
+HOME = re.compile(r"(?<=[=,\[:])~[^\s,\[\]{}()=:]*")
+# These files are only included by other files, so they are not suggested as options.
+PARTS = ("shared", "clipped")
+# Each set holds names for the same setting, which differ by the kind of data.
+SYNONYMS = (
     {"num_train", "max_prompts"},
     {"num_val", "val_prompts"},
     {"batch_size", "responses_per_step"},
     {"stop", "stop_strings", "stop_sequences", "stop_words"},
 )
-REWARDS = ("accuracy", "correctness", "exact_match")  # what others call the reward `math`
+# Names that users may try when they mean `reward=math`.
+REWARDS = ("accuracy", "correctness", "exact_match")
 SEARCH_PATH = re.compile(r"\+*hydra\.searchpath=")
-MIN_SIMILARITY = 0.7  # difflib's ratio from which a name is suggested for another
+# A name is suggested for a misspelt one if their difflib similarity is at least this high.
+MIN_SIMILARITY = 0.7
 
 _run_overrides: ContextVar[Sequence[str]] = ContextVar("run_overrides", default=())
 
@@ -65,7 +70,7 @@ _run_overrides: ContextVar[Sequence[str]] = ContextVar("run_overrides", default=
 def near_matches(
     name: str, candidates: Iterable[str], limit: int = 3, min_similarity: float = MIN_SIMILARITY
 ) -> list[str]:
-    """Up to `limit` candidates that are similar to `name`, best first.
+    """Returns up to `limit` candidates that are similar to `name`, best first.
 
     The last part of a dotted key is compared too: `lr` matches `algo.optimizer.lr`.
     """
@@ -87,7 +92,7 @@ def did_you_mean(suggestions: Iterable[str]) -> str:
 
 
 def quoted_homes(overrides: Sequence[str]) -> list[str]:
-    """Overrides in a form that Hydra can read: paths such as ~/runs/a in quotes, old keys updated.
+    """Rewrites overrides so that Hydra can parse them: quotes `~/...` paths and updates old keys.
 
     `rlzoo.config.schema` expands the home folder in settings that are paths.
     """
@@ -101,7 +106,7 @@ def quoted_homes(overrides: Sequence[str]) -> list[str]:
 
 
 def escape_texts(overrides: Sequence[str]) -> list[str]:
-    """Overrides whose texts for prompts may contain `${`; see `rlzoo.config.texts`."""
+    """Escapes `${` in overrides that set prompt texts. See `rlzoo.config.texts`."""
     if not any("${" in override for override in overrides):
         return list(overrides)
     parts = [override.partition("=") for override in overrides]
@@ -112,21 +117,24 @@ def escape_texts(overrides: Sequence[str]) -> list[str]:
 
 
 def escape_file_texts(cfg: DictConfig) -> None:
-    """`escape_texts` for a composed configuration, which has the texts of its files too."""
+    """Escapes `${` in the prompt texts of a composed config, including those from its files."""
     texts.escape_config(cfg, {*map(str, cfg), *setting_groups()})
 
 
 @cache
 def setting_groups() -> frozenset[str]:
-    """The first parts of the names of a run's settings."""
+    """Returns the top-level names that the key of a run's setting can start with."""
     keys = yaml.safe_load((conf_dir() / "train.yaml").read_text("utf-8"))
     folders = (path.name for path in conf_dir().iterdir() if path.is_dir())
     return frozenset({*keys, *folders, *OPTIONAL_KEYS, "sizes"})
 
 
 IMPORT_PATH = r"\w+(?:\.\w+)+"
-PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"  # of a file or folder, or a name on the hub
-CHOICES = (  # (group, value that names no file in it, overrides that stand for it)
+# Matches the path of a file or folder, or a name on the Hugging Face hub.
+PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"
+# Shorthand overrides. Each entry has a config group, a pattern for values that are not files of
+# that group, and the overrides that the shorthand expands to.
+CHOICES = (
     ("algo", IMPORT_PATH, ("algo={file}", "algo._target_={value}")),
     ("sampler", IMPORT_PATH, ("~sampler", "+sampler={{_target_: {value}}}")),
     ("reward", IMPORT_PATH, ("reward=custom", "reward.parts.custom._target_={value}")),
@@ -139,8 +147,10 @@ CHOICES = (  # (group, value that names no file in it, overrides that stand for 
 
 
 def expand_choices(overrides: Iterable[str]) -> Iterator[str]:
-    """Overrides with `reward=MODULE.FUNCTION`, `model=OWNER/NAME`, `data=FILE` and the like in the
-    form that Hydra takes."""
+    """Expands shorthands such as `model=OWNER/NAME` into overrides that Hydra accepts.
+
+    Other examples are `reward=MODULE.FUNCTION` and `data=FILE`.
+    """
     for override in map(as_choice, expand_suite_files(overrides)):
         group, _, value = override.partition("=")
         text = value.strip("'\"")
@@ -154,25 +164,30 @@ def expand_choices(overrides: Iterable[str]) -> Iterator[str]:
 
 
 def group_file(group: str, value: str) -> str | None:
-    """The file of a config group that has the other settings for a class or a model's path."""
+    """Returns the config file that supplies the defaults for an algorithm class or a model path."""
     if group == "algo":
         return algorithm_file(value)
     return model_file_for(defaults.declared_defaults(value)) if group == "model" else None
 
 
 def model_file_for(declared: Mapping[str, object]) -> str:
-    """The file of conf/model for a model that declares these defaults."""
+    """Returns which file of conf/model to use, given the defaults that a model declares."""
     return "declared" if declared else "hf"
 
 
 def is_folder(pattern: str, group: str, text: str) -> bool:
-    """Whether a value is the name of an existing folder and of no file of its group."""
+    """Returns whether a value names an existing folder, and is not an option of its config
+    group.
+    """
     is_option = (conf_dir() / group / f"{text}.yaml").is_file()
     return pattern == PATH and bool(text) and not is_option and Path(text).is_dir()
 
 
 def as_choice(override: str) -> str:
-    """`data/template=plain` for `data.template=plain`; other overrides unchanged."""
+    """Rewrites a group choice such as `data.template=plain` to `data/template=plain`.
+
+    Other overrides are returned unchanged.
+    """
     key, _, value = override.partition("=")
     group = key.lstrip("+").replace(".", "/")
     is_name = "." in key and re.fullmatch(r"(['\"]?)(?!null\b)\w+\1", value)
@@ -180,7 +195,7 @@ def as_choice(override: str) -> str:
 
 
 def algorithm_file(algorithm: str | type) -> str:
-    """The file of conf/algo for a class or its import path: that of its nearest ancestor."""
+    """Returns the conf/algo file of a class or import path, or that of its nearest ancestor."""
     return algorithm_nodes.class_files()[algorithm_nodes.nearest_class(algorithm)]
 
 
@@ -192,12 +207,12 @@ def update_old_keys(cfg: DictConfig) -> None:
 
 
 def overrides_given() -> list[str]:
-    """The overrides of the command line; none if Hydra did not start the run."""
+    """Returns the command line's overrides, or an empty list if Hydra did not start the run."""
     return list(HydraConfig.get().overrides.task) if HydraConfig.initialized() else []
 
 
 def flags_first(arguments: Sequence[str]) -> list[str]:
-    """The command line with all overrides after the flags, because Hydra needs them together."""
+    """Moves all overrides behind the flags, because Hydra needs the overrides to be adjacent."""
     known, unknown = get_args_parser().parse_known_intermixed_args(arguments)
     if flags := [text for text in unknown if text.startswith("--")]:
         raise no_flag(flags[0], arguments)
@@ -206,7 +221,7 @@ def flags_first(arguments: Sequence[str]) -> list[str]:
 
 
 def no_flag(flag: str, arguments: Sequence[str]) -> UserError:
-    """The error for a setting that is written as a flag: `--lr 1e-4` or `--lr=1e-4`."""
+    """Returns the error for a setting that is written as a flag: `--lr 1e-4` or `--lr=1e-4`."""
     key, _, value = flag.lstrip("-").partition("=")
     following = [*arguments[arguments.index(flag) + 1 :], ""][0]
     value = value or ("VALUE" if not following or {*"=-"} & {*following[:1]} else following)
@@ -215,12 +230,13 @@ def no_flag(flag: str, arguments: Sequence[str]) -> UserError:
 
 
 def constant_keys(arguments: Sequence[str]) -> list[str]:
-    """Keys that have the same value in all jobs of a sweep; folder names leave them out."""
+    """Returns the overridden keys that a sweep does not vary. Job folder names omit them."""
     overrides = [argument for argument in arguments if not argument.startswith("-")]
     try:
         parsed = OverridesParser.create().parse_overrides(overrides)
     except OverrideParseException:
-        return []  # Hydra reports it
+        # Hydra reports the syntax error later.
+        return []
     return [override.key_or_group for override in parsed if not override.is_sweep_override()]
 
 
@@ -228,12 +244,12 @@ def constant_keys(arguments: Sequence[str]) -> list[str]:
 def hydra_config(
     overrides: Sequence[str], config_name: str = "train", config_dir: Path | None = None
 ) -> Iterator[DictConfig]:
-    """The configuration with overrides, its `hydra` node included, while Hydra is initialized.
+    """Initializes Hydra and yields the composed configuration, including its `hydra` node.
 
     Args:
         overrides: as on the command line: `key=value`, `group=option`, `+new=value`, `~key`.
         config_name: the primary config, without `.yaml`.
-        config_dir: its folder; `conf_dir()` if None.
+        config_dir: the folder of the primary config. None means `conf_dir()`.
 
     Raises:
         UserError: an override is malformed, or names an unknown group option or key, or a
@@ -264,8 +280,10 @@ def hydra_config(
 
 
 def compose_with_short_names(config_name: str, overrides: Sequence[str]) -> DictConfig:
-    """`compose`, which a short name of a key (`kl_coef=0.1`) does not fail."""
-    if not any(text.startswith("++") for text in overrides):  # of a file with settings
+    """Works like Hydra's `compose`, but also accepts short key names such as `kl_coef=0.1`."""
+    # Try Hydra alone first, unless there are `++` overrides, which a settings file produces. With
+    # `++`, Hydra would add a short name as a new key instead of failing.
+    if not any(text.startswith("++") for text in overrides):
         with suppress(ConfigCompositionException):
             return compose(config_name, [*overrides], return_hydra_config=True)
     complete = complete_keys(overrides, config_name)
@@ -273,11 +291,13 @@ def compose_with_short_names(config_name: str, overrides: Sequence[str]) -> Dict
 
 
 class UnknownKeys(UserError):
-    """Keys that the configuration lacks. `rlzoo.run.PARTS` names what knows TRL's and verl's.
+    """The error for overrides whose keys are not in the configuration.
+
+    `rlzoo.run.PARTS` names the code that adds advice for TRL's and verl's keys.
 
     Args:
-        messages: by override.
-        keys: those of the configuration.
+        messages: the error message for each override.
+        keys: the keys that the configuration has.
     """
 
     def __init__(self, messages: Mapping[str, str], keys: Sequence[str]) -> None:
@@ -287,26 +307,27 @@ class UnknownKeys(UserError):
 
 
 def is_choice(override: Override) -> bool:
-    """Whether an override chooses a file of a config group or a class, or is for Hydra itself."""
+    """Returns whether an override selects a config group option or a class, or configures Hydra."""
     key = override.key_or_group
     if key.startswith("hydra.") or key.endswith("._target_"):
         return True
     loader = GlobalHydra.instance().config_loader()
     is_group = any(source.is_group(key) for source in loader.get_sources())
-    return is_group and bool(loader.get_group_options(key))  # which copies all of Hydra's store
+    # `get_group_options` is called last, because it copies Hydra's whole ConfigStore.
+    return is_group and bool(loader.get_group_options(key))
 
 
 def adds_component(override: Override) -> bool:
-    """Whether an override adds a whole node with a `_target_`, as `reward=[a,b]` does."""
+    """Returns whether an override adds a whole node with a `_target_`, as `reward=[a,b]` does."""
     is_added = override.is_add() or override.is_force_add()
     return is_added and isinstance(value := override.value(), dict) and "_target_" in value
 
 
 def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
-    """Overrides with the full name of each key that is given by a short one (`full_name`).
+    """Returns the overrides with each short key expanded to its full name (see `full_name`).
 
     Raises:
-        UserError: keys do not exist, or a short name may be several.
+        UserError: a key does not exist, or a short name is ambiguous.
     """
     parsed = OverridesParser.create().parse_overrides([*overrides])
     single = [override for override in parsed if not override.is_sweep_override()]
@@ -320,9 +341,11 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     for override, text in zip(parsed, overrides, strict=True):
         name = override.key_or_group
         if override.is_add() and name.startswith("algo.") and name in keys:
-            text = f"+{text}"  # the class has a default for it
+            # The key exists already as a default of the class, so Hydra needs `++` instead of `+`.
+            text = f"+{text}"
         elif name.startswith(new_nodes) and name not in keys and text[0] not in "+~":
-            text = f"++{text}"  # the component's signature decides whether it has such a key
+            # Force the key in. It is checked later against the signature of the added component.
+            text = f"++{text}"
         elif not (is_choice(override) or is_old_key(name) or override.is_add()):
             key = name if override.is_delete() else full_name(cfg, name)
             is_new = key not in keys and not override.is_force_add()
@@ -334,13 +357,18 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
                     unknown[text] += f" To add a new key, write +{text}."
             text = as_choice("++" * is_new + text.replace(name, key or name, 1))
         complete.append(text)
-    if unknown and len(single) == len(parsed):  # a sweep may choose files that have the keys
+    # Unknown keys are allowed in a sweep, because the files that it selects may define them.
+    if unknown and len(single) == len(parsed):
         raise UnknownKeys(unknown, keys if config_name == "train" else ())
     return complete
 
 
 def reads_any_key(cfg: DictConfig, key: str) -> bool:
-    """Whether a node is a class that takes any argument, or a mapping that is an argument."""
+    """Returns whether the node at `key` accepts arbitrary keys.
+
+    That holds for a class that takes any keyword argument, and for a mapping that is passed as an
+    argument.
+    """
     if key not in all_keys(cfg) or not isinstance(node := OmegaConf.select(cfg, key), DictConfig):
         return False
     if "_target_" in node:
@@ -350,17 +378,18 @@ def reads_any_key(cfg: DictConfig, key: str) -> bool:
 
 
 def complete_arguments(arguments: Sequence[str]) -> list[str]:
-    """A command line with full names of keys, for one with flags, which Hydra reads itself."""
+    """Expands the short keys in a command line that has flags, and which Hydra parses itself."""
     overrides: list[str] = get_args_parser().parse_intermixed_args(arguments).overrides
     flags = arguments[: len(arguments) - len(overrides)]
     with initialize_config_dir(version_base="1.3", config_dir=str(conf_dir()), job_name="run"):
-        with suppress(HydraException):  # which Hydra reports
+        # Hydra reports the error when it parses the unchanged arguments.
+        with suppress(HydraException):
             return [*flags, *complete_keys(overrides, "train")]
     return [*arguments]
 
 
 def compose_config(overrides: Sequence[str], config_name: str) -> DictConfig:
-    """The configuration without its `hydra` node, for commands that Hydra does not start.
+    """Composes the configuration without its `hydra` node, for commands that Hydra does not start.
 
     Raises:
         UserError: see `hydra_config`.
@@ -371,14 +400,16 @@ def compose_config(overrides: Sequence[str], config_name: str) -> DictConfig:
 
 
 def compose_node(group: str, name: str, overrides: Sequence[str] = ()) -> DictConfig:
-    """The node that a run has with `GROUP=NAME`, for programs that use the name."""
+    """Returns the config node that `GROUP=NAME` selects, for components that Python code names."""
     config = compose_in_program([f"{group}={name}", "run_dir=unused", *overrides], "train")
     return config[group]  # type: ignore[no-any-return]
 
 
 def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig:
-    """`compose_config` for a program that may use Hydra itself, and for a part of a run, whose
-    `hydra.searchpath` applies."""
+    """Works like `compose_config`, but can be called while Hydra is already initialized.
+
+    The user's program may use Hydra itself. Within a run, the run's `hydra.searchpath` applies.
+    """
     overrides = [*search_path(), *overrides]
     state = GlobalHydra.instance()
     program = state.hydra
@@ -391,7 +422,7 @@ def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig
 
 @contextmanager
 def search_path_of(overrides: Sequence[str]) -> Iterator[None]:
-    """Lets `compose_in_program` find the files of a run that is not composed yet."""
+    """Makes `compose_in_program` use the `hydra.searchpath` of a run that is not composed yet."""
     token = _run_overrides.set([*_run_overrides.get(), *overrides])
     try:
         yield
@@ -400,13 +431,13 @@ def search_path_of(overrides: Sequence[str]) -> Iterator[None]:
 
 
 def search_path() -> list[str]:
-    """The override of the run that sets `hydra.searchpath`, if it has one."""
+    """Returns a list with the run's last `hydra.searchpath` override, or an empty list."""
     composed = HydraConfig.get().overrides.hydra if HydraConfig.initialized() else ()
     return [text for text in (*composed, *_run_overrides.get()) if SEARCH_PATH.match(text)][-1:]
 
 
 def reference_message(error: GrammarParseError) -> str:
-    """The message for a text in a file of a config group that OmegaConf cannot read."""
+    """Returns the error message for a `${` in a config file that OmegaConf cannot parse."""
     return (
         f"{error.full_key or 'A value'} cannot be read: in the file of a config group, `${{` begins"
         " a reference to another setting. Write `\\${` to keep it as text, and put the value in"
@@ -425,7 +456,7 @@ def syntax_message(override: str) -> str:
 def composition_message(
     error: HydraException | ValueError, config_name: str, overrides: Sequence[str]
 ) -> str:
-    """The message for overrides that can be read but do not fit the configuration."""
+    """Returns the error message for overrides with which the configuration cannot be composed."""
     if isinstance(cause := error.__cause__ or error.__context__, GrammarParseError):
         return reference_message(cause)
     parser = OverridesParser.create()
@@ -433,7 +464,8 @@ def composition_message(
     for text in overrides:
         try:
             parsed.append(parser.parse_override(text))
-        except HydraException:  # a character that is not in Hydra's grammar
+        except HydraException:
+            # The override contains a character that Hydra's grammar does not allow.
             return syntax_message(text)
     for override in parsed:
         is_null = override.value() is None and not override.is_delete()
@@ -456,10 +488,11 @@ def composition_message(
 def missing_option_message(error: MissingConfigException, parsed: Sequence[Override]) -> str:
     group, _, option = (error.missing_cfg_file or "").rpartition("/")
     overrides = [x for x in parsed if group.endswith(x.key_or_group.replace(".", "/"))]
-    # Hydra gives no options if the value was a list.
+    # Hydra's error lists no options if the value was a list, so they are read from conf/.
     names = error.options or [path.stem for path in (conf_dir() / group).glob("*.yaml")]
     options = [name for name in names if name not in PARTS and not name.startswith("rlzoo.")]
-    if not overrides or not options:  # a defaults list names the missing file
+    # The missing file is named by a defaults list, not by an override.
+    if not overrides or not options:
         return one_line(error)
     option_names = ["math"] if option in REWARDS else near_matches(option, options)
     suggestion = did_you_mean(f"{group}={name}" for name in option_names if name in options)
@@ -475,7 +508,7 @@ def missing_option_message(error: MissingConfigException, parsed: Sequence[Overr
 
 
 def unknown_key_message(unknown: Override, config_name: str, keys: Sequence[str]) -> str:
-    """The message for an override of a key that is not among `keys`, those of the configuration."""
+    """Returns the error message for an unknown key, with suggestions from the valid `keys`."""
     key = unknown.key_or_group
     value = str(unknown.input_line).partition("=")[2]
     if re.fullmatch(r"callbacks\.\w+", key) and re.fullmatch(IMPORT_PATH, value):

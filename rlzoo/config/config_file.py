@@ -1,4 +1,4 @@
-"""Settings given as values: YAML files (`--config FILE`)."""
+"""Converts YAML files of settings (`--config FILE`) into command-line overrides."""
 
 import argparse
 import io
@@ -38,21 +38,27 @@ from rlzoo.rewards.deciding import deciding_parts
 from rlzoo.utils.targets import target_of
 from rlzoo.utils.values import leaves, value_at
 
-HIDDEN = "\ue000"  # stands for `$` while a file is parsed; a character for private use
-WRITTEN = ("run_dir", "save_dir", "log_file")  # settings of conf/ that name what a run writes
+# This private-use character replaces the `$` of `${` while a file is parsed.
+HIDDEN = "\ue000"
+# These settings in conf/ name files or folders that a run writes.
+WRITTEN = ("run_dir", "save_dir", "log_file")
 VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
-CLASSIFIER = "rlzoo.rewards.classifier.Classifier"  # for the name of a model as reward
-# Settings of a saved configuration that another run does not take over; `sizes` are in the settings
-# that read them, and `doctor` is the released name of `trial`.
+# This class is used when the reward is given as the name of a model.
+CLASSIFIER = "rlzoo.rewards.classifier.Classifier"
+# A new run does not copy these settings from a saved config.yaml. The values of `sizes` are already
+# in the settings that refer to them, and `doctor` is the old name of `trial`.
 NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "algo_fixed")
-FOLLOWING = {  # settings that have the value of another one, unless set themselves
+# Maps a setting to the other settings that take its value, unless they are set explicitly.
+FOLLOWING = {
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
     "seed": ("algo.seed", "datamodule.seed", "sampler.seed", "reward.parts.judge.seed"),
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
-    "init_from": ("model.init_from",),  # after the copies of `model`, which have its value
+    # This entry must come after "model": the copies of `model` hold the value of `init_from`, and
+    # are recognized by being equal to `model`.
+    "init_from": ("model.init_from",),
     "model.path": tuple(f"{engine}.path" for engine in ENGINES),
     "model.trust_remote_code": tuple(f"{engine}.trust_remote_code" for engine in ENGINES),
     "datamodule.temperature": ("algo.temperature",),
@@ -72,22 +78,24 @@ FOLLOWING = {  # settings that have the value of another one, unless set themsel
     "eval": ("callbacks.validation.suites",),
     "environment.target": ("data.environment",),
 }
-MAY_BE_ABSENT = ("eval", "environment.target")  # of FOLLOWING
-TEMPLATE = "data/template"  # the one group inside another
+# These keys of FOLLOWING may be missing from a configuration.
+MAY_BE_ABSENT = ("eval", "environment.target")
+# The only config group that is nested in another group.
+TEMPLATE = "data/template"
 
 
 def is_choice(key: str, value: Any) -> bool:
-    """Whether a setting chooses a file of a config group, such as `engine="vllm"`."""
+    """Returns whether a setting selects a file of a config group, as `engine="vllm"` does."""
     folder = conf_dir() / key.replace("@", "/").replace(".", "/")
     is_name = isinstance(value, str) or (isinstance(value, list | tuple) and key == "eval")
     return is_name and folder.is_dir()
 
 
 def expand_config_file(arguments: Sequence[str]) -> list[str]:
-    """A command line with single overrides for `--config FILE` and `reward=[NAME,NAME]`.
+    """Expands `--config FILE` and `reward=[NAME,NAME]` in a command line into plain overrides.
 
     Raises:
-        UserError: the file does not exist, or is no mapping of settings.
+        UserError: the file does not exist, or does not contain a mapping of settings.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config", action="append", default=[], type=Path)
@@ -99,28 +107,32 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
 
 
 def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
-    """The last override that chooses or deletes each config group."""
+    """Maps each config group to the last override that selects or deletes it."""
     chosen = {}
     for override in overrides:
         key, _, value = override.partition("=")
         group = key.removeprefix("~").replace(".", "/")
         group = TEMPLATE if group == "template" else group
         is_group = re.fullmatch(r"\w[\w/]*", group) and (conf_dir() / group).is_dir()
-        if is_group and not value.startswith("{"):  # a mapping sets single keys
+        # A mapping as the value sets single keys, and does not select a file.
+        if is_group and not value.startswith("{"):
             chosen[group] = override
     return chosen
 
 
 def group_of(key: str) -> str:
-    """The config group that has a key; for a key of the top level, the key."""
+    """Returns the config group that a key belongs to. A top-level key is its own group."""
     path = key.replace(".", "/")
     is_template = f"{path}/".startswith((f"{TEMPLATE}/", "template/"))
     return TEMPLATE if is_template else path.partition("/")[0]
 
 
 def expand_rewards(overrides: Sequence[str]) -> list[str]:
-    """Overrides with single ones for `reward=[NAME,NAME]`. These come first, so that other settings
-    of the reward take precedence wherever they stand, as they do over a file of conf/reward."""
+    """Expands `reward=[NAME,NAME]` into one override for each setting of the summed reward.
+
+    The new overrides come first. So the user's other reward settings take precedence wherever they
+    stand, as they do over a file of conf/reward.
+    """
     defaults = []
     others = []
     for override in overrides:
@@ -137,10 +149,11 @@ def expand_rewards(overrides: Sequence[str]) -> list[str]:
 
 
 def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str, Any]:
-    """The settings for a sum of rewards.
+    """Returns the settings for a reward that is the sum of `rewards`.
 
     Args:
-        rewards: names as for `reward=`, or a name and a node with `_target_`.
+        rewards: each item is a name that `reward=` accepts, or a pair of a name and a node with
+            `_target_`.
     """
     parts = dict[str, Any]()
     functions = dict[str, Any]()
@@ -162,49 +175,61 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
 
 
 def verifier_node() -> dict[str, Any]:
-    """The part of `reward=math`, for a sum in which another part has its name."""
+    """Returns the verifier node of `reward=math`, for a sum in which "accuracy" is already
+    taken.
+    """
     node: dict[str, Any] = to_container(compose_node("reward", "math"), resolve=False)
     return dict(node["parts"]["accuracy"])
 
 
 def function_of(node: Mapping[str, Any]) -> Any:
-    """What a node names: a function, a class or an object. None for a classifier, and for what
-    cannot be imported, which the check of all settings reports."""
+    """Returns the function, class or object that a reward node names.
+
+    Returns None for a classifier, and for a target that cannot be imported. The validation of all
+    settings reports the import error later.
+    """
     try:
         target = None if node["_target_"] == CLASSIFIER else target_of(node)
     except UserError:
         return None
-    return getattr(target, "instance", target)  # see `rlzoo.config.local.node`
+    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    return getattr(target, "instance", target)
 
 
 def part_nodes(reward: str | tuple[str, dict[str, Any]], model: str) -> tuple[dict[str, Any], str]:
-    """The nodes of a reward in a sum, and the one that decides correctness if it has verdicts.
+    """Returns the nodes that one reward adds to a sum, and the name of its correctness part.
+
+    The name is empty if the reward does not say which part decides correctness.
 
     Args:
-        model: the name for a classifier or reward model.
+        model: the name to give the part if the reward is a classifier or a reward model.
     """
     if not isinstance(reward, str):
         return dict([reward]), ""
     if reward == "math":
-        return {"accuracy": None}, "accuracy"  # as in conf/reward/math.yaml
+        # None keeps the node that conf/reward/math.yaml defines.
+        return {"accuracy": None}, "accuracy"
     if "/" in reward:
         return {model: {"_target_": CLASSIFIER, "model": reward}}, ""
     chosen = to_container(reward_node(reward), resolve=False)
-    if "parts" not in chosen:  # a function
+    # The reward is a single function, not a sum of parts.
+    if "parts" not in chosen:
         return {chosen["_target_"].rpartition(".")[2]: chosen}, ""
     return {key: node for key, node in chosen["parts"].items() if node}, chosen["verdict"]
 
 
 def read_settings(file: Path) -> dict[str, Any]:
-    """The content of a YAML file of settings, with references as text."""
+    """Reads a YAML file of settings, and leaves its `${...}` references unresolved."""
     try:
         content = read_yaml_bytes(file.expanduser())
         lines = content.decode(json.detect_encoding(content))
-        # Copied from a web page: a code fence around the lines, no-break spaces after keys
+        # Accept text that was copied from a web page: remove a surrounding code fence, and replace
+        # no-break spaces after keys.
         lines = re.sub(r"\A\s*```.*\n|\n```\s*\Z", "", lines)
         lines = re.sub(r"(?m)^([ \t]*[\w./@]+:)\xa0", r"\1 ", lines)
         check_yaml(lines, file)
-        # OmegaConf would refuse a text in which `${` begins no reference.
+        # Hide `${`, because OmegaConf rejects a text in which `${` does not start a valid
+        # reference.
         loaded = OmegaConf.load(io.StringIO(lines.replace("${", f"{HIDDEN}{{")))
         settings = show_dollars(OmegaConf.to_container(loaded))
     except UnicodeDecodeError as error:
@@ -227,11 +252,12 @@ def show_dollars(node: Any) -> Any:
 
 
 def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
-    """A command line that begins with the settings of a YAML file, except those of the groups that
-    `arguments` choose.
+    """Prepends the settings of a YAML file to a command line, as overrides.
 
-    A file written by hand has choices (`algo: grpo`) and single settings (`lr: 1e-6`). The
-    config.yaml of a run has whole nodes, which replace those of conf/; its run_dir is left out.
+    The file's settings are dropped for config groups that `arguments` select themselves.
+
+    A handwritten file has group choices (`algo: grpo`) and single settings (`lr: 1e-6`). The saved
+    config.yaml of a run has whole nodes, which replace those in conf/. Its `run_dir` is left out.
     """
     settings = read_settings(file)
     if all("_target_" in (settings.get(x) or ()) for x in ("algo", "model", "trainer")):
@@ -244,19 +270,20 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
             overrides.append(f"{key.replace('.', '/')}={text(value)}")
         elif key.partition(".")[0] in referenced or may_be_added(key):
             overrides.append(f"++{key}={text(value)}")
-        else:  # as on the command line, where an unknown key gets advice
+        else:
+            # Without `++`, an unknown key gives an error with suggestions, as on the command line.
             overrides.append(f"{key}={text(value)}")
     return [*without_groups(overrides, chosen_groups(arguments)), *arguments]
 
 
 def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[str]:
-    """The overrides that neither choose one of the groups nor set one of their keys."""
+    """Drops the overrides that select one of `groups` or set one of their keys."""
     if not groups:
         return [*overrides]
     keys = [override.lstrip("+").partition("=")[0] for override in overrides]
     known = {*setting_groups(), TEMPLATE}
     if any(group_of(key) not in known or key in ALGORITHM_KEYS for key in keys):
-        # A short name means what it means with the file's own choices.
+        # To find the group of a short name, expand it with the groups that the file itself selects.
         classes = [x for x in overrides if "_target_" in x]
         choices = expand_rewards([*chosen_groups(overrides).values(), *classes])
         cfg = compose_in_program([*choices, "run_dir=unused"], "train")
@@ -265,13 +292,17 @@ def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[st
 
 
 def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> list[str]:
-    """`with_file` for the result of `repeated_settings`."""
+    """Works like `with_file` for a run's saved settings, as `repeated_settings` returns them."""
     chosen = chosen_groups(arguments)
     replaced = {*chosen}
     was_supervised = "batch_size" in (settings.get("datamodule") or ())
     if "algo" in chosen and was_supervised != (chosen["algo"].replace("'", "") == "algo=sft"):
-        replaced |= {"datamodule", "callbacks"}  # which conf/algo/sft.yaml chooses
-    if TEMPLATE in chosen and "data" not in chosen:  # Hydra chooses none for a given node `data`
+        # Switching to or from SFT also replaces these groups, because conf/algo/sft.yaml selects
+        # them.
+        replaced |= {"datamodule", "callbacks"}
+    # Hydra cannot select a template file when `data` is passed as a whole node, so insert the
+    # template here.
+    if TEMPLATE in chosen and "data" not in chosen:
         settings["data"]["template"] = to_container(
             compose_node("data", "file", [chosen[TEMPLATE]]).template, resolve=False
         )
@@ -279,15 +310,19 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
     sizes = size_overrides(settings["model"].get("path"), replaced)
     settings = {name: value for name, value in settings.items() if name not in replaced}
     groups = [name for name in settings if (conf_dir() / name).is_dir()]
-    overrides = [f"~{name}" for name in groups if name != "eval"]  # which has no default
+    # `eval` has no default option that could be deleted.
+    overrides = [f"~{name}" for name in groups if name != "eval"]
     overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
     overrides += [f"++{key}={text(value)}" for key, value in leaves(settings, whole="_target_")]
     return [*overrides, *sizes, *arguments]
 
 
 def size_overrides(model_path: str, replaced: set[str]) -> list[str]:
-    """Overrides with which a repeated run has `sizes`, which come with the file of a model, if and
-    only if a group that is chosen anew reads them."""
+    """Returns overrides that give a repeated run the node `sizes` exactly when it needs it.
+
+    `sizes` comes with a file of conf/model. It is needed only if a newly selected group refers to
+    it.
+    """
     are_read = bool(replaced & {"datamodule", "callbacks"})
     if "model" in replaced:
         return [] if are_read else ["~sizes"]
@@ -298,20 +333,24 @@ def size_overrides(model_path: str, replaced: set[str]) -> list[str]:
 
 
 def may_be_added(key: str) -> bool:
-    """Whether a key of a file is added if the configuration lacks it: one of a node, unless it is a
-    setting of verl."""
+    """Returns whether a key in a settings file may be added if the configuration lacks it.
+
+    Optional keys may be added, and so may dotted keys that are not settings of verl.
+    """
     return key in OPTIONAL_KEYS or ("." in key and translate(key, "", ()) is None)
 
 
 def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
-    """The settings of a saved configuration that a new run takes over."""
+    """Returns the settings of a saved config.yaml that a new run copies."""
     settings = follow_run_dir(saved, str(saved.get("run_dir")))
     settings["trainer"]["strategy"] = "${strategy}"
     upgrade_config(settings)
     complete_released_sampler(settings)
     if "sources" in (settings.get("data") or ()):
-        settings["data"].pop("template", None)  # a copy of the first source's
-    for key in passed_by_run(settings):  # the saved run did not read it
+        # A mixture's saved template is only a copy of its first source's template.
+        settings["data"].pop("template", None)
+    # The run passes these arguments itself, so the saved run ignored their values.
+    for key in passed_by_run(settings):
         parent, _, last = key.rpartition(".")
         del value_at(settings, parent)[last]
     for name, keys in FOLLOWING.items():
@@ -321,7 +360,7 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
 
 
 def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
-    """Lets the setting `key` refer to the setting `source`, if it has that one's value."""
+    """Turns the setting `key` into a `${...}` reference to `source` if their values are equal."""
     parent, _, last = key.rpartition(".")
     node = value_at(settings, parent)
     if not isinstance(node, dict) or last not in node or node[last] != value_at(settings, source):
@@ -333,7 +372,7 @@ def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
 
 
 def follow_run_dir(node: Any, run_dir: str) -> Any:
-    """A saved configuration whose parts write to the directory of the new run."""
+    """Replaces the old run directory with `${run_dir}` in the output paths of a saved config."""
     if isinstance(node, list):
         return [follow_run_dir(item, run_dir) for item in node]
     if not isinstance(node, dict):

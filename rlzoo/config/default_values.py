@@ -1,4 +1,4 @@
-"""Values in a configuration that remember whether anybody has set them."""
+"""OmegaConf nodes that remember whether they still hold their default or were set explicitly."""
 
 from typing import Any
 
@@ -10,7 +10,10 @@ require_private(AnyNode, "_set_value", "OmegaConf")
 
 
 class DefaultValue(AnyNode):
-    """A file that sets the key replaces this node. An override or an assignment sets its value."""
+    """A config value that records in `is_set` whether an override or an assignment has set it.
+
+    A config file that sets the key replaces the whole node instead.
+    """
 
     def __init__(self, value: Any = None) -> None:
         super().__init__(value)
@@ -28,7 +31,7 @@ class DefaultValue(AnyNode):
 
 
 def as_defaults(value: Any) -> Any:
-    """Plain values for `OmegaConf.create`, with a `DefaultValue` for each number or text."""
+    """Wraps each scalar of a nested value in a `DefaultValue`, for `OmegaConf.create`."""
     if isinstance(value, dict):
         return {key: as_defaults(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -37,7 +40,10 @@ def as_defaults(value: Any) -> Any:
 
 
 def is_default(parent: DictConfig | ListConfig, key: Any) -> bool:
-    """Whether nobody has set a key or any value below it, not even to the value that it had."""
+    """Returns whether a key and all values below it are untouched defaults.
+
+    Setting a key to the value that it already has counts as setting it.
+    """
     node = parent._get_node(key)
     if not isinstance(node, DictConfig | ListConfig):
         return isinstance(node, DefaultValue) and not node.is_set

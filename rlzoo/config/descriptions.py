@@ -1,4 +1,4 @@
-"""Describes settings and the objects of a program as plain nodes that have every argument."""
+"""Describes settings and Python objects as plain config nodes that list every argument."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -19,21 +19,25 @@ from rlzoo.utils.values import MAX_ITEMS, described, is_described
 
 Target = Callable[..., Any]
 
-HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")  # which say how to call, not with what
-# Their nodes list all their settings. The other arguments are components, which have own groups.
+# These Hydra keys control how the target is called, and are not its arguments.
+HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")
+# The nodes of these groups already list all their settings, so no defaults are added. Their other
+# arguments are components, which have their own groups.
 COMPLETE = ("algo", "datamodule", "trainer")
-LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")  # whose defaults hold no secrets
+# The default arguments of these libraries contain no secrets, so they may be recorded.
+LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
 
 
 class Describer:
-    """Turns settings into plain values, and collects what it learns of them on the way.
+    """Converts settings to plain values, and collects information about them while doing so.
 
-    A `_target_` is an import path, a class or a function.
+    A `_target_` may be an import path, a class or a function.
 
     Attributes:
-        effects: those that signatures declare, by dotted key.
-        implied: the keys whose values no setting states: defaults, and objects of the program.
-        definitions: the classes and functions of the objects, by dotted key.
+        effects: the effect of changing each setting, as its signature declares it, by dotted key.
+        implied: the keys that the user did not set explicitly: defaults, and objects passed from
+            Python.
+        definitions: the classes and functions that were found, each with its dotted key.
     """
 
     def __init__(self) -> None:
@@ -42,7 +46,7 @@ class Describer:
         self.definitions: list[tuple[str, Target]] = []
 
     def describe(self, key: str, value: Any) -> Any:
-        """A value in which each object is an import path or a node."""
+        """Returns `value` with each object replaced by an import path or a node."""
         if isinstance(value, Mapping):
             return self.describe_mapping(key, value)
         if isinstance(value, list | tuple):
@@ -70,11 +74,12 @@ class Describer:
             str(name): self.describe(f"{key}.{name}" if key else name, value)
             for name, value in node.items()
             if name not in HYDRA_OPTIONS
-            if name != "seed" or value is not None  # which stands for the seed of the run
+            # A seed of None stands for the run's seed, so it is not recorded.
+            if name != "seed" or value is not None
         }
 
     def complete(self, key: str, node: Mapping[str, Any], target: Target) -> dict[str, Any]:
-        """A node with the defaults of the arguments that it omits."""
+        """Returns `node` with the target's defaults added for the arguments that it omits."""
         for name, effect in declared_effects(target, is_reward_key(key)).items():
             self.effects.setdefault(f"{key}.{name}", effect)
         defaults = {} if key in COMPLETE else default_arguments(target)
@@ -83,7 +88,7 @@ class Describer:
         return {**node, **omitted}
 
     def complete_part(self, key: str, node: Any) -> Any:
-        """The node of a reward in a sum has the fields of `Part` beside its target's arguments."""
+        """Adds the defaults of `Part`, whose fields every node in a sum of rewards accepts."""
         return self.complete(key, node, Part) if isinstance(node, Mapping) else node
 
     def import_path(self, key: str, definition: Target) -> str:
@@ -92,7 +97,10 @@ class Describer:
 
 
 def find_target(node: Mapping[str, Any]) -> Target | None:
-    """The class or function of a node; None without one, or for a mistake that the run reports."""
+    """Returns a node's class or function, or None if it has none or it cannot be imported.
+
+    The run reports an invalid `_target_` elsewhere.
+    """
     target = node.get("_target_")
     if isinstance(target, str):
         with suppress(UserError):
@@ -101,10 +109,10 @@ def find_target(node: Mapping[str, Any]) -> Target | None:
 
 
 def node_of(thing: Any) -> dict[str, Any]:
-    """The node of an object of a program, be it a reward, a sampler, an environment or an agent.
+    """Describes a Python object, such as a reward, sampler, environment or agent, as a node.
 
-    It has the class or function, the keywords of a `partial`, and the arguments that the object
-    has kept: all of them for a dataclass or a subclass of rlzoo's components.
+    The node has the class or function, the keywords of a `partial`, and the constructor arguments
+    that the object has stored. Dataclasses and subclasses of rlzoo's components store all of them.
     """
     if is_routine(thing) or inspect.isclass(thing):
         return {"_target_": thing}
@@ -114,7 +122,8 @@ def node_of(thing: Any) -> dict[str, Any]:
     arguments = {
         name: functions_in(getattr(thing, name, None), value) if is_described(value) else value
         for name, value in constructor_arguments(thing).items()
-        if name != "policy"  # the model has its own group
+        # The policy is recorded in the `model` group.
+        if name != "policy"
     }
     node = {"_target_": type(thing)} | recorded_arguments(type(thing), arguments)
     if isinstance(thing, WeightedReward):
@@ -124,10 +133,13 @@ def node_of(thing: Any) -> dict[str, Any]:
 
 
 def as_sum(reward: Mapping[str, Any], like: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The node of a sum as it is; that of a single reward as the sum that a run makes of it.
+    """Wraps a single reward's node in the one-part sum that a run would build from it.
+
+    A node that is already a sum is returned unchanged.
 
     Args:
-        like: a sum, whose first deciding part gives the single reward its name.
+        like: the node of a sum. The single reward is named after the first part of `like` that
+            decides correctness.
     """
     if "parts" in reward:
         return reward

@@ -1,4 +1,4 @@
-"""From settings and objects to the parts of a run, for the command line and for a Trainer.
+"""Builds a run's components from settings and user objects, for the CLI and for a Trainer.
 
-Begin with `resolve.py`, which chooses the automatic values, then `parts.py`.
+Start reading at `resolve.py`, which chooses the automatic values, and continue with `parts.py`.
 """

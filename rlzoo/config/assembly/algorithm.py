@@ -1,5 +1,7 @@
-"""Constructs the algorithm of a configuration. A run does so once, since the constructor of a
-user's class may load a model."""
+"""Constructs the algorithm from the settings.
+
+A run constructs it only once, because the constructor of a user's class may load a model.
+"""
 
 from functools import partial
 from typing import Any
@@ -11,7 +13,7 @@ from rlzoo.utils.targets import build
 
 
 def build_policy_factory(cfg: Settings) -> Any:
-    """The argument `policy` of the algorithm; None if its node has none."""
+    """Builds the algorithm's `policy` argument, or returns None if `algo.policy` is not a node."""
     node = cfg.algo.get("policy")
     return build(node) if isinstance(node, Settings) and "_target_" in node else None
 
@@ -19,11 +21,12 @@ def build_policy_factory(cfg: Settings) -> Any:
 def build_algorithm(
     cfg: Settings, policy: Any = None, pad_token_id: int | None = None
 ) -> Algorithm:
-    """The algorithm of the node `algo`.
+    """Constructs the algorithm that `cfg.algo` describes.
 
     Args:
-        policy: from `build_policy_factory`; None builds it.
-        pad_token_id: of the tokenizer, for a class that takes it; None leaves it to the class.
+        policy: the result of `build_policy_factory`. If None, it is built from the settings.
+        pad_token_id: the tokenizer's padding id, which is passed if the class accepts it. If None,
+            the class uses its default.
     """
     arguments = {} if policy is None else {"policy": policy}
     if pad_token_id is not None and "pad_token_id" in signature_of(cfg.algo).arguments:
@@ -33,7 +36,10 @@ def build_algorithm(
 
 
 def update_policy_factory(policy: Any, cfg: Settings) -> None:
-    """Gives the function that builds the policy the fitted `gradient_checkpointing`, in place: the
-    forecast needs the algorithm, which by then has the function and may have wrapped it."""
+    """Replaces `gradient_checkpointing="auto"` in the policy factory with the resolved value.
+
+    The factory is changed in place. The memory forecast that chooses the value needs the algorithm,
+    so the algorithm already holds the factory and may have wrapped it.
+    """
     if isinstance(policy, partial) and policy.keywords.get("gradient_checkpointing") == "auto":
         policy.keywords["gradient_checkpointing"] = cfg.model.gradient_checkpointing

@@ -1,4 +1,4 @@
-"""Checks and records the named arguments of a data module, which are its attributes too."""
+"""Checks and records a data module's constructor arguments, which it stores as attributes."""
 
 import inspect
 from collections.abc import Mapping
@@ -8,22 +8,27 @@ from rlzoo.errors import UserError
 from rlzoo.utils import introspection
 from rlzoo.utils.values import described, is_described, leaves
 
-GROUP = "datamodule"  # of conf/, whose keys are these arguments
-PIPELINES = {"none": False, "one_step": True}  # `prefetch` by the value of `pipeline=`
+# The config group in conf/ whose keys are the data module's arguments.
+GROUP = "datamodule"
+# Maps each value of the setting `pipeline=` to the data module's `prefetch` argument.
+PIPELINES = {"none": False, "one_step": True}
 
 
 def attribute_parameters(data: Any, cls: type) -> dict[str, inspect.Parameter]:
-    """The parameters of a constructor that it has stored as attributes of the same name."""
+    """Returns the constructor parameters of `cls` that `data` has as attributes of the same
+    name.
+    """
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     return {name: parameter for name, parameter in parameters.items() if name in vars(data)}
 
 
 def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Applies the settings that are arguments under their name on the command line, such as
-    `datamodule.temperature`.
+    """Sets the data module's arguments that were passed under their command-line names.
+
+    For example, `datamodule.temperature` sets `data.temperature`.
 
     Returns:
-        The other settings.
+        The remaining settings.
     """
     others = dict(settings)
     if "pipeline" in others:
@@ -41,9 +46,11 @@ def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, A
 
 
 def check_arguments(data: Any, cls: type) -> None:
-    """Checks and converts the arguments, and keeps them for `constructor_arguments`.
+    """Validates and converts the data module's arguments, and records them on the object.
 
-    It reads the attributes, which `take_dotted_arguments` may have set.
+    `constructor_arguments` returns the recorded values later.
+
+    The values are read from the attributes, because `take_dotted_arguments` may have changed them.
     """
     given = {name: getattr(data, name) for name in attribute_parameters(data, cls)}
     attributes = introspection.check_arguments(cls, vars(cls)["__init__"], given)
@@ -54,10 +61,10 @@ def check_arguments(data: Any, cls: type) -> None:
 
 
 def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments of a data module as hyperparameters, which a checkpoint may hold.
+    """Returns a data module's arguments as plain hyperparameters that a checkpoint can store.
 
     Args:
-        others: the arguments that are no attributes.
+        others: the arguments that the data module does not store as attributes.
     """
     names = attribute_parameters(data, cls).keys() - others.keys()
     arguments = dict(others) | {name: getattr(data, name) for name in sorted(names)}
@@ -65,7 +72,10 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
 
 
 def check_not_described(arguments: Mapping[str, Any]) -> None:
-    """Raises a UserError for an argument that a checkpoint has only described."""
+    """Raises a UserError if an argument is a checkpoint's placeholder text for an object.
+
+    A checkpoint cannot store objects, so it holds a text such as `<function my_reward>`.
+    """
     for name, value in arguments.items():
         if is_described(value):
             raise UserError(

@@ -1,4 +1,4 @@
-"""Checks that algorithm, sampler, reward and data fit each other, before anything is generated."""
+"""Checks that algorithm, sampler, reward and data are compatible, before generation starts."""
 
 import inspect
 import logging
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
-    """Raises a UserError if algorithm, sampler and data do not fit each other."""
+    """Raises a UserError if the algorithm, the sampler and the data are incompatible."""
     for check in part_checks(algo, data, limits):
         check()
 
@@ -30,7 +30,10 @@ def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
 def part_checks(
     algo: Algorithm, data: AssembledData, limits: Limits
 ) -> Iterator[Callable[[], None]]:
-    """The checks that apply to a run, in order. `plan=` goes on after one that fails."""
+    """Yields the checks that apply to a run, in order.
+
+    They are separate functions so that `plan=` can continue after a check fails.
+    """
     rewards = [] if data.reward is None else trained_rewards(data.reward)
     for reward in rewards:
         yield partial(check_reward, algo, reward)
@@ -62,7 +65,10 @@ def part_checks(
 
 
 def check_logprobs(algo: Algorithm, data: AssembledData) -> None:
-    """Raises a UserError if ratios would compare two distributions; warns of a scaled KL."""
+    """Raises a UserError if importance ratios would mix truncated and full log-probs.
+
+    It also warns if a KL penalty in the reward would be scaled by the group's standard deviation.
+    """
     top_p = data.params.top_p
     top_k = data.params.top_k
     if algo.old_logprobs == "engine" and (top_p < 1 or top_k):
@@ -80,8 +86,11 @@ def check_logprobs(algo: Algorithm, data: AssembledData) -> None:
 
 
 def check_extension(algo: Algorithm, data: AssembledData) -> None:
-    """Raises a UserError unless the steps of an algorithm with `extend_rollouts` have whole, single
-    responses of the current policy. `staleness_obstacle` refuses `max_staleness`."""
+    """Raises a UserError for settings that do not work with the hook `extend_rollouts`.
+
+    The hook needs complete single-turn responses from the current policy. `max_staleness` is
+    rejected separately, by `staleness_obstacle`.
+    """
     obstacles = {
         "tools=, agent= or environment=": data.environment is not None,
         "pipeline=one_step": data.prefetch,
@@ -114,7 +123,11 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
 
 
 def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
-    """Raises a UserError if the algorithm needs one reward for a correct answer of any source."""
+    """Raises a UserError if `plus_minus_one` meets sources that reward correct answers unequally.
+
+    That value of `algo.reward_scale` needs the same reward for a correct answer in every data
+    source.
+    """
     weights = sorted({reward.parts[reward.verdict].weight for reward in rewards})
     if algo.reward_scale == "plus_minus_one" and len(weights) > 1:
         raise UserError(
@@ -161,7 +174,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
 
 
 def one_round_setting(sampler: Sampler) -> str | None:
-    """The setting with which a sampler needs no further rounds, if it has one."""
+    """Returns the setting that lets the sampler fill a step in one engine call, or None."""
     if isinstance(sampler, Dynamic):
         return "sampler.oversample=true, which fills a step in one round"
     return None
@@ -173,7 +186,7 @@ def check_staleness(algo: Algorithm, data: AssembledData) -> None:
 
 
 def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
-    """Why a run cannot have a `max_staleness` above 0, with the fix; None if it can."""
+    """Explains why a run cannot use `max_staleness` above 0 and how to fix it, or returns None."""
     engine = capabilities(data.engine)
     if data.prefetch:
         return "pipeline=one_step is another way to generate ahead. Set pipeline=none"
@@ -206,17 +219,17 @@ def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
 
 
 def usual_segment_tokens(max_response_tokens: int) -> int:
-    """The `partial_rollout_tokens` to advise: every response ends within four rollout steps."""
+    """Returns the `partial_rollout_tokens` to suggest: any response then ends within four steps."""
     return math.ceil(max_response_tokens / 4)
 
 
 def check_partial_rollouts(
     tokens: int, limit: int, sampler: Sampler, *, has_tools: bool, prefetch: bool, replay: object
 ) -> None:
-    """Raises a UserError if `partial_rollout_tokens` has no effect or cannot serve a run.
+    """Raises a UserError if `partial_rollout_tokens` has no effect or conflicts with a setting.
 
     Args:
-        tokens, limit: `partial_rollout_tokens` and `max_response_tokens`.
+        tokens, limit: the values of `partial_rollout_tokens` and `max_response_tokens`.
     """
     name = type(sampler).__name__
     problem = None
@@ -257,7 +270,7 @@ def check_partial_rollouts(
 
 
 def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:
-    """Raises a UserError if the bounds of an adaptive sampler only allow uniform budgets."""
+    """Raises a UserError if an adaptive sampler's bounds force equal budgets for all prompts."""
     if mean not in (least, most) or isinstance(allocator, Uniform):
         return
     key, change = (allocator.least_key, "Lower") if mean == least else ("n_max", "Raise")
@@ -269,16 +282,18 @@ def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None
 
 
 def check_groups(algo: Algorithm, data: AssembledData) -> None:
-    """Raises a UserError if budgets have no solution, or groups are too small for the algorithm."""
+    """Raises a UserError if the sampler's group sizes are infeasible or too small to train on."""
     prompts = data.prompts_per_allocation
     total = data.responses_per_allocation
     least, most = data.sampler.bounds(prompts, total)
     if data.replay is not None:
-        return  # recorded groups
+        # A replay trains on recorded groups, so the sampler does not set their sizes.
+        return
     if prompts > 1:
         check_choice(data.sampler, least, most, total / prompts)
     if algo.extends_rollouts:
-        return  # it may fill the groups
+        # The algorithm may add responses to groups that are too small.
+        return
     least = algo.smallest_group
     if most < least:
         raise UserError(
@@ -297,8 +312,10 @@ def check_groups(algo: Algorithm, data: AssembledData) -> None:
 
 
 def check_sampler(data: AssembledData, limits: Limits) -> None:
-    """Raises a UserError if `estimates` of a custom sampler has an old argument; warns of pilots
-    that use up the run's responses."""
+    """Raises a UserError if a custom sampler's `estimates` has the old `prompt_ids` argument.
+
+    It also warns if the sampler's first pilot responses alone reach `limits.max_responses`.
+    """
     sampler: Sampler = data.sampler
     if "prompt_ids" in inspect.signature(sampler.estimates).parameters:
         raise UserError(

@@ -7,10 +7,10 @@ from rlzoo.errors import UserError
 
 @honors_override("connect")
 def connect(algo: Algorithm, data: AssembledData) -> None:
-    """Gives an algorithm what depends on the reward, tokenizer, sampling and memory of a run.
+    """Copies the reward, tokenizer, sampling and memory values of a run onto its algorithm.
 
     Raises:
-        UserError: the algorithm has another temperature or length limit than the data module.
+        UserError: the algorithm's temperature or length limit differs from the data module's.
     """
     reward = data.reward
     sampling = data.params

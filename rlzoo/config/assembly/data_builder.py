@@ -1,4 +1,4 @@
-"""Builds the parts that the arguments of a `RolloutDataModule` name, for a Trainer's algorithm."""
+"""Builds the components of a `RolloutDataModule` from its arguments, when a Trainer runs it."""
 
 import logging
 import os
@@ -48,14 +48,15 @@ from rlzoo.utils.introspection import defaulted_arguments, unset_arguments
 
 log = logging.getLogger(__name__)
 
-# Sizes of a data module whose prompts, tokenizer and sampler are objects, which names no model
+# The default sizes for a data module that gets its prompts, tokenizer and sampler as objects. Such
+# a data module has no model to take defaults from.
 SIZES_WITHOUT_MODEL = Sizes(
     prompts_per_epoch=128, responses_per_step=256, max_prompt_tokens=256, max_response_tokens=128
 )
 
 
 class DataToBuild(AssembledData, Protocol):
-    """What the builder reads and sets of a `RolloutDataModule`."""
+    """The attributes and methods of `RolloutDataModule` that `DataBuilder` uses."""
 
     trainer: Trainer | None
     model: str | os.PathLike[str] | None
@@ -75,7 +76,7 @@ class DataToBuild(AssembledData, Protocol):
 
 
 def callback_sampler(trainer: Trainer | None) -> Sampler | None:
-    """The sampler among the Trainer's callbacks, if there is one."""
+    """Returns the sampler among the Trainer's callbacks, or None if there is none."""
     callbacks = vars(trainer)["callbacks"] if trainer else ()
     samplers = [callback for callback in callbacks if isinstance(callback, Sampler)]
     if len(samplers) > 1:
@@ -85,19 +86,21 @@ def callback_sampler(trainer: Trainer | None) -> Sampler | None:
 
 
 class DataBuilder:
-    """Keeps the arguments that choose the parts of a data module, until the model is known.
+    """Stores a data module's arguments, and builds its components once the model is known.
 
     Args:
-        owner: the class whose constructor took the arguments.
-        choices: a name or an object for each part.
-        tokenizer: a loaded one, a directory or a hub name; None: the model's.
-        settings: further settings of the parts.
+        owner: the data module class whose constructor received the arguments.
+        choices: the name or object that was passed for each component.
+        tokenizer: a loaded tokenizer, a directory or a hub name. None uses the model's tokenizer.
+        settings: additional settings for the components.
 
     Attributes:
-        has_prompts: whether prompts, tokenizer and sampler are objects, which need no model.
-        released_defaults: the sampler's defaults in a run that an earlier version began.
-        has_released_sampler, has_released_discount: whether the run began before the defaults of
-            GVM changed, and before that of `Auto`'s discount did.
+        has_prompts: whether prompts, tokenizer and sampler were all passed as objects, so that the
+            prompts can be loaded without a model.
+        released_defaults: the old sampler defaults that were restored when resuming a run that an
+            earlier rlzoo version started.
+        has_released_sampler, has_released_discount: whether the run started before GVM's defaults
+            changed, and whether it started before `Auto`'s default discount changed.
     """
 
     def __init__(
@@ -124,19 +127,20 @@ class DataBuilder:
         return plain_arguments(data, self.owner, self.arguments)
 
     def use_given_prompts(self, data: DataToBuild) -> None:
-        """Hands over prompts and a tokenizer that are built, so that `setup` needs no algorithm."""
+        """Gives `data` the user's prompts and tokenizer, so `setup` needs no algorithm."""
         data.source = self.choices.data
         data.tokenizer = self.tokenizer
         data.on_too_long = data.on_too_long or "error"
         defaults = SIZES_WITHOUT_MODEL._asdict()
         sizes = Sizes(*(getattr(data, name) or x for name, x in defaults.items()))
         automatic = [name for name in defaults if getattr(data, name) is None]
-        num_prompts = sizes.prompts_per_epoch  # the prompts are not loaded yet
+        # The prompts are not loaded yet, so assume that there are enough for one epoch.
+        num_prompts = sizes.prompts_per_epoch
         steps = allocation_steps(data.sampler, data.refresh_every)
         data.set_sizes(fit_steps(sizes, automatic, data.responses_per_prompt, num_prompts, steps))
 
     def needs_algorithm(self, data: DataToBuild) -> bool:
-        """Whether there are parts to build for the algorithm's model."""
+        """Returns whether any component has to be built from the algorithm's model."""
         if not self.has_prompts and data.trainer is None:
             raise UserError(
                 "RolloutDataModule.setup needs the model of an algorithm. Let the Trainer call it:"
@@ -147,7 +151,7 @@ class DataBuilder:
         return data.trainer is not None and (data.engine is None or data.reward is None)
 
     def build(self, data: DataToBuild) -> None:
-        """Builds the parts at the first call, and fits the Trainer's algorithm into memory."""
+        """Builds the components on the first call, and chooses memory settings on every call."""
         algo = cast(Algorithm, cast(Trainer, data.trainer).lightning_module)
         model = find_model(algo, data.model, data.trust_remote_code)
         with advice_in_python():
@@ -166,8 +170,9 @@ class DataBuilder:
         check_parts(algo, data, Limits())
 
     def assemble(self, data: DataToBuild, algo: Algorithm, model: Model) -> Resolved:
-        """Resolves the settings and builds the parts, as `rlzoo run` does."""
-        folder = Path(tempfile.mkdtemp(prefix="rlzoo-data-"))  # with the program's rows
+        """Resolves the settings and builds the components, as `rlzoo run` does."""
+        # Data rows that the user passed in memory are saved to this folder.
+        folder = Path(tempfile.mkdtemp(prefix="rlzoo-data-"))
         weakref.finalize(data, shutil.rmtree, folder, ignore_errors=True)
         names = attribute_parameters(data, self.owner).keys() - {*Choices._fields, "model"}
         arguments = {name: getattr(data, name) for name in sorted(names - {"tokenizer"})}
@@ -191,7 +196,7 @@ class DataBuilder:
         return resolved
 
     def given_objects(self, data: DataToBuild, algo: Algorithm) -> Given:
-        """The objects of the program, which the assembly does not build."""
+        """Collects the objects that already exist, so that they are not built from settings."""
         sampler = callback_sampler(data.trainer)
         is_named = isinstance(self.choices.sampler, str) and data.resolved is None
         if sampler is None and not is_named:
@@ -210,7 +215,7 @@ class DataBuilder:
         )
 
     def trainer_sampler(self, data: DataToBuild) -> Sampler:
-        """The sampler among the Trainer's callbacks, or else that of the data module."""
+        """Returns the sampler among the Trainer's callbacks, or else the data module's."""
         sampler = callback_sampler(data.trainer)
         if sampler is None:
             return data.sampler
@@ -224,7 +229,7 @@ class DataBuilder:
         return sampler
 
     def restore_sampler_defaults(self, data: DataToBuild) -> None:
-        """Gives the sampler of a resumed run the defaults of the version that began the run."""
+        """Restores the sampler defaults of the rlzoo version that started the resumed run."""
         if self.choices.sampler == "gvm" and callback_sampler(data.trainer) is None:
             unset = [name for name in RELEASED_GVM if f"sampler.{name}" not in self.settings]
         else:
@@ -233,7 +238,7 @@ class DataBuilder:
         self.has_released_sampler = True
 
     def restore_discount(self, data: DataToBuild) -> None:
-        """Gives `Auto` the discount of the version that began the run, unless it was given one."""
+        """Restores the `Auto` sampler's old default discount, unless the user set a discount."""
         self.has_released_discount = True
         sampler = data.sampler
         if not isinstance(sampler, Auto):

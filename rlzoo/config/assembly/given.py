@@ -1,4 +1,4 @@
-"""What a program or `plan=true` gives the assembly besides settings."""
+"""The inputs, besides settings, from which a run is assembled: user objects and assumptions."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -18,11 +18,16 @@ from rlzoo.samplers.base import Sampler
 
 
 class Given(NamedTuple):
-    """The objects that a program has built. Those that are None are built from the settings."""
+    """The objects that the user's program passed in.
+
+    Fields that are None are built from settings.
+    """
 
     algo: Algorithm | None = None
-    hardware: Hardware | None = None  # of its Trainer
-    trained_template: Mapping[str, Any] | None = None  # of the algorithm's last training
+    # The hardware that the user's Trainer runs on.
+    hardware: Hardware | None = None
+    # The prompt template with which the algorithm's policy was last trained.
+    trained_template: Mapping[str, Any] | None = None
     source: PromptSource | None = None
     tokenizer: PreTrainedTokenizerBase | None = None
     sampler: Sampler | None = None
@@ -35,12 +40,15 @@ SETTINGS_ONLY = Given()
 
 
 class Assumptions(NamedTuple):
-    """What a forecast knows of the machine, the hub and the data. `plan=true` assumes it."""
+    """The facts about machine, model and data that the memory forecast needs.
+
+    A real run measures them, while `plan=true` works with assumed values.
+    """
 
     device_bytes: float
-    has_vllm: bool  # whether engine=auto is vLLM
+    has_vllm: bool  # whether engine=auto chooses vLLM
     read_config: Callable[..., PretrainedConfig]
     data_size: DataSize | None
     gpu: Gpu | None = None  # None for a run on a CPU
-    host_bytes: float = math.inf  # of a machine
+    host_bytes: float = math.inf  # the total RAM of one machine
     has_deepspeed: bool = True

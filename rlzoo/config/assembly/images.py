@@ -1,5 +1,8 @@
-"""Resolves `data.image_column` and `model.images`: a model with a vision tower gets the images of
-the data under any name, and keeps its tower only if there are some."""
+"""Resolves the settings `data.image_column` and `model.images`.
+
+A model with a vision tower gets the data's images whatever their column is called. It keeps its
+vision tower only if the data contains images.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -32,11 +35,13 @@ def resolve_image_columns(
     given: Given = SETTINGS_ONLY,
     resumed: Mapping[str, Any] | None = None,
 ) -> None:
-    """Replaces `image_column=auto` by `any` in the data and the suites, if the policy can get
-    images. To be called before they are read.
+    """Changes `image_column=auto` to `any` if the policy can take images.
+
+    This applies to the training data and the evaluation suites, and must happen before they are
+    read. Unlike `auto`, `any` also finds image columns with unusual names.
 
     Args:
-        resumed: the configuration in the checkpoint. A run that began with `auto` keeps it.
+        resumed: the configuration in the checkpoint. A run that started with `auto` keeps `auto`.
     """
     can_read = takes_images(model) and cfg.model.get("images") is not False
     can_read &= cfg.get("environment") is None and given.environment is None
@@ -52,8 +57,10 @@ def resolve_image_columns(
 
 
 def resolve_images(cfg: Settings, given: Given, model: PretrainedConfig) -> None:
-    """Sets `images` of the policy if the data has any. A model for text is not asked: it refuses
-    the first prompt with images."""
+    """Enables the policy's `images` option if the data contains images.
+
+    The data is not scanned for a text-only model, which rejects the first prompt with an image.
+    """
     if cfg.model.get("images") is True:
         check_takes_images(model, f"model.images=true: {cfg.model.path}")
         return
@@ -75,7 +82,8 @@ def resolve_images(cfg: Settings, given: Given, model: PretrainedConfig) -> None
 def data_has_images(cfg: Settings, given: Given) -> bool:
     source = build_source(cfg, given)
     uses_train_split = not (cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"))
-    if is_supervised(cfg) and hasattr(source, "require"):  # `FilePrompts`
+    # Of the prompt sources, only `FilePrompts` has `require`.
+    if is_supervised(cfg) and hasattr(source, "require"):
         source.require(solution=uses_train_split)
     splits = ("train", "val") if uses_train_split else ("val",)
     with without_data_log():

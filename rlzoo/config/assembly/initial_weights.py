@@ -1,4 +1,4 @@
-"""The weights that a run loads besides its checkpoint: their digests, and which a resume needs."""
+"""Hashes the weights that a run loads besides its checkpoint, and decides which a resume needs."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ ENGINE_MODELS = ("engine.policy", "engine.transformers.policy")
 def policy_digests(
     algo: Algorithm, path: str, init_from: str | None, resumed: Record | None = None
 ) -> dict[str, Any]:
-    """Digests of the initial policy, which is also the reference model."""
+    """Returns the hashes of the initial policy, which is also the KL reference model."""
     if init_from is None:
         return model_digests(path, path)
     if resumed is not None and is_init_from_replaced(algo, resumed):
@@ -30,7 +30,7 @@ def policy_digests(
 
 
 def teacher_digests(algo: Algorithm) -> dict[str, Any]:
-    """Digests of the teachers that are loaded by name."""
+    """Returns the weight hashes of the teacher models that are given as a path or hub name."""
     digests = {}
     for name, model in getattr(algo.teachers, "models", {}).items():
         if isinstance(model, str) and not is_address(model) and (tensors := weight_digests(model)):
@@ -39,7 +39,10 @@ def teacher_digests(algo: Algorithm) -> dict[str, Any]:
 
 
 def why_init_from_is_needed(algo: Algorithm) -> str | None:
-    """Why a resume needs the initial weights; None if its checkpoint replaces them all."""
+    """Explains why a resume needs the initial weights, or returns None if it does not.
+
+    They are not needed if the checkpoint overwrites all of them.
+    """
     source = algo.policy_source
     if not source.loads_by_name or overrides(algo, "build_models"):
         return "your own code builds the models"
@@ -49,19 +52,20 @@ def why_init_from_is_needed(algo: Algorithm) -> str | None:
 
 
 def is_init_from_replaced(algo: Algorithm, resumed: Record) -> bool:
-    """Whether a resume repeats its run's `init_from` without depending on what is there now."""
+    """Returns whether a resume has the run's original `init_from` and does not need its weights."""
     init_from = algo.policy_source.options.get("init_from")
     is_repeated = init_from == value_at(resumed.settings, "model.init_from")
     return init_from is not None and is_repeated and why_init_from_is_needed(algo) is None
 
 
 def skip_replaced_weights(cfg: Settings, algo: Algorithm, record: Record) -> Settings:
-    """Keeps a resume from loading a checkpoint of `init_from` that it does not need.
+    """Prevents a resume from loading an `init_from` checkpoint that it does not need.
 
-    A model that is still there is loaded, since it only takes the place of `model.path`.
+    If `init_from` is a model that still exists, it is loaded anyway, because it merely takes the
+    place of `model.path`.
 
     Returns:
-        The settings to build the engine from. A weight sync gives it the resumed weights.
+        The settings to build the engine from. The engine gets the resumed weights in a weight sync.
 
     Raises:
         UserError: the resume needs the weights of `init_from`, and they cannot be read.

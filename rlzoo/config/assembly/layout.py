@@ -1,7 +1,8 @@
 """Resolves `strategy=auto` and `engine.tensor_parallel=auto` for a run on several GPUs.
 
-`rlzoo.memory.layouts` has the rules. The choice reads only the settings, the model's configuration
-and a machine's hardware, so equal machines agree without communication.
+A layout is a sharding strategy together with the number of GPUs per inference engine. The rules for
+choosing one are in `rlzoo.memory.layouts`. The choice depends only on the settings, the model's
+config and the machine's hardware, so identical machines agree without communicating.
 """
 
 import functools
@@ -36,24 +37,26 @@ AUTO_STRATEGY = "rlzoo.strategies.auto"
 
 
 class Choice(NamedTuple):
-    """A layout, and why `auto` has taken it."""
+    """A GPU layout, and the reasons why `auto` chose it."""
 
     layout: Layout
     reasons: Sequence[str]
 
 
 class LayoutSearch:
-    """Forecasts a run in the layouts that it may have.
+    """Estimates a run's memory and speed in each possible GPU layout, and chooses one.
 
     Args:
-        model: of the policy, on the meta device.
-        machine: has a GPU.
-        read_inputs: returns the inputs of the forecast for a workload on that machine.
+        model: the policy model, on the meta device.
+        machine: the machine to plan for, which must have a GPU.
+        read_inputs: a function that returns the memory forecast's inputs for a workload on
+            `machine`.
 
     Attributes:
-        inputs: of the run as it is set, with DDP and one GPU for each engine in place of `auto`.
-        obstacles: why the run cannot have a strategy.
-        untried: the run's features that have not run with tensor parallelism.
+        inputs: the forecast's inputs for the run as configured. Settings that are `auto` count as
+            DDP and as one GPU per engine.
+        obstacles: for each strategy that the run cannot use, the reason.
+        untried: the run's features that have never been run with tensor parallelism.
         sizes: the values that `engine.tensor_parallel=auto` may take.
     """
 
@@ -91,11 +94,13 @@ class LayoutSearch:
         return exceeding_phase(forecast) is None and offloaded <= self.machine.host_bytes
 
     def fitting(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
-        """Returns the forecasts of the layouts that fit. FSDP first loads the whole model in each
-        process, so it is left out if that would fill the host, unless nothing else fits.
+        """Returns the forecasts of the layouts that fit into memory.
+
+        FSDP first loads the whole model in every process. It is skipped if that would exhaust host
+        memory, unless nothing else fits.
 
         Args:
-            size: the GPUs of an engine; None tries those that `auto` may take.
+            size: the number of GPUs per engine. None tries every number that `auto` may choose.
         """
         sizes = self.sizes if size is None else (size,)
         forecasts = [self.forecast(sharding, x) for sharding in shardings for x in sizes]
@@ -107,19 +112,22 @@ class LayoutSearch:
         return [sharding for sharding in shardings if sharding not in self.obstacles]
 
     def all_layouts(self) -> list[Forecast]:
-        """Returns the forecasts of all layouts that pass the checks and fit, whatever is set."""
+        """Returns the forecasts of all allowed layouts that fit, ignoring the configured one."""
         return self.fitting(self.allowed(layouts.SHARDINGS), None)
 
     @property
     def ddp_fits(self) -> bool:
-        """Whether the run fits as it is set. An unknown optimizer may have no states at all."""
+        """Whether the run fits into memory as configured, without further sharding.
+
+        An unknown optimizer is counted as stateless here, because it may keep no state at all.
+        """
         inputs = self.inputs
         if inputs.is_estimate:
             inputs = inputs._replace(setting=inputs.setting._replace(moments=0))
         return self.fits(forecast_memory(inputs))
 
     def choose(self, has_auto_strategy: bool) -> Choice:
-        """Returns the layout for the settings that are `auto`; the run's own if none fits."""
+        """Chooses values for the `auto` settings. Keeps the configured layout if none fits."""
         engine = self.inputs.engine
         size = None if engine.is_parallel_auto else engine.parallel
         shards = has_auto_strategy and not self.ddp_fits
@@ -136,8 +144,10 @@ class LayoutSearch:
         return Choice(chosen.layout, reasons)
 
     def keep(self, resumed: Mapping[str, Any]) -> Choice:
-        """Returns the layout of a resumed run, whose strategy is set. Its engine gets another
-        number of GPUs only if `auto` cannot take the recorded one."""
+        """Returns the layout for a resumed run, whose strategy is already set.
+
+        The number of GPUs per engine changes only if `auto` cannot use the recorded number.
+        """
         inputs = self.inputs
         if inputs.engine.is_parallel_auto:
             size = recorded_parallel(resumed)
@@ -156,7 +166,7 @@ class LayoutSearch:
         return workload._replace(generation=generation)
 
     def timed(self, forecasts: Iterable[Forecast]) -> list[Candidate]:
-        """Estimates a rollout step whose responses have half of the maximum length."""
+        """Estimates each layout's seconds per rollout step, for half-length responses."""
         data = self.cfg.datamodule
         step = StepSize(
             responses=data.get("responses_per_step") or data.get("batch_size") or 1,
@@ -211,7 +221,7 @@ class LayoutSearch:
         return "tensor parallelism would gain too little"
 
     def why_nothing_fits(self, size: int) -> str:
-        """Says what sharding would need, with so many GPUs for each engine."""
+        """Explains how much memory the best sharding would need with `size` GPUs per engine."""
         forecasts = [self.forecast(sharding, size) for sharding in self.allowed(SHARDED)]
         if not forecasts:
             return self.obstacles["fsdp"]
@@ -230,7 +240,10 @@ def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
 
 
 def has_run(forecast: Forecast) -> bool:
-    """Returns False for tensor parallelism with ZeRO-1, or with a trainer in host memory."""
+    """Returns whether this kind of layout has ever been run.
+
+    Tensor parallelism has not been run with ZeRO-1, or with a trainer offloaded to host memory.
+    """
     inputs = forecast.inputs
     is_offloaded = forecast.offloaded > 0 or inputs.setting.offload
     is_usual = inputs.setting.sharding in layouts.SHARDINGS and not is_offloaded
@@ -238,7 +251,7 @@ def has_run(forecast: Forecast) -> bool:
 
 
 def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
-    """Returns whether the ranks of FSDP would load more than a machine's memory can spare."""
+    """Returns whether FSDP would exhaust host memory when every rank loads the whole model."""
     setting = inputs.setting
     loaded = setting.models * setting.bytes_per_weight * inputs.shape.parameters
     devices = setting.ranks // setting.nodes
@@ -246,7 +259,7 @@ def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
 
 
 def needed_bytes(forecast: Forecast) -> float:
-    """Returns the bytes of a GPU with which a run that does not fit would."""
+    """Returns how many bytes each GPU would need for a run that does not fit."""
     beside_engine = sum(forecast.syncing.values()) - forecast.syncing.get("engine", 0)
     return max(forecast.phases["training"], beside_engine + forecast.inputs.engine.minimum)
 
@@ -259,19 +272,24 @@ def layout_line(layout: Layout, reasons: Sequence[str]) -> str:
 
 
 def has_auto_strategy(cfg: Settings) -> bool:
-    """Returns False in a program's Trainer too, whose settings have no strategy."""
+    """Returns whether `strategy=auto` is set.
+
+    The settings for a user's Trainer have no strategy.
+    """
     return bool(value_at(cfg, "strategy._target_") == AUTO_STRATEGY)
 
 
 def strategy_settings(name: str) -> dict[str, Any]:
-    """Returns the settings of a file in conf/strategy that includes no other."""
+    """Reads a file of conf/strategy. The file must not include other files."""
     text = (conf_dir() / "strategy" / f"{name}.yaml").read_text("utf-8")
     return dict(yaml.safe_load(text))
 
 
 def resumed_strategy(resumed: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Returns the settings of a stored run's strategy; None if it did not shard. The class comes
-    from conf/, so that a checkpoint cannot name what is imported."""
+    """Returns the strategy settings of a saved run, or None if the run was not sharded.
+
+    The class comes from conf/, so that a checkpoint cannot decide what gets imported.
+    """
     stored = resumed.get("strategy") or {}
     stage = stored.get("stage")
     if stage in (1, 2, 3):
@@ -282,12 +300,15 @@ def resumed_strategy(resumed: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def recorded_parallel(resumed: Mapping[str, Any]) -> int:
-    """Returns the GPUs of each engine in a stored run."""
+    """Returns the number of GPUs per inference engine in a saved run."""
     sizes = (value_at(resumed, key) for key in TENSOR_PARALLEL)
     return next((size for size in sizes if isinstance(size, int)), 1)
 
 
 def keeps_layout(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
-    """Returns False if `resume=weights` moves a run to another number of GPUs."""
+    """Returns whether a resumed run keeps its GPU layout.
+
+    It does, unless `resume=weights` moves it to a different number of GPUs.
+    """
     counts = ("trainer.devices", "trainer.num_nodes")
     return cfg.resume == "exact" or all(value_at(cfg, x) == value_at(resumed, x) for x in counts)

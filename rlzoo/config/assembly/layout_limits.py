@@ -1,5 +1,8 @@
-"""What keeps `auto` from a strategy or from tensor parallelism: the checks of a run's start, and
-combinations that have never run."""
+"""Finds the reasons why `auto` must not choose a strategy or tensor parallelism.
+
+The reasons are checks that would fail when the run starts, and combinations that have never been
+run.
+"""
 
 from lightning.pytorch.callbacks import WeightAveraging
 
@@ -11,7 +14,8 @@ from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, is_kind, is_node, target_of
 from rlzoo.utils.values import value_at
 
-# The hooks that an algorithm must not override under DeepSpeed, each with the advice of the error.
+# The hooks that an algorithm must not override under DeepSpeed, each with the advice that its error
+# message gives.
 REFUSED_UNDER_DEEPSPEED = {
     "training_step": (
         "DeepSpeed calls it for each microbatch. Change the loss in `total_loss`, and log there or"
@@ -19,14 +23,15 @@ REFUSED_UNDER_DEEPSPEED = {
     ),
     "backward": "DeepSpeed runs the backward pass itself. Change the loss in `total_loss`.",
 }
-# ZeRO steps flat partitions, which is right only if an optimizer treats each weight by itself.
+# ZeRO runs the optimizer on flattened partitions of the weights. That is correct only for
+# optimizers that update each weight independently.
 ELEMENTWISE_OPTIMIZERS = ("AdamW", "Adam", "SGD", "AdamW8bit", "Adam8bit")
 ZERO: tuple[Sharding, ...] = ("zero2", "zero3")
 SHARDED: tuple[Sharding, ...] = (*ZERO, "fsdp")
 
 
 def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> dict[Sharding, str]:
-    """Returns the strategies that a run cannot have, each with the first reason."""
+    """Maps each strategy that the run cannot use to the first reason against it."""
     algo = workload.algo
     options = workload.policy_options
     lora = options.get("lora")
@@ -54,7 +59,7 @@ def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> di
 
 def averages_weights(cfg: Node) -> bool:
     targets = (target_of(node) for node in (cfg.get("callbacks") or {}).values() if is_node(node))
-    # A callback that a program passes as an object is the `instance` of its target.
+    # If the user passed a callback as an object, the node's target holds it in `instance`.
     callbacks = (getattr(target, "instance", target) for target in targets)
     return any(is_kind(x, WeightAveraging) or isinstance(x, WeightAveraging) for x in callbacks)
 

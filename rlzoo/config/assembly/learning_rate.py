@@ -1,4 +1,4 @@
-"""Resolves `${default_lr:...}` of conf/model by the rule of `rlzoo.models.defaults.default_lr`."""
+"""Resolves `${default_lr:...}` in conf/model, using `rlzoo.models.defaults.default_lr`."""
 
 from transformers import PretrainedConfig
 
@@ -15,13 +15,14 @@ OF_OPTIMIZER = "algo.optimizer.lr"
 def resolve_lr(
     cfg: Settings, algo: Algorithm, model: PretrainedConfig, num_parameters: int
 ) -> None:
-    """Gives `lr` the rate of the run, unless it is set, and the algorithm that rate.
+    """Sets `lr` to the model's default if the user has not set it, and passes it to `algo`.
 
     Args:
-        algo: built from the settings as they are.
+        algo: the algorithm, already constructed from the current settings.
     """
     readers = keys_reading_lr(cfg)
-    # Other readers need a number: `critic_lr=${lr}`, or a subclass that changes the optimizer.
+    # The default may be "auto", so it is used only if `lr` goes straight to the optimizer. Other
+    # uses need a number, such as `critic_lr=${lr}` or a subclass that changes the optimizer.
     is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
     is_for_class = not readers and algo.lr_choice.is_default
@@ -32,7 +33,8 @@ def resolve_lr(
     elif algo.lr_choice.is_default and "lr" in cfg:
         algo.lr_choice.fix(cfg.lr)
     elif not (readers or cfg.algo.get("optimizer")):
-        remove_setting(cfg, "lr")  # the record gets the rate of the class
+        # Nothing uses `lr`. Remove it, so that the run records the rate that the class sets itself.
+        remove_setting(cfg, "lr")
 
 
 def is_lr_unset(cfg: Settings) -> bool:
@@ -40,7 +42,7 @@ def is_lr_unset(cfg: Settings) -> bool:
 
 
 def keys_reading_lr(cfg: Settings) -> list[str]:
-    """The settings that follow `lr`, directly or through the optimizer's rate."""
+    """Returns the keys whose values interpolate `${lr}` or the optimizer's learning rate."""
     written = {key: str(value) for key, value in leaves(written_values(cfg))}
     direct = [key for key, text in written.items() if "${lr}" in text]
     return direct + [key for key, text in written.items() if "optimizer.lr}" in text]

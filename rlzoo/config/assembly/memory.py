@@ -1,4 +1,4 @@
-"""Forecasts the memory of a run, and gives the settings that depend on it their values."""
+"""Estimates a run's memory use, and resolves the `auto` settings that depend on it."""
 
 import logging
 from collections.abc import Mapping
@@ -52,7 +52,9 @@ from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 
-SPARE_HOST_SHARE = 0.5  # of a machine's memory, that trainers may take only to save time
+# Trainers may use this share of a machine's RAM for offloading that only saves time and is not
+# needed to fit.
+SPARE_HOST_SHARE = 0.5
 
 
 def fit_memory(
@@ -62,18 +64,19 @@ def fit_memory(
     algo: Algorithm | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> Forecast:
-    """Forecasts a run, and replaces `auto` in its strategy, engine, algorithm and model.
+    """Estimates a run's memory, and resolves `auto` in its strategy, engine, algorithm and model.
 
-    Uses the total memory of a device, never what is free, so that the same command gives the same
-    run.
+    The estimate uses a device's total memory, never its free memory, so that the same command
+    always gives the same run.
 
     Args:
-        algo: the algorithm of the settings, if it is constructed already.
-        resumed: the record in the checkpoint that the run resumes.
+        algo: the algorithm that the settings describe, if it has been constructed already.
+        resumed: the settings stored in the checkpoint that the run resumes from.
 
     Raises:
-        DoesNotFit: the run does not fit. A program's function that builds the policy is not
-            refused if `model=` names it, since its adapters and its precision are then unknown.
+        DoesNotFit: the run does not fit into memory. This is not raised if a user's function builds
+            the policy and only `model=` names the model, because its adapters and precision are
+            then unknown.
     """
     workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
     trust = cfg.model.trust_remote_code
@@ -90,7 +93,9 @@ def fit_memory(
 
     forecast = forecast_for(size)
     if resumed and size and workload.has_suites and not has_microbatches_of(resumed, forecast):
-        # With suites, released versions sized the trainer for `max_prompt_tokens`.
+        # With evaluation suites, earlier rlzoo versions sized the microbatches for
+        # `max_prompt_tokens`, not for the longest prompt. A run that started that way keeps its
+        # size.
         released = forecast_for(size._replace(longest=None))
         forecast = released if has_microbatches_of(resumed, released) else forecast
     check_host_memory(forecast, workload.hardware)
@@ -102,7 +107,8 @@ def fit_memory(
         "model.gradient_checkpointing": setting.recompute,
     }
     if workload.generation is not None and workload.generation.engine is not None:
-        # engine=auto also uses transformers if vLLM does not support the model, which shows later.
+        # engine=auto falls back to transformers if vLLM turns out not to support the model, so the
+        # fallback needs a batch size too.
         fallback = memory_inputs(workload, model, machine.device_bytes, vllm=False, size=size)
         fallback_rows = forecast_phases(fallback, offloads=forecast.offloaded > 0).rows
         values |= {
@@ -152,10 +158,11 @@ def resolve_layout(
     machine: Assumptions,
     resumed: Mapping[str, Any] | None = None,
 ) -> tuple[Workload, str]:
-    """Replaces `strategy=auto` in the settings if the run shards.
+    """Chooses the run's GPU layout, and replaces `strategy=auto` if that layout is sharded.
 
     Returns:
-        The workload in its layout, and a line that explains the choice; empty if there was none.
+        The workload with the chosen layout, and a log line that explains the choice. The line is
+        empty if there was nothing to choose.
     """
     workload = with_gpu(workload, machine.gpu)
     if not has_layouts(workload, machine):
@@ -192,7 +199,10 @@ def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
 def with_speed(
     inputs: MemoryInputs, hardware: Hardware, gpu: Gpu | None, host_bytes: float
 ) -> MemoryInputs:
-    """Lets `auto` choose by time, unless the Trainer would refuse to offload."""
+    """Adds the GPU's speed and spare RAM to `inputs`, so that `auto` can offload to save time.
+
+    Nothing is added with asynchronous checkpoints, with which the Trainer refuses to offload.
+    """
     if gpu is None or hardware.saves_asynchronously:
         return inputs
     return inputs._replace(
@@ -202,8 +212,11 @@ def with_speed(
 
 
 def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Forecasts a run that keeps the engine's share, the microbatches and the gradient
-    checkpointing with which it started, also if a released version has chosen them."""
+    """Estimates the memory of a resumed run, keeping the memory settings that it started with.
+
+    These are the engine's memory share, the microbatch size and gradient checkpointing. They are
+    kept even if an earlier rlzoo version chose them by different rules.
+    """
     inputs = keep_recomputing(inputs, resumed)
     forecast = forecast_with_share(inputs, resumed)
     tokens = value_at(resumed, "algo.tokens_per_microbatch")
@@ -214,7 +227,8 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
             return released
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
-    if inputs.setting.distributions and tokens != forecast.tokens:  # they did not count that loss
+    # Earlier versions did not count the memory of a loss over whole next-token distributions.
+    if inputs.setting.distributions and tokens != forecast.tokens:
         uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
         released = forecast_resumed(uncounted, resumed)
         return released if released.tokens == tokens else forecast
@@ -222,7 +236,7 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
 
 
 def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Forecasts a run with the `offload_trainer` that the recorded share of its engine implies."""
+    """Estimates a run's memory, inferring `offload_trainer` from the engine's recorded share."""
     share = value_at(resumed, f"{inputs.engine.key}.gpu_memory_share")
     resident = forecast_phases(inputs, offloads=False)
     if not isinstance(share, float) or resident.share is None:
@@ -235,7 +249,10 @@ def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> For
 
 
 def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> MemoryInputs:
-    """Leaves gradient checkpointing on for a sharded run that had it, as all released ones did."""
+    """Keeps gradient checkpointing on when resuming a sharded run that had it.
+
+    Earlier rlzoo versions turned it on for all sharded runs.
+    """
     had_it = value_at(resumed, "model.gradient_checkpointing") is not False
     is_sharded = inputs.setting.sharding != "ddp"
     if had_it and is_sharded and inputs.setting.recompute:
@@ -244,13 +261,15 @@ def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Memory
 
 
 def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
-    """Returns the inputs for a run of a released version, whose norms store more."""
+    """Returns `inputs` for an earlier rlzoo version, whose unfused norm layers used more memory."""
     return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
 
 
 def released_tokens(inputs: MemoryInputs) -> int:
-    """`algo.tokens_per_microbatch=auto` of released versions, which counted autocast's copies of
-    all trained weights with gradient checkpointing too."""
+    """Returns the value that earlier rlzoo versions chose for `algo.tokens_per_microbatch=auto`.
+
+    They counted autocast's copies of all trained weights even with gradient checkpointing.
+    """
     setting = inputs.setting
     counted = setting if setting.adapters is not None else setting._replace(recompute=False)
     excess = formulas.casts(inputs.shape, counted) - formulas.casts(inputs.shape, setting)
@@ -259,7 +278,7 @@ def released_tokens(inputs: MemoryInputs) -> int:
 
 
 def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> None:
-    """Gives the objects of a run the forecast's values for their arguments that are "auto"."""
+    """Applies the forecast's values to the "auto" arguments of the algorithm and data module."""
     data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens
     data.needs_offload = forecast.offloaded > 0
@@ -270,7 +289,9 @@ def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> No
 
 
 def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Forecast:
-    """Forecasts a run on an assumed device, whether or not it fits, and resolves its layout."""
+    """Estimates a run's memory on an assumed device and resolves its layout, even if nothing
+    fits.
+    """
     model = assumed_model(cfg, assumptions)
     workload, line = resolve_layout(cfg, given, describe_workload(cfg, given), model, assumptions)
     forecast = forecast_memory(read_inputs(workload, model, assumptions))
@@ -279,7 +300,7 @@ def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Fo
 
 
 def estimate_layouts(cfg: Settings, given: Given, assumptions: Assumptions) -> list[Forecast]:
-    """Forecasts a run in each layout that `auto` knows, if that passes the checks and fits."""
+    """Returns a memory forecast for each GPU layout that `auto` could use and that fits."""
     workload = with_gpu(describe_workload(cfg, given), assumptions.gpu)
     if not has_layouts(workload, assumptions):
         return []
@@ -295,8 +316,11 @@ def assumed_model(cfg: Settings, assumptions: Assumptions) -> PreTrainedModel:
 
 
 def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
-    """What the memory of a run depends on. The algorithm is constructed unless it is given, since
-    only it knows what a subclass has changed."""
+    """Collects everything that a run's memory use depends on.
+
+    The algorithm is constructed if it is not given, because only the instance shows what a subclass
+    has changed.
+    """
     algo = build_algorithm(cfg) if given.algo is None else given.algo
     return Workload(
         algo=algo,
@@ -312,7 +336,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
 
 
 def val_response_tokens(cfg: Settings) -> int:
-    """The highest length limit that the validation split or a suite has of its own; 0 if none."""
+    """Returns the largest response limit set specifically for validation or a suite, or 0."""
     suites = (value_at(cfg, "eval") or {}).values()
     limits = [suite.get("max_response_tokens") for suite in suites if suite]
     limits.append(cfg.datamodule.get("val_max_response_tokens"))

@@ -23,7 +23,7 @@ from rlzoo.utils.targets import build
 
 
 class Parts(NamedTuple):
-    """What a data module works with. Supervised training has no sampler, reward and engine."""
+    """The components of a data module. Supervised training has no sampler, reward or engine."""
 
     tokenizer: PreTrainedTokenizerBase
     source: PromptSource
@@ -36,10 +36,11 @@ class Parts(NamedTuple):
 def build_parts(
     cfg: Settings, given: Given = SETTINGS_ONLY, other_sources: Sequence[PromptSource] = ()
 ) -> Parts:
-    """The parts of a run: those that are given, and the others from its resolved settings.
+    """Builds a run's components from its resolved settings, reusing those in `given`.
 
     Args:
-        other_sources: of further benchmarks (`eval=`), whose prompts describe the tools too.
+        other_sources: the prompt sources of the `eval=` benchmarks, whose prompts also need the
+            tool descriptions.
     """
     tokenizer = build_tokenizer(cfg, given)
     source = build_source(cfg, given)
@@ -77,7 +78,10 @@ def build_environment(
     tokenizer: PreTrainedTokenizerBase,
     stop_ids: Sequence[int],
 ) -> Environment | None:
-    """The environment, with its tools in the prompts. The first source is that of training."""
+    """Builds the environment and adds its tool descriptions to the prompts of `sources`.
+
+    The first source must be the training data.
+    """
     if given.environment is None:
         return make_environment(cfg.get("environment"), sources, tokenizer, stop_ids)
     given.environment.prepare(sources[0].template, tokenizer, stop_ids)
@@ -85,10 +89,15 @@ def build_environment(
 
 
 def build_engine(cfg: Settings, given: Given, stop_ids: Sequence[int], pad_token_id: int) -> Engine:
-    """The inference engine. One that holds a transformers model gets that of a given algorithm."""
+    """Builds the inference engine.
+
+    If the user passed an algorithm, an engine that runs a transformers model loads that algorithm's
+    model.
+    """
     if given.engine is not None:
         return given.engine
-    accelerator = cfg.engine.get("accelerator")  # of engine=auto
+    # Only engine=auto has the key `accelerator`.
+    accelerator = cfg.engine.get("accelerator")
     is_elsewhere = accelerator in ("gpu", "cuda") and cfg.trainer.accelerator == "cpu"
     if is_elsewhere and not torch.cuda.is_available():
         raise UserError(f"engine.accelerator={accelerator}, but there is no GPU. Leave it out.")
@@ -97,7 +106,8 @@ def build_engine(cfg: Settings, given: Given, stop_ids: Sequence[int], pad_token
         policy = given.algo.policy_source.engine_factory
         if "policy" in cfg.engine:
             arguments["policy"] = policy
-        elif "transformers" in cfg.engine:  # engine=auto
+        elif "transformers" in cfg.engine:
+            # engine=auto keeps the settings of its transformers engine under this key.
             arguments["transformers"] = {"policy": policy}
     engine: Engine = build(cfg.engine, **arguments)
     return engine

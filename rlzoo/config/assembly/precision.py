@@ -1,7 +1,7 @@
-"""Resolves the precision of `trainer=cpu`, which follows the processor and the model.
+"""Chooses the precision for `trainer=cpu`, based on the processor and the model.
 
-conf/trainer/cpu.yaml has `${auto_precision:32-true}`: 32-true, or bf16-mixed where that is faster
-and the model is made for it.
+conf/trainer/cpu.yaml sets `${auto_precision:32-true}`. This becomes bf16-mixed if that is faster
+and the model is meant for bfloat16, and 32-true otherwise.
 """
 
 import logging
@@ -27,11 +27,13 @@ def resolve_precision(
     resumed: Mapping[str, Any] | None = None,
     model: PretrainedConfig | None = None,
 ) -> None:
-    """Replaces `${auto_precision:...}` by its value, and logs the choice for a wide model.
+    """Replaces `${auto_precision:...}` with the chosen precision.
+
+    The choice is logged if the model is wide enough to gain from bfloat16.
 
     Args:
-        resumed: the configuration in the checkpoint that the run resumes, whose value stays.
-        model: its configuration; None loads it.
+        resumed: the configuration in the checkpoint. A resumed run keeps its precision.
+        model: the model's config. If None, it is loaded.
     """
     if "precision" not in placeholder_arguments(cfg.trainer, "auto_precision"):
         return
@@ -51,7 +53,7 @@ def resolve_precision(
 
 
 def why_not_bfloat16(cfg: Settings, model: PretrainedConfig) -> str | None:
-    """Why a wide model should not compute in bfloat16 on this CPU; None if it should."""
+    """Explains why the model should not compute in bfloat16 on this CPU, or returns None."""
     if not has_bfloat16_products():
         return "this processor has no instructions for bfloat16"
     if cfg.model.dtype != "float32":
@@ -69,10 +71,10 @@ def why_not_bfloat16(cfg: Settings, model: PretrainedConfig) -> str | None:
 
 
 def is_made_for_bfloat16(path: str, model: PretrainedConfig) -> bool:
-    """Whether a model is published in bfloat16, or comes from a run that computed in it.
+    """Returns whether a model was published in bfloat16, or trained in it by an rlzoo run.
 
-    Others may have values that bfloat16 cannot resolve: GPT-2's logits are near -100, where it has
-    steps of 0.5.
+    Other models may have values that are too large for bfloat16's precision. For example, GPT-2's
+    logits are near -100, where bfloat16 has steps of 0.5.
     """
     folder = local_folder(path)
     trainer = (training_settings(folder) if folder else {}).get("trainer") or {}

@@ -1,4 +1,4 @@
-"""What the assembly reads of algorithms and data modules, which are in later packages."""
+"""Protocols for algorithms and data modules, whose packages `config` must not import."""
 
 from typing import Any, Literal, Protocol
 
@@ -18,7 +18,7 @@ from rlzoo.utils.values import LearningRate
 
 
 class AssembledData(Protocol):
-    """A `RolloutDataModule` with its parts."""
+    """A `RolloutDataModule` whose components have been built."""
 
     tokenizer: PreTrainedTokenizerBase
     sampler: Sampler
@@ -40,7 +40,7 @@ class AssembledData(Protocol):
 
 
 class RateChoice(Protocol):
-    """`rlzoo.algos.base.learning_rate.LRChoice` explains it."""
+    """The interface of `rlzoo.algos.base.learning_rate.LRChoice`, which documents the members."""
 
     @property
     def configured(self) -> LearningRate | None: ...
@@ -77,7 +77,9 @@ class Algorithm(Trainable, ModelOwner, Protocol):
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
     has_auto_tis_cap: bool
-    teachers: Any  # `Teachers`, which is an optional part; or None
+    # A `Teachers` object or None. It is typed as Any because distillation is an optional part of
+    # rlzoo.
+    teachers: Any
 
     @property
     def extends_rollouts(self) -> bool: ...

@@ -1,6 +1,6 @@
-"""Gives a resumed run the defaults that it was started with, when its checkpoint is read.
+"""Restores the defaults that a resumed run started with, if they have changed in rlzoo since.
 
-`rlzoo.compatibility.defaults` has their values.
+The old values are in `rlzoo.compatibility.defaults`.
 """
 
 import re
@@ -45,12 +45,13 @@ from rlzoo.utils.values import value_at
 
 
 def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
-    """Sets the keys that nobody sets and whose defaults have changed since a run was started.
-    Afterwards the run is resolved and compared with its checkpoint as any other.
+    """Restores the old default of each key that the user has not set and whose default changed.
+
+    Afterwards, the run is resolved and compared with its checkpoint like any other.
 
     Args:
         resumed: the configuration in the checkpoint.
-        exact: False with `resume=weights`.
+        exact: False if the run resumes with `resume=weights`.
     """
     restore_optimizer(cfg, resumed["algo"])
     if exact:
@@ -63,12 +64,14 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
 def keep_trainer_defaults(
     cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
 ) -> None:
-    """`keep_released_settings` for a Trainer's checkpoint: the defaults that a Trainer keeps too.
-    Its record leaves out many settings, so a missing one does not tell the version.
+    """Restores old defaults like `keep_released_settings`, for a checkpoint of a user's Trainer.
+
+    Only some defaults are restored. Such a checkpoint omits many settings, so a missing setting
+    does not reveal which rlzoo version wrote it.
 
     Args:
-        resumed: the settings in the record of the checkpoint.
-        data_state: the state of its data module.
+        resumed: the settings recorded in the checkpoint.
+        data_state: the data module's state in the checkpoint.
     """
     if data_state.get("has_released_sampler"):
         restore_sampler_settings(cfg, resumed.get("sampler") or {})
@@ -77,7 +80,7 @@ def keep_trainer_defaults(
 
 
 def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Gives `auto` the tensor parallelism and the gradient checkpointing of a Trainer's run."""
+    """Replaces `auto` with the resumed run's tensor parallelism and gradient checkpointing."""
     size = recorded_parallel(resumed)
     replace_auto(cfg, dict.fromkeys(TENSOR_PARALLEL, 1 if cfg.trainer.devices % size else size))
     if value_at(resumed, "model.gradient_checkpointing") is True:
@@ -87,12 +90,14 @@ def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 def keep_released_arguments(
     algo: Algorithm, saved: Record | None, config: Mapping[str, Any] | None = None
 ) -> None:
-    """Gives the algorithm of a resumed run its `released_arguments`. It changes the object, since
-    a program or a subclass may have constructed it without settings.
+    """Applies the old defaults from `released_arguments` to the algorithm of a resumed run.
+
+    It changes the object, because a user's program or subclass may have constructed it without
+    going through the settings.
 
     Args:
         saved: the record in the checkpoint; None for a new run.
-        config: the run's config.yaml, which gets the values too.
+        config: the content of the run's config.yaml, which is updated with the same values.
     """
     if saved is None:
         return
@@ -109,18 +114,21 @@ def keep_released_arguments(
 
 
 def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Gives a resumed run the optimizer and schedule of conf/ that it was started with: released
-    versions passed them also to a class with its own `default_optimizer` or `default_scheduler`.
+    """Restores the optimizer and schedule from conf/ that a resumed run started with.
+
+    Earlier rlzoo versions passed them even to a class that overrides `default_optimizer` or
+    `default_scheduler`.
 
     Args:
-        resumed: the node `algo` of the checkpoint.
+        resumed: the `algo` node of the checkpoint's configuration.
     """
     algorithm = class_with_defaults(cfg.algo)
     if algorithm is None or not overridden_defaults(algorithm) or "optimizer" in cfg.algo:
         return
     optimizer = resumed.get("optimizer")
     if not isinstance(optimizer, Mapping) or not {"_partial_", "lr"} <= optimizer.keys():
-        return  # the class or a program has built it
+        # The optimizer came from the class or from the user's program, not from conf/.
+        return
     if is_lr_unset(cfg):
         add_settings(cfg, {"lr": optimizer["lr"]})
     add_settings(cfg.algo, {"optimizer": {**optimizer, "lr": "${lr}"}})
@@ -129,11 +137,13 @@ def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Gives a user's algorithm the arguments of its checkpoint. Some released versions passed it
-    the defaults of its ancestor. Others did not even pass a value of a file that equals these.
+    """Makes a user's algorithm class receive the arguments that its checkpoint records.
+
+    Some earlier rlzoo versions passed such a class the defaults of its parent class. Others did not
+    pass a value from a config file if it equaled the parent's default.
 
     Args:
-        resumed: the node `algo` of the checkpoint.
+        resumed: the `algo` node of the checkpoint's configuration.
     """
     algorithm = class_with_defaults(cfg.algo)
     if algorithm is None or not has_constructor(algorithm):
@@ -146,16 +156,17 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
             remove_setting(cfg.algo, key)
     for key, value in resumed.items():
         if (key, value) == ("tokens_per_microbatch", "auto"):
-            continue  # the class's own default: as a setting, it would become a number
+            # This is the class's own default. As a setting, "auto" would be resolved to a number.
+            continue
         if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
             add_settings(cfg.algo, {key: value})
 
 
 def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Gives GVM its released defaults.
+    """Restores GVM's old defaults for the sampler settings that the user has not set.
 
     Args:
-        resumed: the node `sampler` of the checkpoint.
+        resumed: the `sampler` node of the checkpoint's configuration.
     """
     if not cfg.get("sampler") or "GVM" not in ancestors(cfg.sampler._target_):
         return
@@ -163,7 +174,7 @@ def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def restore_discount(cfg: Settings) -> None:
-    """Gives `Auto` or its subclass the released discount, unless the settings have one."""
+    """Restores the old default discount of `Auto` or its subclass, unless the user set one."""
     if not cfg.get("sampler"):
         return
     path = cfg.sampler._target_
@@ -179,20 +190,20 @@ def restore_discount(cfg: Settings) -> None:
 
 
 def set_released_discount(sampler: Auto) -> None:
-    """Changes a sampler that has been built, and the arguments that a checkpoint records of it."""
+    """Sets the old default discount on a built sampler, and in its recorded arguments."""
     sampler.memory.discount = RELEASED_DISCOUNT
     vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
 
 
 def unset_sampler_keys(cfg: Settings, preset: str) -> set[str]:
-    """Returns the sampler's keys that nobody sets, and that have the values of a file in conf/."""
+    """Returns the sampler keys that are not overridden and match conf/sampler/PRESET.yaml."""
     defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
     given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
     return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given
 
 
 def restore_lr(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Gives `lr` the released default, unless the optimizer has a rate of its own."""
+    """Restores the old default of `lr`, unless the optimizer has its own learning rate."""
     has_own_rate = cfg.algo.get("optimizer") is not None and not keys_reading_lr(cfg)
     if has_own_rate or not is_lr_unset(cfg):
         return

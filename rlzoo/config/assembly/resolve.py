@@ -1,5 +1,8 @@
-"""Completes the settings of a run. `rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and
-`trial=true` all call `resolve`, and nothing changes the settings afterwards."""
+"""Resolves the automatic values in a run's settings.
+
+`rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and `trial=true` all call `resolve`, and nothing
+changes the settings afterwards.
+"""
 
 import copy
 from collections.abc import Callable, Mapping
@@ -39,14 +42,18 @@ Prepare = Callable[[Settings, Algorithm], object]
 
 
 class Resolved(NamedTuple):
-    """A run before its parts are built."""
+    """The resolved settings of a run, before its components are built."""
 
-    settings: Settings  # read-only; what `rlzoo.config.assembly.parts` builds from
-    config: dict[str, Any]  # the same as plain values, for config.yaml and the record
-    with_references: Settings  # the same values, showing which follow another one
+    # The read-only settings, from which `rlzoo.config.assembly.parts` builds the components.
+    settings: Settings
+    # The settings as plain values, for config.yaml and the checkpoint's record.
+    config: dict[str, Any]
+    # A copy of the settings that still has its `${...}` references to other settings.
+    with_references: Settings
     forecast: Forecast
     data_size: DataSize | None
-    algo: Algorithm  # the program's, or the one that `resolve` has constructed
+    # The user's algorithm object, or else the one that `resolve` constructed.
+    algo: Algorithm
 
 
 def resolve(
@@ -56,14 +63,19 @@ def resolve(
     assumptions: Assumptions | None = None,
     prepare: Prepare | None = None,
 ) -> Resolved:
-    """Replaces the settings that depend on the model, the data and the machine by their values, in
-    place, and makes them read-only. Constructs the algorithm, unless it is given.
+    """Resolves the settings that depend on the model, the data and the machine.
+
+    It changes `cfg` in place and makes it read-only. It also constructs the algorithm, unless
+    `given` has one.
 
     Args:
-        cfg: checked settings.
-        resumed: the configuration in the run's checkpoint. Values that nobody sets are its.
-        assumptions: of `plan=true`, which loads nothing and refuses no run.
-        prepare: gets the settings and the algorithm before the layout is chosen.
+        cfg: the settings, which must have been validated.
+        resumed: the configuration in the run's checkpoint. Settings that the user has not set keep
+            their values from it.
+        assumptions: the assumed machine and data for `plan=true`. With them, nothing is loaded and
+            no run is rejected.
+        prepare: a function that is called with the settings and the algorithm before the GPU layout
+            is chosen.
 
     Raises:
         UserError: the run does not fit into memory, or leaves too few GPUs for its servers.
@@ -101,10 +113,10 @@ def resolve_data(
     resumed: Mapping[str, Any] | None = None,
     assumptions: Assumptions | None = None,
 ) -> tuple[PretrainedConfig, DataSize | None]:
-    """The part of `resolve` that needs no algorithm: template, images, precision and sizes.
+    """Resolves the settings that need no algorithm: template, images, precision and sizes.
 
     Returns:
-        The model's configuration, and as much of the data's size as the run needs.
+        The model's config, and the size of the data as far as the run needed to measure it.
     """
     read_config = load_config if assumptions is None else assumptions.read_config
     reads_prompts = assumptions is None and cfg.data is not None

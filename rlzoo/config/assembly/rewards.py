@@ -12,12 +12,14 @@ from rlzoo.types.sources import naming_source
 
 
 def as_reward(reward: Any) -> WeightedReward:
-    """A reward for `RolloutGenerator`, from a function of rlzoo, TRL or verl (docs/rewards.md).
+    """Converts a reward in rlzoo's, TRL's or verl's style into a `WeightedReward`.
+
+    `RolloutGenerator` takes the result. See docs/rewards.md.
 
     Args:
         reward: a function; an object with `__call__`, or its class; a loaded model for sequence
-            classification; a name; or a list of these. The rewards of a list are added up;
-            `deciding_parts` says which decide about correctness.
+            classification; a name; or a list of these. The rewards in a list are summed, and
+            `deciding_parts` selects those that decide whether a response is correct.
 
     Raises:
         UserError: there is no reward of this name.
@@ -32,9 +34,9 @@ def as_reward(reward: Any) -> WeightedReward:
 def reward_by_source(
     default: WeightedReward, nodes: Mapping[str, Settings | None]
 ) -> WeightedReward:
-    """The reward of a run whose sources have these nodes; None stands for the default.
+    """Builds a reward that scores each data source with its own node, or `default` for None.
 
-    Sources with equal nodes share one object, with its models and worker processes.
+    Sources with equal nodes share one reward object, including its models and worker processes.
     """
     rewards: dict[str, WeightedReward] = {}
     for name, node in nodes.items():

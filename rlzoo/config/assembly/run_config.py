@@ -1,4 +1,4 @@
-"""The content of a run's `config.yaml`: its settings, with every argument of its algorithm."""
+"""Builds the content of a run's `config.yaml`: its settings, with every algorithm argument."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,22 +16,27 @@ from rlzoo.utils.introspection import (
 )
 from rlzoo.utils.values import LearningRate, value_at
 
-# Arguments of an algorithm that are the model, or that it takes from tokenizer and reward
+# These algorithm arguments are not settings: they are the model, or they come from the tokenizer
+# and the reward.
 NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
-FIXED_ARGUMENTS = "algo_fixed"  # key of the top level: what the class itself passes to its parent
-OF_DATA_MODULE = ("temperature", "max_response_tokens")  # None stands for its value
+# The top-level key of config.yaml for the arguments that an algorithm class itself passes to its
+# parent class.
+FIXED_ARGUMENTS = "algo_fixed"
+# If one of these algorithm arguments is None, it takes the data module's value.
+OF_DATA_MODULE = ("temperature", "max_response_tokens")
 
 
 def make_config(cfg: Settings, algo: Algorithm) -> dict[str, Any]:
-    """The resolved settings, completed by the arguments of the algorithm that they do not list."""
+    """Returns the resolved settings as plain values, adding the algorithm arguments they omit."""
     config = to_container(cfg, resolve=True)
-    if "algo" in config:  # a program's Trainer has the object
+    # With a user's Trainer, the algorithm is an object and the settings have no `algo` node.
+    if "algo" in config:
         add_unlisted_arguments(config, cfg.algo, algo)
     return config
 
 
 def recorded_lr(config: Mapping[str, Any]) -> LearningRate | None:
-    """The rate of a run's algorithm; None if the settings do not have it."""
+    """Returns the learning rate in a run's saved configuration, or None if it has none."""
     algo = {**config.get(FIXED_ARGUMENTS, {}), **config.get("algo", {})}
     optimizer = algo.get("optimizer")
     lr: LearningRate | None = algo.get("lr", value_at(optimizer, "lr"))
@@ -43,24 +48,27 @@ def class_name(node: Mapping[str, Any]) -> str:
 
 
 def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorithm) -> None:
-    """Adds the arguments that an algorithm has from its class, and not from its node.
+    """Adds to `config` the algorithm's arguments that come from its class and not from `node`.
 
-    Those that its constructor does not take, or passes to its parent itself, go to
-    `FIXED_ARGUMENTS`, so that `config["algo"]` builds the same algorithm.
+    Arguments that the constructor does not accept, or passes to its parent itself, go under
+    `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm.
     """
     arguments = plain_items(algorithm_arguments(algo))
     unlisted = {name: value for name, value in arguments.items() if name not in node}
     if node.get("optimizer") is not None:
-        unlisted.pop("lr", None)  # which would replace that of the optimizer
+        # An `lr` key under `algo` would override the optimizer's learning rate.
+        unlisted.pop("lr", None)
     for name in ("lora", "quantization"):
         if unlisted.get(name) is None:
-            unlisted.pop(name, None)  # the group `model` has it
+            # This setting is stored in the `model` group.
+            unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])
     names = open_arguments(algo)
     accepted = {name: value for name, value in unlisted.items() if name in names}
     if algo.lr_choice.is_default and algo.lr_choice.configured == "auto":
-        accepted.pop("lr", None)  # a subclass's argument may be for numbers only
+        # Do not store lr="auto" under `algo`, because a subclass's `lr` may accept only numbers.
+        accepted.pop("lr", None)
     config["algo"] |= accepted
     fixed = {name: value for name, value in unlisted.items() if name not in accepted}
     if fixed and not is_listed(class_path(type(algo))):
@@ -68,16 +76,20 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
 
 
 def open_arguments(algo: Algorithm) -> set[str]:
-    """The arguments that a call of an algorithm's class can add without giving one twice: those
-    that its constructor names, and inherited ones that it has left to their defaults."""
+    """Returns the arguments that can be passed to the algorithm's class without a conflict.
+
+    These are the arguments that its constructor names, and the inherited ones that it leaves at
+    their defaults. Any other would reach the parent class twice.
+    """
     named = {parameter.name for parameter in next(constructors(type(algo)))}
     inherited = constructor_signature(type(algo)).parameters.keys()
     return named | (inherited & defaulted_arguments(algo))
 
 
 def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:
-    """The arguments of an algorithm that are settings, inherited ones too."""
-    recorded = vars(algo)[RECORD]  # also those that only an ancestor's constructor takes
+    """Returns the algorithm's arguments that count as settings, including inherited ones."""
+    # The record includes arguments that only an ancestor's constructor accepts.
+    recorded = vars(algo)[RECORD]
     arguments = {name: value for name, value in recorded.items() if name not in NOT_SETTINGS}
     if arguments["lr"] is None:
         arguments["lr"] = algo.lr_choice.configured

@@ -1,4 +1,7 @@
-"""The record of a training run, in one shape for `rlzoo run`, `rlzoo.train` and a Trainer."""
+"""Builds the record of a run's settings that its checkpoints store and a resume compares.
+
+The record has the same structure for `rlzoo run`, `rlzoo.train` and a Trainer.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -25,11 +28,13 @@ from rlzoo.models.policy import load_policy
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.utils.introspection import constructor_arguments
 
-# Arguments of the algorithm that the record has elsewhere, or in the form that trains
+# These algorithm arguments are not copied as they are. The record stores them under another node,
+# or in the final form that training uses.
 OF_OTHER_NODES = ("policy", "lora", "quantization", "lr", "optimizer", "scheduler")
-# Arguments of a data module that are other groups or keys of the settings
+# These data module arguments are recorded under other groups or keys than `datamodule`.
 COMPONENTS = (*Choices._fields, "source", "tokenizer", "model", "trust_remote_code", "prefetch")
-RESULTS = {  # of a resume with differences that it allows
+# The consequence that the warning states when a resume allows a difference with this effect.
+RESULTS = {
     Effect.ROUNDING: "results are the same up to rounding",
     Effect.CODE: "if that changes results, the run differs from an uninterrupted one",
 }
@@ -38,10 +43,10 @@ RESULTS = {  # of a resume with differences that it allows
 def command_record(
     config: dict[str, Any], algo: Algorithm, resumed: Record | None = None
 ) -> Record:
-    """The record of a run that was built from its configuration.
+    """Returns the record of a run that was built from settings, not from a user's Trainer.
 
     Args:
-        resumed: the record in the checkpoint that it resumes.
+        resumed: the record in the checkpoint that the run resumes from.
     """
     settings = {"environment": None, REWARDS: {}} | without_policy(config, config["model"])
     settings.pop(FIXED_ARGUMENTS, None)
@@ -56,7 +61,7 @@ def command_record(
 
 
 def trainer_record(trainer: Trainer) -> Record:
-    """The record of a run whose algorithm and data module a program has built."""
+    """Returns the record of a run whose algorithm and data module the user constructed."""
     algo = cast(Algorithm, trainer.lightning_module)
     data = vars(trainer)["datamodule"]
     source = algo.policy_source
@@ -74,7 +79,9 @@ def trainer_record(trainer: Trainer) -> Record:
         },
         "pipeline": "one_step" if getattr(data, "prefetch", False) else "none",
     }
-    implied = ["model", "datamodule._target_"]  # a program may build these in many ways
+    # A user's program can build these in many equivalent ways, so they do not count as explicit
+    # settings.
+    implied = ["model", "datamodule._target_"]
     if hasattr(data, "sampler") and getattr(data, "resolved", None) is None:
         implied += ["sampler", "datamodule"]
     record = make_record(settings | component_nodes(data), Caller.TRAINER, implied=implied)
@@ -85,15 +92,17 @@ def trainer_record(trainer: Trainer) -> Record:
 
 
 def algorithm_node(algo: Algorithm) -> dict[str, Any]:
-    """The arguments of an algorithm, with the optimizer and the schedule that train."""
+    """Returns the algorithm's node for the record, with the optimizer and schedule in use."""
     arguments = algorithm_arguments(algo)
     node = {name: x for name, x in plain_items(arguments).items() if name not in OF_OTHER_NODES}
-    if node.get("critic_lr", 0) is None:  # it stands for the model's rate
+    # None stands for the model's default rate, so record the rate that is really used.
+    if node.get("critic_lr", 0) is None:
         node["critic_lr"] = getattr(algo, "critic_lr", None)
     optimizer = node_of(algo.optimizer_factory)
     if algo.lr_choice.configured == "auto":
         optimizer["lr"] = "auto"
-    if arguments["lr"] != optimizer.get("lr"):  # it is for a subclass's `configure_optimizers`
+    # An `lr` that differs from the optimizer's is meant for a subclass's `configure_optimizers`.
+    if arguments["lr"] != optimizer.get("lr"):
         node |= plain_items({"lr": arguments["lr"]})
     scheduler = algo.scheduler_factory
     # A plain function may build any schedule, so its name cannot be compared with a node.
@@ -103,7 +112,9 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
 
 
 def with_adapters(model: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
-    """The node of the model with the adapters and the quantization, whoever was given them."""
+    """Returns the `model` node with the LoRA and quantization settings, wherever they were
+    given.
+    """
     source = algo.policy_source
     lora = source.lora or source.options.get("lora") or model.get("lora")
     quantization = source.quantization or model.get("quantization")
@@ -111,9 +122,10 @@ def with_adapters(model: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
 
 
 def data_module_node(data: Any) -> dict[str, Any]:
-    """The arguments of a data module, with the sizes that it has chosen."""
+    """Returns a data module's node for the record, with the sizes that it chose automatically."""
     arguments = constructor_arguments(data)
-    if arguments.get("seed") is None:  # the run keeps the seed of its checkpoint
+    # Without an explicit seed, a resumed run keeps the seed of its checkpoint.
+    if arguments.get("seed") is None:
         arguments.pop("seed", None)
     chosen = {name: getattr(data, name, None) for name, x in arguments.items() if x is None}
     values = plain_items(arguments) | plain_items(chosen)
@@ -121,7 +133,10 @@ def data_module_node(data: Any) -> dict[str, Any]:
 
 
 def component_nodes(data: Any) -> dict[str, Any]:
-    """The nodes that a data module has built its components from, or those of the objects."""
+    """Returns a node for each component of a data module.
+
+    This is the node that the component was built from, or else a description of the user's object.
+    """
     resolved = getattr(data, "resolved", None)
     config = {} if resolved is None else without_policy(resolved.config, resolved.config["model"])
     reward = getattr(data, "reward", None)
@@ -145,13 +160,13 @@ def component_nodes(data: Any) -> dict[str, Any]:
 def check_differences(
     differences: Sequence[Difference], caller: Caller, checkpoint: str | Path, fix: str
 ) -> list[str]:
-    """The warnings of a resume.
+    """Returns the warnings about settings that changed between a checkpoint and its resume.
 
     Args:
-        fix: what the user can do besides undoing the changes.
+        fix: the error message's advice on what the user can do other than undo the changes.
 
     Raises:
-        UserError: there are differences that the resume refuses.
+        UserError: a setting has changed that a resume must not change.
     """
     if refused := with_action(differences, caller, REFUSE):
         lines = "".join(f"\n  {difference}" for difference in refused)

@@ -1,8 +1,8 @@
-"""Resolves the sizes of a configuration that follow the data and the model (`rlzoo.data.sizes`).
+"""Resolves the size settings that depend on the data and the model (see `rlzoo.data.sizes`).
 
-conf/model/hf.yaml has `${at_most:1024}`: 1024, or less if the data has fewer prompts or the model a
-shorter context. `${passes:3}` ends a run without any limit after three passes over the data;
-as the value of `limits.max_responses`, it applies beside other limits too.
+`${at_most:1024}` in conf/model/hf.yaml means 1024, or less if the data has fewer prompts or the
+model has a shorter context. `${passes:3}` ends a run that has no other limit after three passes
+over the data. If it is the value of `limits.max_responses`, it applies in addition to other limits.
 """
 
 import logging
@@ -35,18 +35,22 @@ log = logging.getLogger(__name__)
 
 
 def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> DataSize | None:
-    """As much of the data's size as the run needs; None if it needs none."""
+    """Measures the data as far as the run's settings require, or returns None if they do not."""
     if is_supervised(cfg):
         return None
     if automatic_sizes(cfg) or automatic_passes(cfg):
         return measure_data(cfg, given, with_environment=lengths_follow_prompts(cfg, model))
     nodes = () if cfg.data is None else data_nodes(cfg).values()
-    has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)  # others are generated
+    # Sources other than `FilePrompts` generate their prompts, so there is nothing to count.
+    has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)
     return count_prompts(cfg) if has_files else None
 
 
 def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
-    """Whether a maximum length is lowered to fit the longest prompt into the model's context."""
+    """Returns whether a length limit must be lowered to fit the model's context.
+
+    The lowered limit then depends on the longest prompt.
+    """
     names = ("max_prompt_tokens", "max_response_tokens")
     context = longest_sequence(model)
     if context is None or set(names).isdisjoint(automatic_sizes(cfg)):
@@ -57,11 +61,11 @@ def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
 def measure_data(
     cfg: Settings, given: Given = SETTINGS_ONLY, with_environment: bool = False
 ) -> DataSize:
-    """The number of training prompts that are not too long, and the longest one.
+    """Counts the training prompts that are within the length limit, and measures the longest.
 
     Args:
-        with_environment: whether tool descriptions and observations count. This builds the
-            environment, and calls its `reset` for each prompt.
+        with_environment: whether to count the tokens of tool descriptions and observations. This
+            builds the environment, and calls its `reset` for each prompt.
     """
     tokenizer = build_tokenizer(cfg, given)
     limit = cfg.datamodule.max_prompt_tokens
@@ -79,7 +83,7 @@ def measure_data(
 
 
 def count_prompts(cfg: Settings) -> DataSize:
-    """The numbers of prompts for training and validation."""
+    """Counts the training prompts and the validation prompts."""
     source = build_source(cfg)
     with without_data_log():
         return DataSize(len(source.load("train")), len(source.load("val")))
@@ -92,11 +96,11 @@ def resolve_sizes(
     resumed: Mapping[str, Any] | None = None,
     given: Given = SETTINGS_ONLY,
 ) -> None:
-    """Replaces `${at_most:...}` and `${passes:...}` by values that fit, and logs those that differ.
+    """Replaces `${at_most:...}` and `${passes:...}` with values that fit, and logs any changes.
 
     Args:
-        size: of the data; None if it is unknown.
-        resumed: the configuration in the checkpoint that the run resumes, whose values stay.
+        size: the size of the data, or None if it is unknown.
+        resumed: the configuration in the checkpoint. A resumed run keeps its sizes.
     """
     names = automatic_sizes(cfg)
     values = {name: int(cfg.datamodule[name]) for name in names}
@@ -131,11 +135,14 @@ def resolve_sizes(
 
 
 def limit_own_responses(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Turns an automatic `limits.max_responses` into `limits.max_own_responses`, so that an
-    algorithm with `extend_rollouts` makes as many rollout steps as one without.
+    """Turns an automatic `limits.max_responses` into `limits.max_own_responses`.
+
+    The latter does not count responses that `extend_rollouts` adds. So an algorithm with that hook
+    runs as many rollout steps as one without.
 
     Args:
-        resumed: the configuration in the checkpoint. A run that has had this limit keeps it.
+        resumed: the configuration in the checkpoint. A run that already had this `max_responses`
+            keeps it.
     """
     limit = cfg.limits.max_responses
     before = (resumed or {}).get("limits") or {}
@@ -151,19 +158,20 @@ def limit_own_responses(cfg: Settings, resumed: Mapping[str, Any] | None = None)
 
 
 def find_sampler(cfg: Settings, given: Given) -> object:
-    """The sampler of a program, or else the class that the settings name; None without either."""
+    """Returns the user's sampler object, or else the class that the settings name, or None."""
     if given.sampler is not None or not cfg.get("sampler"):
         return given.sampler
     target = target_of(cfg.sampler)
-    return getattr(target, "instance", target)  # see `rlzoo.config.local.node`
+    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    return getattr(target, "instance", target)
 
 
 def resolve_num_validated(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Replaces `${num_validated:...}` by its value, and logs it if it is not the usual one.
+    """Replaces `${num_validated:...}` with the number of validation prompts, and logs a reduction.
 
     Args:
-        resumed: the configuration in the checkpoint that the run resumes. Its value stays, also if
-            the limit is raised, since all validations of a run must use the same prompts.
+        resumed: the configuration in the checkpoint. A resumed run keeps its number even if its
+            limit is raised, because all validations of a run must use the same prompts.
     """
     before = data_nodes(Settings({"data": resumed.get("data") or {}})) if resumed else {}
     for name, data in data_nodes(cfg).items():
@@ -171,11 +179,15 @@ def resolve_num_validated(cfg: Settings, resumed: Mapping[str, Any] | None = Non
 
 
 def resolve_validated(data: Settings, before: Mapping[Any, Any], label: str) -> None:
-    """`resolve_num_validated` for one data set, which had the settings `before`."""
+    """Resolves `${num_validated:...}` for one data set.
+
+    `before` has its settings before a resume.
+    """
     for key, default in placeholder_arguments(data, "num_validated").items():
         value = before.get(key, data[key])
         data[key] = value
-        # Only some files have more than `val_prompts`; FilePrompts logs it then.
+        # `val_prompts` is not logged here, because it matters only for files with more prompts than
+        # that. FilePrompts logs it in that case.
         if key == "num_val" and value < int(default) and is_first():
             reason = f"because the run is short. Set data.{key}={default} for all."
             log.info(

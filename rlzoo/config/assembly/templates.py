@@ -1,7 +1,7 @@
-"""Resolves `data/template=auto` once, for the training and for its suites.
+"""Resolves `data/template=auto` once, for the training data and the evaluation suites.
 
-conf/data/template/auto.yaml has `${unless_trained:VALUE}` for the keys that nobody has set. They
-get the values that the policy was trained with, and VALUE if those are unknown.
+conf/data/template/auto.yaml sets its keys to `${unless_trained:VALUE}`. Unless the user overrides
+such a key, it gets the value that the policy was trained with, or VALUE if that is unknown.
 """
 
 import logging
@@ -40,17 +40,19 @@ DEFAULT_CLASS = "rlzoo.data.templates.PromptTemplate"
 def choose_template(
     cfg: Settings, resumed: Mapping[str, Any] | None, trained: Template | None = None
 ) -> None:
-    """Gives all keys of the template of the data or its sources, and of each suite, their values.
+    """Resolves the prompt template of every data source and every evaluation suite.
 
     Args:
         resumed: the configuration in the checkpoint that the run resumes.
-        trained: the template of the policy's weights, if they are not those of its files.
+        trained: the template that the policy was trained with, if its weights are no longer those
+            in its files.
     """
     before = template_in(resumed)
     if known := before or trained:
         trained = prompt_keys(known)
     else:
-        rollouts = cfg.get("replay") or cfg.datamodule.get("rollouts")  # they have their prompts
+        # Saved rollouts contain their prompts, so they determine the template.
+        rollouts = cfg.get("replay") or cfg.datamodule.get("rollouts")
         trained = trained_template(rollouts, cfg.init_from, cfg.model.path)
     nodes = data_nodes(cfg)
     for name, data in nodes.items():
@@ -63,7 +65,8 @@ def choose_template(
                 log.warning(f"The prompt template of {owner} has {change}.")
     if template := next(iter(nodes.values())).get("template"):
         trained = to_container(template, resolve=True)
-        if is_mixture(cfg.data):  # the one that the policy records
+        # The first source's template is stored as the mixture's, and is saved with the policy.
+        if is_mixture(cfg.data):
             add_settings(cfg.data, {"template": trained})
     choose_suite_templates(cfg.get("eval") or {}, trained, (resumed or {}).get("eval") or {})
 
@@ -80,14 +83,17 @@ def choose_data_template(
     if is_supervised(cfg) and was_recorded and trained_on_bare_questions(trained):
         data.template.update(NO_TEXTS)
     elif is_supervised(cfg):
-        data.template.only_with_answer = False  # each example has a solution
+        # In supervised training, every example has a solution.
+        data.template.only_with_answer = False
 
 
 def choose_suite_templates(
     suites: Mapping[Any, Any], trained: Template | None, resumed: Mapping[str, Any]
 ) -> None:
-    """Gives the suites of `eval=` the template of the training. Those of a resumed run keep theirs,
-    so that their scores stay comparable."""
+    """Gives the evaluation suites of `eval=` the prompt template that is used for training.
+
+    The suites of a resumed run keep their templates, so that their scores stay comparable.
+    """
     for name, suite in suites.items():
         if template := value_at(suite, "data.template"):
             before = template_in(resumed.get(name))
@@ -97,12 +103,15 @@ def choose_suite_templates(
 def resolve_template(
     template: Settings, trained: Template | None, asks_for_answers: Callable[[], bool]
 ) -> None:
-    """Sets the keys of an automatic template that nobody has set. Other templates stay as they are.
+    """Fills in the keys of an automatic template that the user has not set.
+
+    Other templates are left unchanged.
 
     Args:
-        trained: the template of the policy; None if it is unknown.
-        asks_for_answers: whether the questions have reference answers or solutions. Without them, a
-            policy whose template is unknown is not asked for a boxed answer.
+        trained: the template that the policy was trained with, or None if it is unknown.
+        asks_for_answers: a function that returns whether the questions have reference answers or
+            solutions. If they have none and `trained` is None, the prompt does not ask for a boxed
+            answer.
     """
     written = to_container(template, resolve=False)
     unset = set(placeholder_arguments(template, "unless_trained"))
@@ -121,19 +130,20 @@ def resolve_template(
 
 
 def trains_on_answers(cfg: Settings, data: Settings) -> bool:
-    """Whether a data set of a run has questions with reference answers or solutions."""
+    """Returns whether a training data set has reference answers or solutions."""
     if cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"):
         return True
     source: PromptSource = build(data)
     apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
-    if hasattr(source, "require"):  # `FilePrompts`
+    # Of the prompt sources, only `FilePrompts` has `require`.
+    if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg))
     with without_data_log():
         return has_answers(source.load("train"))
 
 
 def difference(template: Template, trained: Template | None) -> str | None:
-    """Says how a template differs from that of the policy; None if their prompts are the same."""
+    """Describes how `template` differs from `trained`, or returns None if their prompts match."""
     if trained is None:
         return None
     now = as_written(template)

@@ -1,4 +1,4 @@
-"""Turns the objects of a program with a Trainer into what `rlzoo.config.assembly.resolve` takes."""
+"""Converts a user's Trainer and its objects into inputs for `rlzoo.config.assembly.resolve`."""
 
 import os
 from collections.abc import Iterator, Mapping
@@ -29,7 +29,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.values import plain_value, value_at
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
-IN_PYTHON = (  # where the settings go that a message about memory names
+# Memory errors name command-line settings. This text says where they go in a Python program.
+IN_PYTHON = (
     "In a program, the algorithm takes lora= and tokens_per_microbatch=, its model the other"
     " model.* settings as partial(load_policy, MODEL, dtype=...), and the Trainer the strategy."
 )
@@ -45,17 +46,18 @@ class Model(NamedTuple):
 def find_model(
     algo: Algorithm, model: str | os.PathLike[str] | None, trust_remote_code: bool
 ) -> Model:
-    """The model that the data module names, or else that of the algorithm."""
+    """Returns the model that the data module names, or else the algorithm's model."""
     source = algo.policy_source
     path = source.find_path() if model is None else os.fspath(model)
     return Model(path, trust_remote_code or source.options.get("trust_remote_code", False))
 
 
 def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -> dict[str, Any]:
-    """The settings of `rlzoo run` that a Trainer, its model and its data module stand for.
+    """Returns the `rlzoo run` settings equivalent to a Trainer, its model and its data module.
 
     Args:
-        arguments: of the data module. Sizes that are None follow the data and the model.
+        arguments: the data module's arguments. Sizes that are None are chosen from the data and the
+            model.
     """
     hardware = trainer_hardware(trainer)
     defaults = model_defaults(model.path)
@@ -80,17 +82,19 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         "datamodule": datamodule,
         "sizes": sizes,
         "pipeline": "one_step" if arguments["prefetch"] else "none",
-        # Lightning validates after each epoch, so by default on no more responses than it has
-        # before it is fitted to small data. The fitted size would change what a resume validates.
+        # This limit caps the default number of validation responses. Lightning validates after each
+        # epoch, so the cap is the responses of one epoch. The epoch's size is taken before it
+        # shrinks for small data, because the shrunk size would change what a resume validates.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
-        "run_dir": trainer.default_root_dir,  # for the log of the engine
+        # The inference engine writes its log to this directory.
+        "run_dir": trainer.default_root_dir,
         "seed": arguments["seed"],
         "num_threads": None,
     }
 
 
 def tokenizer_path(tokenizer: Any, folder: Path) -> str | None:
-    """The setting `tokenizer` for a path, or for a loaded one, which is saved in a folder."""
+    """Returns the value for the setting `tokenizer`. A loaded tokenizer is saved to `folder`."""
     if isinstance(tokenizer, PreTrainedTokenizerBase):
         tokenizer.save_pretrained(folder / "tokenizer")
         tokenizer = folder / "tokenizer"
@@ -103,14 +107,14 @@ def tokenizer_path(tokenizer: Any, folder: Path) -> str | None:
 
 
 def resolve_again(resolved: Resolved, given: Given) -> Resolved:
-    """The run of a data module whose parts are built, with another algorithm or Trainer."""
+    """Repeats the memory forecast when a built data module meets a new algorithm or Trainer."""
     cfg = editable_copy(resolved.settings)
     forecast = fit_memory(cfg, given, resolved.data_size)
     return resolved._replace(forecast=forecast, algo=cast(Algorithm, given.algo))
 
 
 def with_settings(resolved: Resolved, key: str, values: Mapping[str, Any]) -> Resolved:
-    """Returns a resolved run with other values in the node at a dotted key."""
+    """Returns a copy of `resolved` with `values` set in the node at the dotted `key`."""
     cfg = editable_copy(resolved.settings)
     add_settings(value_at(cfg, key), values)
     freeze(cfg)
@@ -119,7 +123,7 @@ def with_settings(resolved: Resolved, key: str, values: Mapping[str, Any]) -> Re
 
 @contextmanager
 def advice_in_python() -> Iterator[None]:
-    """Adds to the error for a run that does not fit how a program gives the settings that do."""
+    """Extends a `DoesNotFit` error with advice on how to pass the memory settings in Python."""
     try:
         yield
     except DoesNotFit as error:
@@ -129,11 +133,13 @@ def advice_in_python() -> Iterator[None]:
 def check_same_tokenizer(
     first: Model, model: Model, tokenizer: PreTrainedTokenizerBase, is_given: bool
 ) -> None:
-    """Raises a UserError if a later algorithm has a model that the prompts and the engine do not
-    fit. A model that was trained from the first one does fit.
+    """Raises a UserError if a data module is reused with a model that it was not built for.
+
+    Its prompts and engine need the same architecture and vocabulary. A model that was trained from
+    the first one is accepted.
 
     Args:
-        is_given: whether the program has chosen the tokenizer.
+        is_given: whether the user passed a tokenizer explicitly.
     """
     if model.path == first.path:
         return
