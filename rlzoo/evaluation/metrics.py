@@ -1,4 +1,4 @@
-"""Metrics of an evaluation, for `figures.json`, and as tables in Markdown."""
+"""Computes the metrics of an evaluation for `figures.json`, and formats them as Markdown tables."""
 
 import math
 import re
@@ -24,21 +24,25 @@ from rlzoo.evaluation.tables import interval, markdown_table, percent
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.spelling import normalise
 
-MAX_ANSWER_CHARS = 200  # of an answer that is compared with others
+# Wrong answers are cut to this many characters before the majority vote compares them.
+MAX_ANSWER_CHARS = 200
 NUMBER = re.compile(r"(\d+(?:\.\d+)?)")
-Verify = Callable[[Sequence[str], Sequence[str]], Sequence[Verdict]]  # references, responses
+# A verifier takes reference answers and responses, and returns a verdict for each pair.
+Verify = Callable[[Sequence[str], Sequence[str]], Sequence[Verdict]]
 
 
 def suite_metrics(
     responses: SuiteResponses, verify: Verify, by: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """All metrics of a suite: estimates of the scores as mappings, shares, and lengths in tokens.
-    For rewards without verdicts, the estimate `reward` takes the place of accuracies.
+    """Computes all metrics of a suite: scores with intervals, shares, and lengths in tokens.
+
+    Each score is an `Estimate` as a dictionary. If the reward does not say which responses are
+    correct, the mean `reward` replaces the accuracies.
 
     Args:
-        verify: see `majority_scores`.
-        by: columns of the source; the metric `by` has the number of questions and avg@k for each of
-            their values.
+        verify: compares answers for the majority vote; see `majority_scores`.
+        by: columns of the data set by which to group the questions. The metric `by` has the number
+            of questions and avg@k for each value of these columns.
     """
     num_questions, k = responses.verdicts.shape
     grades = responses.grades
@@ -70,20 +74,24 @@ def suite_metrics(
         "questions": num_questions,
         "k": k,
         **{name: estimate(score, k)._asdict() for name, score in scores.items()},
-        **{name: None if value != value else value for name, value in values.items()},  # no NaN
+        # NaN, the only value that differs from itself, becomes None.
+        **{name: None if value != value else value for name, value in values.items()},
         "by": {column: group_metrics(responses, column) for column in by},
     }
 
 
 def has_recorded_answers(responses: SuiteResponses) -> bool:
-    """Whether the answers can vote. A correct response without one shows that the reward of its
-    question records none, as in a mixture with a user's function."""
+    """Returns whether the reward recorded the extracted answers that a majority vote needs.
+
+    A correct response without an answer shows that the reward of its question records none. That
+    happens in a mixture of data sets in which one is scored by a user's function.
+    """
     is_recorded = torch.tensor([[x is not None for x in answers] for answers in responses.answers])
     return bool(is_recorded.any() and is_recorded[responses.grades == 1].all())
 
 
 def group_metrics(responses: SuiteResponses, column: str) -> dict[str, dict[str, Any]]:
-    """Number of questions and avg@k, or the mean reward, for each value of a column."""
+    """Returns the number of questions and avg@k (or mean reward) for each value of a column."""
     groups: dict[str, list[int]] = {}
     for i, row in enumerate(responses.rows):
         groups.setdefault(str(row.get(column)), []).append(i)
@@ -100,20 +108,21 @@ def group_metrics(responses: SuiteResponses, column: str) -> dict[str, dict[str,
 
 
 def natural_order(text: str) -> list[str | float]:
-    """A sort key that puts "Level 2" before "Level 10"."""
-    parts = NUMBER.split(text)  # text and numbers in turn
+    """Returns a sort key that puts "Level 2" before "Level 10"."""
+    parts = NUMBER.split(text)  # Text and numbers alternate.
     return [float(part) if i % 2 else part for i, part in enumerate(parts)]
 
 
 def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
-    """[Q] float64: whether the most frequent answer to each question is correct.
+    """Returns whether the most frequent answer to each question is correct, [Q] float64.
 
-    Ungraded responses and those without an answer do not vote. All correct answers are equal. Wrong
-    answers are equal if they are spelled equally (`normalise`) or the verifier accepts one for the
-    other; it is only called where that can change the result. NaN if no response is graded.
+    Ungraded responses and those without an answer do not vote. All correct answers count as one
+    answer. Two wrong answers count as one if they have the same spelling after `normalise`, or if
+    the verifier accepts one for the other. The verifier is only called where it can change the
+    result. A question without any graded response gets NaN.
 
     Args:
-        verify: verdicts on answers in boxes, such as `VerifierPool.verify`.
+        verify: checks boxed answers against reference answers, as `VerifierPool.verify` does.
     """
     num_correct: list[int] = []
     wrong: list[Counter[str]] = []
@@ -136,10 +145,10 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
 
 
 def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
-    """Adds up the votes of answers that the verifier takes for equal, in place.
+    """Merges the votes of answers that the verifier considers equal, in place.
 
     Args:
-        votes: responses by answer, for each question.
+        votes: for each question, the number of responses that gave each answer.
     """
     pairs = [(answers, *pair) for answers in votes for pair in combinations(answers, 2)]
     boxes = [rf"\boxed{{{second}}}" for *_, second in pairs]
@@ -150,7 +159,7 @@ def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """`suite_metrics` of each suite; then the tables of their columns `by`."""
+    """Formats the `suite_metrics` of each suite as Markdown, with the breakdowns in `by`."""
     with_rewards = {name: metrics for name, metrics in suites.items() if "reward" in metrics}
     others = {name: metrics for name, metrics in suites.items() if name not in with_rewards}
     tables = [reward_table(with_rewards)] if with_rewards else []
@@ -166,7 +175,7 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Mean rewards of suites, and of the groups of their columns `by`."""
+    """Formats a table of each suite's mean reward, with a row for each group in `by`."""
     head = ["suite", "questions", "k", "mean reward", "95% interval"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     for name, metrics in suites.items():
@@ -181,13 +190,13 @@ def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def reward(metrics: Mapping[str, Any]) -> tuple[str, str]:
-    """The mean reward and its interval as text."""
+    """Formats the mean reward and its 95% interval as two table cells."""
     mean = metrics["reward"]
     return f"{mean['value']:.3f}", f"{mean['low']:.3f} to {mean['high']:.3f}"
 
 
 def accuracy_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Accuracies of suites in percent; then the tables of their columns `by`."""
+    """Formats a table of the suites' accuracies in percent, and one for each column in `by`."""
     head = ["suite", "questions", "k", "avg@k", "95% interval", "one response", "pass@k", "maj@k"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     groups = []

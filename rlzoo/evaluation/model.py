@@ -1,4 +1,4 @@
-"""The model that is evaluated: where its weights are, and an engine that generates with them."""
+"""Finds the weights of the model to evaluate, and starts an inference engine with them."""
 
 import logging
 from collections.abc import Iterator, Sequence
@@ -35,7 +35,8 @@ from rlzoo.utils.values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
 LAST = "checkpoints/last.ckpt"
-RUN_WEIGHTS = {  # what a run directory has of its policy, in order of preference
+# The places in a run directory that may hold the policy's weights, in order of preference.
+RUN_WEIGHTS = {
     "policy": "the final policy",
     "checkpoints/best.ckpt": "the best checkpoint, since the run has not ended",
     LAST: "the last checkpoint, since the run has not ended",
@@ -45,16 +46,20 @@ log = logging.getLogger(__name__)
 
 
 class ModelSource(NamedTuple):
-    """A model as `rlzoo.models.policy.load_frozen` takes it."""
+    """The location of a model's weights, in the form that `rlzoo.models.policy.load_frozen`
+    takes.
+    """
 
-    path: str  # a directory or hub name
-    init_from: str | None  # the checkpoint with its weights, if these are not in `path`
+    path: str  # a model directory or a name on the Hugging Face Hub
+    # The checkpoint to load the weights from, or None if they are in `path`.
+    init_from: str | None
     description: str
-    run: StoredRun  # that trained it; without settings if it is unknown
+    # The run that trained the model. Its settings are empty if the run is unknown.
+    run: StoredRun
 
     @property
     def run_dir(self) -> Path | None:
-        """The directory of the run whose `policy/` or checkpoint this is, if there is one."""
+        """The directory of the run that saved these weights, or None if there is none."""
         weights = Path(self.init_from or self.path).expanduser().resolve()
         if self.init_from is None and weights.name != "policy":
             return None
@@ -68,7 +73,7 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
     Args:
         name: a model directory, a hub name or "tiny"; a checkpoint, sharded or not; or a run
             directory, see `RUN_WEIGHTS`.
-        untrusted: see `StoredRun`.
+        untrusted: whether to refuse custom code that the run's settings name; see `StoredRun`.
     """
     path = Path(name).expanduser()
     if path.is_dir() and (path / "config.yaml").is_file():
@@ -97,23 +102,28 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
                 f" Convert it first: rlzoo export {name} DIRECTORY --model DIRECTORY."
             )
         return ModelSource(model, str(path), f"the weights of {name}", run)
-    model_directory(name, "model")  # raises a UserError if it does not exist
+    # Called only as a check: it raises a UserError if the model does not exist.
+    model_directory(name, "model")
     return ModelSource(name, None, name, StoredRun())
 
 
 def sampling_params(datamodule: DictConfig, tokenizer: PreTrainedTokenizerBase) -> SamplingParams:
-    """How a run with these settings of `datamodule` samples its training responses."""
+    """Returns the sampling parameters of training, given a run's `datamodule` settings."""
     return SamplingParams(
         temperature=datamodule.temperature,
         max_response_tokens=datamodule.max_response_tokens,
         top_p=datamodule.top_p,
         top_k=datamodule.top_k,
-        stop=make_stop_strings(datamodule.get("stop"), tokenizer),  # runs of 0.1.0 have none
+        # Runs of rlzoo 0.1.0 lack the setting `stop`.
+        stop=make_stop_strings(datamodule.get("stop"), tokenizer),
     )
 
 
 def set_head_dtype(engine: Engine, cfg: DictConfig) -> None:
-    """Applies the setting `head_dtype`. On a CPU, "auto" accepts the head of any server."""
+    """Sets the precision of the engine's output layer according to `head_dtype`.
+
+    On a CPU, "auto" leaves the engine unchanged, so a server may use any precision.
+    """
     head_dtype = cfg.get("head_dtype", "auto")
     on_gpu = torch.cuda.is_available() and value_at(cfg, "trainer.accelerator") != "cpu"
     use_float32_head = capabilities(engine).use_float32_head
@@ -133,9 +143,9 @@ def candidate(
 
     Args:
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
-        tokenizer: of the model.
+        tokenizer: the model's tokenizer.
         environment: the tools of the model, if it has any.
-        unchecked: prompts whose reference answers are verified first.
+        unchecked: prompts whose reference answers the reward checks before generation begins.
     """
     engine: Engine = instantiate(
         cfg.engine,
@@ -162,9 +172,11 @@ def candidate(
             if reads_images(policy) and (follow := capabilities(engine).follow):
                 follow(policy)
             engine.wake()
-            refuse_drafts(engine, NO_SAMPLING_TEST)  # those of servers are known only now
+            # Checked again, since a server reveals speculative decoding only once the engine is
+            # awake.
+            refuse_drafts(engine, NO_SAMPLING_TEST)
             engine.load_weights(merged_weights(policy), 0)
-            del policy  # the engine has its own copy
+            del policy  # The engine has its own copy of the weights.
         yield generator
     finally:
         generator.reward.close()

@@ -1,4 +1,7 @@
-"""Warns of a suite whose questions are in the training data (`rlzoo.data.question_keys`)."""
+"""Warns if the questions of an evaluation suite are also in the training data.
+
+Questions are matched by the keys of `rlzoo.data.question_keys`.
+"""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -19,10 +22,10 @@ EXAMPLE_LENGTH = 70  # characters
 def overlap_warning(
     suite: str, questions: Sequence[Prompt], keys: Array, is_lower_bound: bool = False
 ) -> LoggedWarning | None:
-    """Returns the warning about a suite; None if none of its questions has one of the keys.
+    """Returns a warning if any question of a suite matches the `keys` of the training data.
 
     Args:
-        is_lower_bound: whether the keys are only of a part of the training data.
+        is_lower_bound: whether `keys` covers only a part of the training data.
     """
     shared = is_trained_on(questions, keys)
     if not shared.any():
@@ -41,7 +44,8 @@ def overlap_warning(
             f" For generated questions, give eval.{suite}.data the settings of the run's data, also"
             " its num_test."
         )
-    # The whole message is the kind, so that variants with different counts each show their own.
+    # Reports merge warnings of the same `kind`. Using the whole message as the kind keeps the
+    # warnings of variants with different counts separate.
     return LoggedWarning(message, log.name, kind=message)
 
 
@@ -58,8 +62,11 @@ def warn_of_overlap(
 
 
 def warn_of_trained_questions(suites: Mapping[str, Sequence[Prompt]], run_dir: Path | None) -> None:
-    """Warns of the suites that a run has trained on. If it has stored no keys, as those of a
-    Trainer or of an earlier version have not, its rollout files give a lower bound."""
+    """Warns about each suite whose questions a run has trained on.
+
+    Runs of a plain Trainer or of an earlier rlzoo version have not stored the keys of their
+    training questions. Their rollout files then give a lower bound on the overlap.
+    """
     if run_dir is None or not is_first():
         return
     stored = read_keys(run_dir)

@@ -1,8 +1,8 @@
 """Generates, stores and reads the responses of an evaluation.
 
-A folder has files in the format of a run's `rollouts/`, with questions in the order of the suite.
-Files are never half written, so a start after a kill generates what is missing and ends with the
-same files.
+A suite's folder has files in the format of a run's `rollouts/`, with questions in the order of the
+suite. Files are written atomically. So if the process is killed, a restart generates the missing
+responses and ends with the same files.
 """
 
 import hashlib
@@ -62,8 +62,10 @@ from rlzoo.utils.ranks import all_gather, world
 
 log = logging.getLogger(__name__)
 
-PER_FILE = 1024  # responses of each rank in a file, which is what a kill can lose
-STREAM = "val"  # whose seeds training and pilots do not use
+# A file holds about this many responses per rank. A killed process loses at most one file.
+PER_FILE = 1024
+# Responses get the seeds of the validation stream, which training and pilot responses never use.
+STREAM = "val"
 
 T = TypeVar("T")
 
@@ -72,13 +74,16 @@ class SuiteResponses(NamedTuple):
     """The first k responses to each of Q questions."""
 
     ids: list[str]  # [Q]
-    rows: list[Mapping[str, Any]]  # [Q] columns of the source
+    rows: list[Mapping[str, Any]]  # [Q] each question's row in the data set
     verdicts: Tensor  # [Q, k] int8, rlzoo.rewards.base.Verdict
     lengths: Tensor  # [Q, k] int64, tokens
     truncated: Tensor  # [Q, k] bool
-    answers: list[list[str | None]]  # [Q][k] extracted from the response; None without an answer
-    rewards: Tensor | None = None  # [Q, k] if these are numbers without verdicts
-    ungraded: Tensor | None = None  # [Q, k] bool, by a failure of something else; None: none is
+    # [Q][k] the answer extracted from each response, or None if it has none.
+    answers: list[list[str | None]]
+    rewards: Tensor | None = None  # [Q, k], set only if the reward gives no verdicts
+    # [Q, k] bool: responses left without a grade because a judge, a reward's server or the
+    # environment failed. None means that all are graded.
+    ungraded: Tensor | None = None
 
     @property
     def grades(self) -> Tensor:
@@ -88,35 +93,41 @@ class SuiteResponses(NamedTuple):
 
     @property
     def correct(self) -> Tensor:
-        """[Q, k] bool."""
+        """Whether each response is correct, [Q, k] bool."""
         return self.verdicts == int(Verdict.RIGHT)
 
     @property
     def scores(self) -> Tensor:
-        """[Q] float64, the mean grade, or without verdicts the mean reward; NaN without any."""
+        """Each question's mean grade, or its mean reward if there are no verdicts, [Q] float64.
+
+        A question without any scored response gets NaN.
+        """
         if self.rewards is None:
             return self.grades.nanmean(1)
         return prompt_rewards(self.rewards, self.verdicts)
 
 
 class StoredResponses(NamedTuple):
-    """What a folder contains."""
+    """A summary of the responses that a suite's folder already contains."""
 
-    counts: dict[str, int]  # responses by question id
-    digests: dict[str, str]  # of the prompt's input key and the reference answer, by question id
-    rows: dict[str, str]  # the columns of the source as JSON, by question id
-    lengths: list[int]  # tokens of each response
-    next_file: int  # its number
+    counts: dict[str, int]  # the number of responses to each question id
+    # For each question id, a hash of the prompt's input key and the reference answer.
+    digests: dict[str, str]
+    rows: dict[str, str]  # for each question id, its row in the data set as JSON
+    lengths: list[int]  # the number of tokens of each response
+    next_file: int  # the number for the name of the next file
 
 
-Missing = tuple[Prompt, int, int]  # a question, its missing responses, the index of the first one
+# A question, the number of its missing responses, and the index of the first missing one.
+Missing = tuple[Prompt, int, int]
 
 
 def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
-    """Reads the responses to the current questions of a folder.
+    """Reads the stored responses to the questions that the suite currently has.
 
     Args:
-        k: responses to each question; None is the smallest number that a question has.
+        k: how many responses to read for each question. None uses the smallest number that any
+            question has.
     """
     responses = read_graded(
         folder, "prompt_id", "row", "verdict", "reward", "length", "truncated", "answer_read"
@@ -133,7 +144,7 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
             " k, or run the evaluation again with this k, which generates the missing responses."
         )
     k = k or int(counts.min())
-    responses = responses.astype(object).where(responses.notna(), None)  # None, not NaN
+    responses = responses.astype(object).where(responses.notna(), None)  # Replaces NaN with None.
     questions = [group.head(k) for _, group in responses.groupby("prompt_id", sort=False)]
     rewards = torch.tensor([group["reward"].tolist() for group in questions])
     return SuiteResponses(
@@ -151,7 +162,7 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
 
 
 def pass_rates(folder: Path) -> dict[str, tuple[int, int]]:
-    """The numbers of correct and of all responses, without the ungraded ones, by question id."""
+    """Maps each question id to its numbers of correct responses and of graded responses."""
     responses = read_graded(folder, "prompt_id", "verdict").to_pandas()
     responses["correct"] = responses["verdict"] == Verdict.RIGHT.name.lower()
     responses["graded"] = ~responses["ungraded"]
@@ -169,18 +180,20 @@ def generate_missing(
     about: Mapping[str, Any] | None = None,
     per_file: int = PER_FILE,
 ) -> None:
-    """Generates and scores the responses that a folder lacks or has ungraded; collective.
+    """Generates and scores the responses that a folder lacks, and retries the ungraded ones.
 
-    Response i to a question does not depend on whether it is generated at once, after a kill, or
-    with a larger `num_responses` later, except for rounding errors of the engine.
+    All ranks must call it.
+
+    The i-th response to a question is the same whether it is generated at once, after a restart, or
+    later with a larger `num_responses`, except for rounding errors of the engine.
 
     Args:
-        prompts: tokenized, with distinct ids; may be an iterator.
-        num_responses: for each prompt, including those in the folder.
-        folder: for these prompts only; created if it does not exist.
-        params: of sampling; None is the generator's.
+        prompts: tokenized prompts with distinct ids; may be an iterator.
+        num_responses: the total for each prompt, including those already in the folder.
+        folder: stores the responses to these prompts only. It is created if it does not exist.
+        params: the sampling parameters. None uses those of `generator`.
         about: what else the responses depend on, such as the model; must be valid JSON.
-        per_file: responses of each rank in a file.
+        per_file: the number of responses per rank in each file.
     """
     params = params or generator.params
     conditions = response_conditions(params, generator.seed, about or {})
@@ -227,12 +240,12 @@ def replace_ungraded(
     path: Path,
     ungraded: Sequence[Ungraded],
 ) -> None:
-    """Generates the ungraded responses of a file again, with their seeds; collective.
+    """Generates a file's ungraded responses again with the same seeds. All ranks must call it.
 
-    The stored text would not do: the episode of an environment is gone, or has failed.
+    Scoring the stored text again is not enough: an environment's episode is gone, or has failed.
 
     Args:
-        prompts: by id.
+        prompts: maps ids to prompts.
     """
     requests = [x.group if generator.reward.grouped else x.response for x in ungraded]
     requests = list(dict.fromkeys(requests))
@@ -260,8 +273,10 @@ def replace_ungraded(
 def is_complete(
     prompts: Sequence[Prompt], num_responses: int, folder: Path, conditions: Mapping[str, Any]
 ) -> bool:
-    """Whether a folder has all responses, and none of them is ungraded; collective. Raises the
-    errors of `generate_missing`."""
+    """Returns whether a folder has all responses, with none ungraded. All ranks must call it.
+
+    It raises the same errors as `generate_missing`.
+    """
 
     def check() -> bool:
         stored = open_folder(folder, conditions)
@@ -288,10 +303,11 @@ def rescore(
     """Scores the responses of a folder with another reward, and writes them to `target`.
 
     Args:
-        tokenizer: of the model that generated the responses.
-        about: the conditions that describe the reward.
-        only_tasks: see `with_graders`.
-        untrusted: whether to refuse generated tasks, whose graders may run their questions.
+        tokenizer: the tokenizer of the model that generated the responses.
+        about: describes the new reward, and is stored in the conditions of `target`.
+        only_tasks: whether all prompts are generated reasoning-gym tasks; see `with_graders`.
+        untrusted: whether to refuse reasoning-gym tasks, whose graders may run a question as
+            Python.
 
     Raises:
         UserError: the responses are episodes, and the reward reads more than their final answers.
@@ -309,7 +325,9 @@ def rescore(
     stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
     for path in response_files(source):
         rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
-        answers = [  # a reward gets the last one, if the policy used tools
+        # If the policy used tools, a response has several answers, and the reward gets the last
+        # one.
+        answers = [
             response[slice(*answer_spans(mask)[-1])]
             for response, mask in zip(rollouts.responses, rollouts.masks, strict=True)
         ]
@@ -344,14 +362,14 @@ def rescore(
 
 
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
-    """The prompts of a file, of which generated tasks have their grader again.
+    """Restores the grader of the reasoning-gym tasks among the prompts of a file.
 
-    A task may evaluate its question or reference answer as Python. So the row of a prompt, which
-    may come from any data file, never decides this.
+    A task's grader may evaluate the question or reference answer as Python. So a prompt's data row,
+    which may come from any file, never decides whether the prompt is a task.
 
     Args:
-        only_tasks: whether all prompts are generated tasks; for files of earlier versions, which
-            lack the column GRADER.
+        only_tasks: whether all prompts are generated tasks. Files of earlier rlzoo versions need
+            this, since they lack the column GRADER.
     """
     task_ids = {prompt.id for prompt in prompts if only_tasks}
     if GRADER in column_names(path):
@@ -366,7 +384,10 @@ def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> lis
 
 
 def read_episodes(path: Path) -> list[Episode]:
-    """What a file has of the episode of each response; empty without an environment."""
+    """Reads each response's tool calls and failure flag.
+
+    The list is empty without an environment.
+    """
     columns = ["tool_calls", "environment_error"]
     if columns[1] not in column_names(path):
         return []
@@ -377,13 +398,16 @@ def read_episodes(path: Path) -> list[Episode]:
 def response_conditions(
     params: SamplingParams, seed: int, about: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """All that responses depend on besides their prompts."""
+    """Collects everything that responses depend on besides their prompts."""
     stop = None if params.stop is None else params.stop.strings
     return {**about, **params._asdict(), "stop": stop, "seed": seed}
 
 
 def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
-    """Reads what a folder contains; stores the conditions in a new one."""
+    """Summarizes a folder's stored responses, after checking that its conditions still hold.
+
+    In a new folder, it stores the conditions.
+    """
     new = json.loads(json.dumps(conditions))
     path = folder / CONDITIONS
     if not path.exists():
@@ -443,21 +467,24 @@ def find_missing(
 
 
 def changed_column(stored_row: str, prompt: Prompt) -> str | None:
-    """A column that has another value than when the responses to a prompt were stored."""
-    if not stored_row or prompt.grader is not None:  # a task derives its row from the question
+    """Returns a column of the prompt's data row that changed since its responses were stored."""
+    # A generated task derives its row from the question, so the row needs no comparison.
+    if not stored_row or prompt.grader is not None:
         return None
     old = json.loads(stored_row)
     new = json.loads(json.dumps(dict(prompt.row), default=str))
     for name in sorted((old.keys() & new.keys()) | {ACCEPTED, TOLERANCE}):
         if prompt.images and IMAGE in json.dumps(old.get(name)):
-            continue  # earlier versions stored marks in place of images
+            continue  # Earlier rlzoo versions stored placeholders instead of images.
         if json.dumps(old.get(name), sort_keys=True) != json.dumps(new.get(name), sort_keys=True):
             return str(name)
     return None
 
 
 def batch_questions(missing: Iterable[Missing], size: int) -> Iterator[list[Missing]]:
-    """Batches of questions with at least `size` missing responses; the last one may have fewer."""
+    """Yields batches of questions that lack at least `size` responses, except for the last
+    batch.
+    """
     batch: list[Missing] = []
     for question in missing:
         batch.append(question)
@@ -475,9 +502,10 @@ def question_digest(answer: str, input_key: InputKey) -> str:
 
 
 def on_first_rank(function: Callable[[], T]) -> T:
-    """Calls a function on rank 0, whose result or UserError all ranks get; collective.
+    """Calls a function on rank 0, and gives its result or UserError to all ranks.
 
-    On a shared file system the other ranks may see older files.
+    All ranks must call it. Only rank 0 runs the function, since on a shared file system the other
+    ranks may see outdated files.
     """
     result: T | UserError | None = None
     if world()[0] == 0:

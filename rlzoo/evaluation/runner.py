@@ -83,8 +83,9 @@ from rlzoo.utils.own_files import own_write, read_record, require_own, reserve, 
 
 log = logging.getLogger(__name__)
 
-EVALUATION_TIMEOUT = timedelta(days=1)  # ranks wait for the slowest; a dead one is noticed at once
-TOKENIZER = "tokenizer"  # folder with the tokenizer that decodes the responses
+# The timeout is long, since ranks wait for the slowest one. A dead rank is still noticed at once.
+EVALUATION_TIMEOUT = timedelta(days=1)
+TOKENIZER = "tokenizer"  # the folder that stores the tokenizer for decoding the responses
 FILES = ("environment.json", LOG, WARNINGS, "figures.json", "figures.txt", "responses", TOKENIZER)
 
 
@@ -137,7 +138,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
         save_warnings(run_dir, lasting_warnings(run_dir))
         if is_first():
-            # The other ranks write there only after the collective call below.
+            # The other ranks write to `responses/` only after the collective call below.
             reserve(run_dir, "responses")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         generate_responses(cfg, suites, tokenizer, bars, environment)
@@ -157,14 +158,16 @@ def check_folder(run_dir: Path) -> None:
     recorded = read_record(run_dir)
     if (run_dir / "metrics.csv").exists() or "status.json" in recorded:
         raise UserError(f"run_dir={run_dir} is the directory of a training run. Set another one.")
-    # An evaluation that continues leaves its `config.yaml` alone, even if that was edited.
+    # A resumed evaluation never rewrites `config.yaml`, so the user may have edited that file.
     settings = [] if "responses" in recorded else ["config.yaml"]
     require_own(run_dir, [*settings, *FILES], "run_dir")
 
 
 def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
-    """Returns the warnings about the stored responses. Each start repeats its other checks, and
-    may have other suites."""
+    """Returns the earlier warnings to keep on a restart: those about the stored responses.
+
+    The others are dropped, since each start repeats its checks and may have different suites.
+    """
     warnings = read_warnings(run_dir) if (run_dir / "responses").is_dir() else []
     return [x for x in warnings if not x.is_of_start and not is_overlap_warning(x)]
 
@@ -172,7 +175,7 @@ def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
 def resolve_images(
     cfg: DictConfig, suites: Mapping[str, PreparedSuite], source: ModelSource
 ) -> None:
-    """Sets `model.images` if a suite has images, or if the weights of a checkpoint have a tower."""
+    """Enables `model.images` if a suite has images, or if the checkpoint has a vision tower."""
     if any(has_images(suite.prompts) for suite in suites.values()):
         if cfg.model.get("images") is False:
             raise UserError(IMAGES_REFUSED)
@@ -182,7 +185,7 @@ def resolve_images(
 
 
 def evaluation_dir(cfg: DictConfig) -> str:
-    """`run_dir`, where "auto" is named after the model."""
+    """Returns `run_dir`, replacing "auto" with a folder that is named after the model."""
     name = re.sub(r"[^\w.=-]+", "-", cfg.model.path).strip("-.")
     return f"outputs/evaluation/{name}" if cfg.run_dir == "auto" else str(cfg.run_dir)
 
@@ -194,7 +197,7 @@ def generate_responses(
     bars: ProgressBars,
     environment: Environment | None = None,
 ) -> None:
-    """Generates and stores the missing responses of all suites; collective."""
+    """Generates and stores the missing responses of all suites. All ranks must call it."""
     run_dir = Path(cfg.run_dir)
     about = {"dtype": cfg.model.dtype} | reward_conditions(cfg)
     about |= generation_conditions(cfg, tokenizer)

@@ -48,7 +48,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 def main(argv: Sequence[str]) -> None:
     args = parse_arguments(argv)
-    # Imported after the arguments are checked, since it loads PyTorch.
+    # Imported only after the arguments are checked, since this module loads PyTorch, which is slow.
     with large_imports():
         from rlzoo.evaluation.report.command import write_report
 

@@ -1,4 +1,4 @@
-"""What `report=true` adds to the end of a run: pictures, advice and the page."""
+"""Writes the plots, advice and HTML report that `report=true` adds at the end of a run."""
 
 import os
 from collections.abc import Mapping
@@ -15,8 +15,10 @@ from rlzoo.utils.values import PathText
 
 @checked
 class RunReport:
-    """The report of a run. It reads the files of the run directory, and runs none of the classes
-    and functions that the run's settings name."""
+    """Creates the report of a run from the files in its run directory.
+
+    It never executes the classes and functions that the run's settings name.
+    """
 
     def __init__(self, run_dir: PathText | Path) -> None:
         self.run_dir = Path(run_dir)
@@ -28,14 +30,16 @@ class RunReport:
             plot_objective(self.run_dir, weights)
 
     def advice(self) -> str | None:
-        """The worst problem of a run that has not improved, with its fix; None if no rule finds
-        one."""
+        """Describes the most serious problem that may have kept a run from improving.
+
+        The text includes the fix. Returns None if no diagnosis rule finds such a problem.
+        """
         findings = diagnose(read_run(self.run_dir))
         causes = [x for x in findings if x.is_cause]
         return f"{causes[0].title}. {causes[0].evidence} {causes[0].fix}" if causes else None
 
     def write_page(self) -> None:
-        """Writes report.html if the run has progressed since the last one."""
+        """Writes report.html, unless metrics.csv is unchanged since the last report."""
         rows = self.run_dir / "metrics.csv"
         page = self.run_dir / "report.html"
         if not rows.exists():
@@ -44,5 +48,7 @@ class RunReport:
         if page.exists() and page.stat().st_mtime_ns == times[1]:
             return
         html.write([self.run_dir], page)
-        os.utime(page, ns=times)  # clocks of machines differ: later does not mean newer
+        # The report gets the timestamp of metrics.csv, so that equal times mean it is up to date.
+        # Testing which file is newer would be unreliable, since the clocks of machines differ.
+        os.utime(page, ns=times)
         print(f"Report: {page}", flush=True)

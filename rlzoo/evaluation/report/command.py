@@ -30,11 +30,12 @@ from rlzoo.logs.panels import COST_COLUMNS
 from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import require_own, write_text
 
-CHOICES = ("reference", "against", "final_validations")  # flags for `compare_folders`
+# These command-line flags are passed on to `compare_folders`.
+CHOICES = ("reference", "against", "final_validations")
 
 
 def parse_folder(text: str) -> Folder:
-    """`PATH` or `NAME=PATH`, of which both may contain `=`."""
+    """Parses `PATH` or `NAME=PATH`. Both the name and the path may contain `=`."""
     for sign in () if os.path.exists(text) else re.finditer("=", text):
         path = os.path.expanduser(text[sign.end() :])
         if os.path.exists(path):
@@ -43,7 +44,7 @@ def parse_folder(text: str) -> Folder:
 
 
 def write_report(args: argparse.Namespace) -> None:
-    """Writes or serves what the arguments of `rlzoo report` ask for."""
+    """Writes or serves the report that the arguments of `rlzoo report` request."""
     folders = [parse_folder(text) for text in args.runs]
     choices = {name: getattr(args, name) for name in CHOICES}
     paths = [x for path, _ in folders for x in results_in(path) or [path]]
@@ -74,18 +75,22 @@ def write_report(args: argparse.Namespace) -> None:
 def write_page(
     folders: Sequence[Folder], out: Path, version: str | None = None, **choices: Any
 ) -> Path:
-    """Writes the page of the runs in some folders, with their comparison if there are several."""
+    """Writes the HTML report of the runs in `folders`, with a comparison if there are several."""
     folders = expand_folders(folders)
     comparison = None
     if len(folders) > 1:
-        with suppress(NoResults):  # a study of which no run has ended
+        # There is nothing to compare while no run of a study has finished.
+        with suppress(NoResults):
             comparison = compare_folders(folders, **choices)
     paths = [folder.path for folder in folders]
     return html.write([x for x in paths if not is_evaluation(x)] or paths, out, version, comparison)
 
 
 def page_version(folders: Sequence[Folder]) -> str:
-    """Changes with every row of a run and with its state, also if the run dies."""
+    """Returns a string that changes whenever the report must be reloaded.
+
+    It changes with each new row of metrics and with a run's state, including when the run dies.
+    """
     runs = [run for folder in folders for run in results_in(folder.path)]
     times = [path.stat().st_mtime_ns for run in runs if (path := run / "metrics.csv").exists()]
     statuses = [(status.state, status.step) for status in map(read_status, runs)]
@@ -95,7 +100,7 @@ def page_version(folders: Sequence[Folder]) -> str:
 def page_server(
     folders: Sequence[Folder], out: Path, port: int, **choices: Any
 ) -> ThreadingHTTPServer:
-    """Serves the page at /, and its `page_version` at /stamp."""
+    """Returns a server that has the report at `/` and its `page_version` at `/stamp`."""
 
     @functools.lru_cache(maxsize=1)
     def page(version: str) -> bytes:
@@ -106,7 +111,8 @@ def page_server(
             version = page_version(folders)
             try:
                 content = version.encode() if self.path == "/stamp" else page(version)
-            except UserError as error:  # there are no rows yet, so the browser tries again
+            except UserError as error:
+                # A run has no metrics yet. Show its status on a page that reloads itself.
                 runs = (run for folder in folders for run in results_in(folder.path))
                 text = " ".join([*(read_status(run).describe() for run in runs), str(error)])
                 content = f"<meta http-equiv=refresh content=2>{escape(text)}".encode()

@@ -27,13 +27,21 @@ from rlzoo.logs.early_ends import MOST, EarlyEnds, count_early_ends
 from rlzoo.logs.panels import phase_columns
 from rlzoo.rewards.incentives.analysis import CAUTION
 
-LAST = 5  # rollout steps whose mean is the recent value of a column
-LARGE_KL = 0.1  # nats per token within a rollout step
-SUSPECT_KL = 0.01  # the same, where it explains a score that has fallen
-SOUND_CORRECTIONS = (0.4, 2.5)  # the rate of `lr=auto` over one that needs no advice
-SUSPECT_CORRECTION = 0.6  # the lower bound, if the score has fallen
-SOME_EARLY = 0.1  # share of episodes without a result that is worth a finding
-EARLY_COLUMNS = ("tools/failed", "agent/errors", "agent/limit_reached")  # shares that add up
+# The recent value of a metric is its mean over this many rollout steps.
+LAST = 5
+# Updates are too large if the KL within a rollout step reaches this many nats per token.
+LARGE_KL = 0.1
+# This lower limit replaces `LARGE_KL` if the validation score has fallen.
+SUSPECT_KL = 0.01
+# The learning rate needs no advice if the rate that `lr=auto` would choose, divided by the run's
+# rate, is in this range.
+SOUND_CORRECTIONS = (0.4, 2.5)
+# This replaces the lower bound of `SOUND_CORRECTIONS` if the validation score has fallen.
+SUSPECT_CORRECTION = 0.6
+# A finding is reported if at least this fraction of episodes ends without a result.
+SOME_EARLY = 0.1
+# The sum of these metrics is the fraction of episodes that ended without a result.
+EARLY_COLUMNS = ("tools/failed", "agent/errors", "agent/limit_reached")
 
 
 class Finding(NamedTuple):
@@ -41,15 +49,16 @@ class Finding(NamedTuple):
     title: str
     evidence: str
     fix: str
-    is_cause: bool = True  # whether it can explain why a run has not improved
+    is_cause: bool = True  # whether the finding can explain why a run has not improved
 
 
 def diagnose(run: Run) -> list[Finding]:
-    """The findings of all rules, the gravest first: by level, causes before symptoms, then in the
-    order of the rules.
+    """Applies all rules to a run, and returns their findings with the most serious first.
 
-    If most episodes end without a result, their rewards say nothing about questions, template or
-    learning rate, and the rules that give such advice are left out.
+    Findings are sorted by level, then causes before symptoms, then in the order of the rules.
+
+    If most episodes end without a result, their rewards say nothing about the questions, the
+    template or the learning rate. The rules that give advice on these are then skipped.
     """
     rules: tuple[Callable[[Run], Iterator[Finding]], ...] = (
         *(episodes_without_result, misleading_reward, endless_responses),
@@ -66,7 +75,7 @@ def diagnose(run: Run) -> list[Finding]:
 
 
 def recent_mean(run: Run, name: str, default: float = 0.0) -> float:
-    """Mean of a column over the last rollout steps."""
+    """Returns the mean of a metric over the last rollout steps."""
     return mean_of_last(run.values(name), default)
 
 
@@ -75,7 +84,10 @@ def mean_of_last(values: list[float], default: float = 0.0) -> float:
 
 
 def last_early_ends(run: Run) -> EarlyEnds | None:
-    """Of the last stored rollout step; None if there is none, or all its episodes had a result."""
+    """Counts the episodes of the last stored rollout step that ended without a result.
+
+    Returns None if no step is stored, or if all its episodes had a result.
+    """
     files = numbered_files(run.folder / "rollouts")
     if not files:
         return None
@@ -86,7 +98,7 @@ def last_early_ends(run: Run) -> EarlyEnds | None:
 
 
 def early_share(run: Run) -> float:
-    """The share of the last episodes that ended without a result."""
+    """Returns the fraction of the last step's episodes that ended without a result."""
     if ends := last_early_ends(run):
         return ends.share
     return sum(value for name in EARLY_COLUMNS for value in run.values(name)[-1:])
@@ -105,7 +117,7 @@ def episodes_without_result(run: Run) -> Iterator[Finding]:
 
 
 def shares_without(run: Run, name: str, part: str) -> list[float]:
-    """A share in each rollout step, less the part of it that another column explains."""
+    """Returns the metric `name` minus the metric `part` for each rollout step, at least 0."""
     shares = run.metrics.get(name, [])
     parts = run.metrics.get(part, [None] * len(shares))
     pairs = zip(shares, parts, strict=True)
@@ -113,15 +125,19 @@ def shares_without(run: Run, name: str, part: str) -> list[float]:
 
 
 def cut_off_shares(run: Run) -> list[float]:
-    """The share of responses in each rollout step whose answer was cut off. An agent that runs out
-    of context counts as truncated too, although its answers may have ended."""
+    """Returns the fraction of responses whose answer was cut off, for each rollout step.
+
+    Episodes in which an agent ran out of context are subtracted. They count as truncated too,
+    although their answers may be complete.
+    """
     return shares_without(run, "truncated", "agent/limit_reached")
 
 
 def misleading_reward(run: Run) -> Iterator[Finding]:
-    """A reward that rose while the accuracy fell, and its parts that work against correctness."""
+    """Reports a reward that rose while accuracy fell, and parts of it that harm correctness."""
     explanation = explain(run)
-    harmful: dict[str, tuple[str, str]] = {}  # evidence and fix by part
+    # Maps the name of each harmful reward part to the evidence and the fix.
+    harmful: dict[str, tuple[str, str]] = {}
     for x in explanation.incentives if explanation else ():
         if explanation and x.is_harmful:
             harmful.setdefault(x.part, (f"{x.sentence} {CAUTION}", explanation.fix(x.part)))
@@ -143,12 +159,17 @@ def misleading_reward(run: Run) -> Iterator[Finding]:
 
 
 def is_reward_at_fault(run: Run) -> bool:
-    """Whether the reward explains a loss of accuracy, so that the learning rate need not."""
+    """Returns whether the reward explains a loss of accuracy, so the learning rate is not
+    blamed.
+    """
     return any(misleading_reward(run))
 
 
 def never_ends(run: Run) -> bool:
-    """Whether all responses reach the length limit. Texts without an answer may be meant to."""
+    """Returns whether nearly all responses reach the length limit in every step.
+
+    It is False if the reward checks no answer, since such texts may be meant to fill the limit.
+    """
     return run.has_verdicts and min(cut_off_shares(run), default=0.0) >= 0.99
 
 
@@ -193,8 +214,11 @@ def few_correct(run: Run) -> Iterator[Finding]:
 
 
 def last_verdicts(run: Run) -> tuple[Counter[str], int]:
-    """Verdicts on the policy's own responses in the last stored rollout step that has any, and the
-    number of those without an answer."""
+    """Counts the verdicts of the last stored rollout step that has any.
+
+    Also returns the number of responses without an answer. Responses that `extend_rollouts` added
+    do not count.
+    """
     for _, path in reversed(numbered_files(run.folder / "rollouts")):
         table = read_own(path, *ANSWER_COLUMNS)
         if verdicts := Counter(table["verdict"].drop_null().to_pylist()):
@@ -203,10 +227,11 @@ def last_verdicts(run: Run) -> tuple[Counter[str], int]:
 
 
 def response_problems(run: Run) -> Iterator[Finding]:
-    """Truncated and unverifiable responses."""
+    """Reports a high share of truncated or unverifiable responses."""
     lengths = run.values("length/mean")
     truncated = mean_of_last(cut_off_shares(run))
-    # A text without an answer may be meant to end at the limit, as those of the first step did.
+    # If the reward checks no answer, responses may be meant to run to the length limit. That is
+    # assumed while truncation is less than twice as frequent as in the first step.
     is_intended = not run.has_verdicts and truncated < 2 * sum(run.values("truncated")[:1])
     if truncated >= 0.1 and not is_intended and not never_ends(run):
         yield Finding(
@@ -238,9 +263,12 @@ def response_problems(run: Run) -> Iterator[Finding]:
 
 
 def missing_signal(run: Run) -> Iterator[Finding]:
-    """Tokens without an advantage. Equal rewards in a group are a problem only if they lead to
-    that, which depends on the algorithm's baseline."""
-    if "divergence" in run.metrics:  # a teacher's signal needs no advantage
+    """Reports that many tokens have an advantage of 0, and so give no training signal.
+
+    Equal rewards within a group are a problem only if they lead to an advantage of 0, which depends
+    on the algorithm's baseline.
+    """
+    if "divergence" in run.metrics:  # Distillation from a teacher needs no advantages.
         return
     equal = recent_mean(run, "degenerate_groups")
     wasted = recent_mean(run, "wasted_tokens", default=equal)
@@ -268,7 +296,10 @@ def missing_signal(run: Run) -> Iterator[Finding]:
 
 
 def constant_rewards(run: Run) -> Iterator[Finding]:
-    """Reward parts that never vary. A condition that always or never holds, 1 or 0, may be fine."""
+    """Reports reward parts whose mean never changes.
+
+    A constant 1 or 0 is not reported: a condition that always or never holds may be fine.
+    """
     parts = [name for name in run.metrics if name.rpartition("/")[0] == "reward"]
     for name in parts:
         means = run.values(name)
@@ -284,7 +315,7 @@ def constant_rewards(run: Run) -> Iterator[Finding]:
 
 
 def has_fallen(run: Run) -> bool:
-    """Whether the final validation is below the first or the best one by more than noise."""
+    """Returns whether the final validation score is significantly below the first or best one."""
     history = run.history()
     if not history.trained:
         return False
@@ -294,7 +325,7 @@ def has_fallen(run: Run) -> bool:
 
 
 def learning_rate(run: Run) -> Iterator[Finding]:
-    """A rate with which rollout steps change the policy far more or less than `lr=auto` would."""
+    """Reports a learning rate that changes the policy far more or less than `lr=auto` would."""
     names = "step_kl", "step_entropy", "rollout_step", "length/mean"
     shares = []
     targets = []
@@ -340,7 +371,7 @@ def large_updates(run: Run) -> Iterator[Finding]:
 
 
 def update_problems(run: Run) -> Iterator[Finding]:
-    """Off-policy updates, and entropy collapse."""
+    """Reports entropy collapse, and a growing log-prob mismatch between engine and trainer."""
     entropies = run.values("entropy")
     entropy = recent_mean(run, "entropy")
     if entropies and entropy <= min(0.02, 0.2 * entropies[0]):
@@ -368,7 +399,8 @@ def skipped_updates(run: Run) -> Iterator[Finding]:
         reason: max(run.values(f"skipped/{reason}"), default=0.0)
         for reason in ("empty", "non_finite")
     }
-    if not skipped["non_finite"] and early_share(run) > MOST:  # other prompts would not help
+    # If most episodes end without a result, the advice to use other prompts would not help.
+    if not skipped["non_finite"] and early_share(run) > MOST:
         return
     if sum(skipped.values()) > 0.05 * max(1.0, num_updates):
         yield Finding(
@@ -384,7 +416,7 @@ def skipped_updates(run: Run) -> Iterator[Finding]:
 
 
 def slow_phase(run: Run) -> Iterator[Finding]:
-    """Phases beside generation and training that take most of the time."""
+    """Reports phases other than generation and training that take much of the run's time."""
     seconds: Counter[str] = Counter()
     for column, phase in phase_columns(run.metrics).items():
         name, _, stream = phase.partition("/")
@@ -405,7 +437,10 @@ def slow_phase(run: Run) -> Iterator[Finding]:
 
 
 def idle_steps(run: Run) -> Iterator[Finding]:
-    """On-policy steps that wait for slow episodes or rewards, if the run could overlap them."""
+    """Suggests `max_staleness` if on-policy steps wait for slow episodes or rewards.
+
+    It reports nothing if the run cannot overlap its rollout steps.
+    """
     if run.config.get("datamodule.max_staleness") or run.environment.get("staleness_obstacle"):
         return
     steps = measured_steps(run)
@@ -416,7 +451,7 @@ def idle_steps(run: Run) -> Iterator[Finding]:
 
 
 def damaged_files(run: Run) -> Iterator[Finding]:
-    """Files of rollouts and budgets that the report leaves out."""
+    """Reports unreadable files of rollouts, validations and budgets, which the report omits."""
     files = (run.folder.glob(f"{name}/*.parquet") for name in ("rollouts", "validation", "budgets"))
     if damaged := [path for paths in files for path in sorted(paths) if damage(path)]:
         names = ", ".join(f"{path.parent.name}/{path.name}" for path in damaged)
@@ -484,8 +519,9 @@ def validation_trend(run: Run) -> Iterator[Finding]:
 
 
 def intervals_overlap(run: Run, gain: float) -> bool:
-    """Whether the 95% intervals of the first and the last validation overlap."""
+    """Returns whether the 95% intervals of the first and the last validation overlap."""
     if "val/stderr" not in run.metrics:
         return False
-    errors = run.comparable_values("val/stderr")  # none with a single question
+    # The list is empty if validation has only one question, which gives no standard error.
+    errors = run.comparable_values("val/stderr")
     return not errors or gain <= Z_95 * (errors[0] + errors[-1])

@@ -1,4 +1,4 @@
-"""The HTML page of runs: data, plotting library, style and script in one file."""
+"""Writes the HTML report of runs, with data, plotting library, style and script in one file."""
 
 import base64
 import functools
@@ -41,7 +41,8 @@ from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
-ESTIMATES = {  # of a sampler, by column of budgets/
+# Maps the columns of `budgets/` that hold a sampler's estimates to their text in the report.
+ESTIMATES = {
     "accept_rate": "predicted pass rate {:.2f}",
     "grad_norm": "gradient norm {:.2g}",
     "reward_variance": "predicted variance of the rewards {:.2g}",
@@ -49,7 +50,7 @@ ESTIMATES = {  # of a sampler, by column of budgets/
     "after/reward_variance": "variance of the rewards {:.2g} after the step",
 }
 SCRIPTS = ("search.js", "response.js", "rollouts.js", "incentives.js", "page.js")
-MAX_BUDGETS = 200  # in the table of budgets
+MAX_BUDGETS = 200  # The table of budgets shows at most this many prompts.
 
 
 def write(
@@ -58,11 +59,12 @@ def write(
     version: str | None = None,
     comparison: Comparison | None = None,
 ) -> Path:
-    """Writes the page of some runs.
+    """Writes the HTML report of the runs in `folders` to `out`.
 
     Args:
-        version: reloads the page when its server reports another version; None never does.
-        comparison: for the first tab; None has no such tab.
+        version: identifies the state of the runs. The page reloads when its server reports another
+            version. With None it never reloads.
+        comparison: the content of the first tab. With None, that tab is omitted.
 
     Raises:
         UserError: a folder is not a run directory, or its run has not finished a rollout step.
@@ -77,7 +79,8 @@ def write(
         "data": compress(json.dumps(data, separators=(",", ":"), default=str).encode()),
         "title": escape(page_title(runs)),
     }
-    # Not by str.replace: a part may itself contain {{...}}.
+    # The template is filled in one pass. Repeated `str.replace` would be wrong, since an inserted
+    # part may itself contain {{...}}.
     start, *slots = page.joinpath("page.html").read_text("utf-8").split("{{")
     filled = [parts[name] + rest for name, _, rest in (slot.partition("}}") for slot in slots)]
     write_text(out.parent, out.name, start + "".join(filled))
@@ -94,7 +97,7 @@ def plotly() -> str:
 
 
 def page_title(runs: Sequence[Run]) -> str:
-    """Algorithm, sampler, model and data, as far as all runs have the same."""
+    """Builds a title from the algorithm, sampler, model and data, where all runs share them."""
     first, *others = (run.title_names | {"algo": run.choices["algo"].upper()} for run in runs)
     common = [x for name, x in first.items() if all(other[name] == x for other in others)]
     parts = [f"{len(runs)} runs", *common] if len(runs) > 1 else common
@@ -102,11 +105,13 @@ def page_title(runs: Sequence[Run]) -> str:
 
 
 def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict[str, Any]:
-    """The data for page.js."""
+    """Collects the data that page.js displays."""
     return {
         "about": run_description(runs),
         "provenance": provenance(runs),
-        "costs": {  # supervised training generates no responses
+        # Only costs that some run has counted are offered. Supervised training, for example,
+        # generates no responses.
+        "costs": {
             cost: label
             for cost, label in COSTS.items()
             if any(any(run.values(cost)) for run in runs)
@@ -130,7 +135,7 @@ def comparison_data(comparison: Comparison, runs: Sequence[Run]) -> dict[str, An
 
 
 def curve_data(comparison: Comparison, cost: str) -> list[dict[str, Any]]:
-    """The mean curve of each variant, with its interval."""
+    """Returns the mean learning curve of each variant, with its interval."""
     data = []
     for row in comparison.rows:
         if comparison.validation and (
@@ -143,7 +148,7 @@ def curve_data(comparison: Comparison, cost: str) -> list[dict[str, Any]]:
 
 
 def short_numbers(values: Iterable[float | None]) -> list[float | None]:
-    """Six significant digits; None for NaN, which JSON lacks."""
+    """Rounds values to six significant digits. NaN, which JSON lacks, becomes None."""
     return [None if x is None or math.isnan(x) else float(f"{x:.6g}") for x in values]
 
 
@@ -173,7 +178,8 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
 def trained_prompts(run: Run) -> list[list[str]]:
     """Returns the rows of the table of trained prompts: for all data, and then for each source.
 
-    There are none if the summary lacks the figures, or if the run has been resumed since.
+    The table is empty if `summary.json` lacks these statistics, or if the run was resumed after it
+    was written.
     """
     figures = run.summary.get("prompts")
     last_step = max(run.values("rollout_step"), default=0)
@@ -184,7 +190,7 @@ def trained_prompts(run: Run) -> list[list[str]]:
 
 
 def prompt_cells(figures: dict[str, Any]) -> list[str]:
-    """Formats each figure on trained prompts, with that of uniform budgets if it is known."""
+    """Formats each statistic on trained prompts, with its value under uniform budgets if known."""
     styles: dict[str, Callable[[float], str]] = {
         "trained_share": format_share,
         "max_times_trained": "{:,}".format,
@@ -198,7 +204,7 @@ def prompt_cells(figures: dict[str, Any]) -> list[str]:
 
 
 def run_description(runs: Sequence[Run]) -> str:
-    """Directory, seeds and cost."""
+    """Returns a line with the seeds and the cost, and for a single run its directory's name."""
     tokens = sum(max(run.values("tokens"), default=0) for run in runs)
     seconds = sum(max(run.values("time/seconds"), default=0) for run in runs)
     parts = [
@@ -209,7 +215,7 @@ def run_description(runs: Sequence[Run]) -> str:
 
 
 def provenance(runs: Sequence[Run]) -> list[str]:
-    """A line with the hardware and the versions of the first run; of a single one, its command."""
+    """Describes the first run's hardware and versions, and the command if it is the only run."""
     environment = runs[0].environment
     gpus = environment.get("gpus") or [f"{environment.get('cpus', '?')} CPU cores"]
     parts = [
@@ -223,7 +229,10 @@ def provenance(runs: Sequence[Run]) -> list[str]:
 
 
 def step_seconds(run: Run) -> dict[str, list[float]]:
-    """Seconds of each row of metrics.csv by activity, without those below 1% of the time."""
+    """Returns the seconds spent on each activity, for each row of metrics.csv.
+
+    Activities that take less than 1% of the total time are left out.
+    """
     seconds: dict[str, list[float]] = {}
     for column, phase in phase_columns(run.metrics).items():
         values = seconds.setdefault(phase_group(phase), [0.0] * len(run.metrics[column]))
@@ -234,7 +243,7 @@ def step_seconds(run: Run) -> dict[str, list[float]]:
 
 
 def objective_data(run: Run) -> dict[str, Any] | None:
-    """The weights of prompts; None if the run has too few groups."""
+    """Returns the weight of a prompt by its accuracy, or None if the run has too few groups."""
     weights = objective_if_known(run.folder)
     return weights and {
         name: None if values is None else [rounded(v) for v in values.tolist()]
@@ -243,10 +252,10 @@ def objective_data(run: Run) -> dict[str, Any] | None:
 
 
 def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
-    """Which prompts got responses, and how accurate the estimates of the sampler were.
+    """Collects which prompts got responses, and how accurate the sampler's estimates were.
 
     Args:
-        prompts: see `rollout_data`.
+        prompts: the entry `prompts` of `rollout_data`, which has the questions by id.
     """
     allocations = [
         pq.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")
@@ -264,7 +273,10 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
 
 
 def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[float]]:
-    """[estimated pass rate, budget, number of prompts] of all steps; rates are rounded to 5%."""
+    """Counts the prompts of all steps by their estimated pass rate and their budget.
+
+    Each row is [estimated pass rate, budget, number of prompts]. Rates are rounded to 5%.
+    """
     counts = Counter[tuple[float, int]]()
     for allocation in allocations:
         if "accept_rate" in allocation.column_names:
@@ -276,8 +288,12 @@ def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[floa
 def accuracy_data(
     steps: Sequence[tuple[int, Path]], allocations: Sequence[pyarrow.Table]
 ) -> dict[str, Any]:
-    """Generated responses of each step by their prompt's accuracy, and predicted accuracies."""
-    estimates = {  # pass rate by prompt, by the first rollout step of an allocation
+    """Counts each step's generated responses by their prompt's accuracy.
+
+    It also compares the accuracies that the sampler predicted with the observed ones.
+    """
+    # Maps the first rollout step of each allocation to the predicted pass rate of each prompt.
+    estimates = {
         allocation["rollout_step"][0].as_py(): dict(
             zip(
                 allocation["prompt_id"].to_pylist(),
@@ -303,8 +319,10 @@ def accuracy_data(
 
 
 def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
-    """Responses of each step in the four quarters of all rewards of the run, the lowest first.
-    Added ones and those without a score are left out."""
+    """Counts each step's responses in the four quartiles of the run's rewards, lowest first.
+
+    Responses without a score, and those that `extend_rollouts` added, are left out.
+    """
     steps = [scored_rewards(path) for path in paths]
     if not any(map(len, steps)):
         return {}
@@ -323,14 +341,17 @@ def scored_rewards(path: Path) -> NDArray[np.float64]:
 
 
 def accuracy_bin(num_correct: int, size: int) -> int:
-    """Index of a group in ACCURACIES."""
+    """Returns the index of the label in `ACCURACIES` that describes a group."""
     if num_correct in (0, size):
         return 0 if num_correct == 0 else len(ACCURACIES) - 1
     return 1 if 2 * num_correct < size else 2
 
 
 def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
-    """[estimated pass rate, observed pass rate, groups], means over tenths of the estimate."""
+    """Bins groups by estimated pass rate in steps of 0.1, for the calibration plot.
+
+    Each row is [mean estimated pass rate, mean observed pass rate, number of groups].
+    """
     if not pairs:
         return []
     estimated, observed = np.array(pairs).T
@@ -343,11 +364,12 @@ def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
 
 
 def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
-    """[budget, reason, question] of the prompts of an allocation, the largest budgets first."""
+    """Returns [budget, reason, question] for the prompts of an allocation, largest budget first."""
     rows = []
     for row in allocation.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():
         reasons = [text.format(row[name]) for name, text in ESTIMATES.items() if name in row]
-        prompt = prompts.get(row["prompt_id"], row)  # allocations of older runs have no questions
+        # The budget files of older runs lack the question, so the rollouts are tried first.
+        prompt = prompts.get(row["prompt_id"], row)
         question = prompt.get("question", row["prompt_id"])
         rows.append([row["budget"], ", ".join(reasons) or "no estimate", question])
     return rows

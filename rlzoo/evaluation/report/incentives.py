@@ -1,4 +1,4 @@
-"""What the reward teaches, for the findings and the page of a run (docs/why.md)."""
+"""Analyses which behaviour the reward favours, for a run's diagnosis and report (docs/why.md)."""
 
 import functools
 import math
@@ -15,25 +15,28 @@ from rlzoo.rewards.incentives.files import step_files
 from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
 
 Z_95 = 1.96  # half the width of a 95% interval, in standard errors
-MAX_TEXT = 20_000  # characters of an example
+MAX_TEXT = 20_000  # Examples are cut to this many characters.
 
 
 class Conflict(NamedTuple):
     """A stretch of a run in which the reward rose and the accuracy fell."""
 
     split: str  # "validation" or "training"
-    rewards: tuple[float, float]  # at its beginning and its end
+    rewards: tuple[float, float]  # the mean reward at the beginning and at the end of the stretch
     accuracies: tuple[float, float]
-    part: str | None  # that added most to the reward; None if the parts are unknown
+    part: str | None  # the reward part that gained most; None if the parts are unknown
 
 
 def find_conflict(run: Run) -> Conflict | None:
-    """From the validations, or from the training responses if those show none."""
+    """Looks for a rising reward with falling accuracy, first in validation, then in training."""
     return (validation_conflict(run) or training_conflict(run)) if run.has_verdicts else None
 
 
 def validation_conflict(run: Run) -> Conflict | None:
-    """From the first validation to the last, or else from the best one."""
+    """Looks for a rising reward with falling accuracy between two validations.
+
+    The last validation is compared with the first one, and then with the best one.
+    """
     names = (run.score(), VAL_REWARD, "val/stderr")
     if not all(name in run.metrics for name in (*names, "rollout_step")):
         return None
@@ -54,8 +57,11 @@ def validation_conflict(run: Run) -> Conflict | None:
 
 
 def training_conflict(run: Run) -> Conflict | None:
-    """From the first quarter of the rollout steps to the last. The noise is that of groups whose
-    responses are all correct or all wrong, which is its upper bound."""
+    """Looks for a rising reward with falling accuracy in the training responses.
+
+    The last quarter of the rollout steps is compared with the first. The noise is estimated as if
+    each group were all correct or all wrong, which gives an upper bound.
+    """
     names = ("accept_rate", "reward", "num_groups")
     if not all(name in run.metrics for name in names):
         return None
@@ -76,7 +82,7 @@ def training_conflict(run: Run) -> Conflict | None:
 
 
 def largest_gain(run: Run, prefix: str, start: list[int], end: list[int]) -> str | None:
-    """The part whose weighted mean rose most between some rows of the metrics."""
+    """Returns the reward part whose weighted mean rose most from the rows `start` to `end`."""
     gains = {}
     for column, values in run.metrics.items():
         part = column.removeprefix(prefix)
@@ -88,7 +94,10 @@ def largest_gain(run: Run, prefix: str, start: list[int], end: list[int]) -> str
 
 
 def explain(run: Run) -> Explanation | None:
-    """None if the reward is only the accuracy, or if the run has no groups to compare."""
+    """Analyses which behaviour the run's reward favours, as `rlzoo why` does.
+
+    Returns None if the reward is only the accuracy, or if the run has no groups to compare.
+    """
     rewards = run.values("reward")
     accuracies = run.values("accept_rate")
     is_accuracy = len(rewards) == len(accuracies) and np.allclose(rewards, accuracies)
@@ -98,7 +107,8 @@ def explain(run: Run) -> Explanation | None:
     return explain_files(run.folder, files[max(files)].stat().st_mtime_ns)
 
 
-@functools.lru_cache(maxsize=1)  # the findings and the page both ask
+# Cached, since both the diagnosis and the HTML report need the result.
+@functools.lru_cache(maxsize=1)
 def explain_files(folder: Path, modified: int) -> Explanation | None:
     try:
         return why(folder)
@@ -107,7 +117,7 @@ def explain_files(folder: Path, modified: int) -> Explanation | None:
 
 
 def incentive_data(run: Run) -> list[dict[str, Any]]:
-    """The data for incentives.js."""
+    """Collects the data that incentives.js displays."""
     explanation = explain(run)
     return [card_data(x, explanation) for x in explanation.incentives] if explanation else []
 

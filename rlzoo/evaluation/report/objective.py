@@ -1,7 +1,8 @@
-"""The weight of a prompt in a run, as a function of its accuracy, estimated from rollouts.
+"""Estimates from a run's rollouts how much weight a prompt gets, depending on its accuracy.
 
-docs/formulas.md 9.5 defines it: the expected gradient of a prompt is omega(p) times the gradient of
-its accuracy p, whatever the budgets. Responses that `extend_rollouts` has added are left out.
+docs/formulas.md 9.5 defines the weight omega(p): the expected gradient of a prompt is omega(p)
+times the gradient of its accuracy p, whatever the budgets. Responses that `extend_rollouts` has
+added are left out.
 """
 
 import math
@@ -24,50 +25,57 @@ from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
 from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
-NUM_RESAMPLES = 200  # of the bootstrap
-MIN_SHARE = 0.002  # of the prompts around a rate, below which its weight is not estimated
-MIN_GROUPS = 200  # for the picture and the page of a run
-MIN_REGULAR = 0.95  # of the groups, whose advantages must follow from their number of correct ones
+NUM_RESAMPLES = 200  # number of bootstrap resamples
+# The weight at an accuracy is estimated only if at least this share of the prompts is near it.
+MIN_SHARE = 0.002
+# A run needs this many groups for its plot and its report to show the weights.
+MIN_GROUPS = 200
+# Weights are predicted only if, in at least this share of the groups, the advantages are determined
+# by the number of correct responses.
+MIN_REGULAR = 0.95
 
 
 class PromptWeights(NamedTuple):
-    """[K] each, by rate. Weights are relative, with mean 1 over the prompts."""
+    """The weight of a prompt at each of K accuracies (`rates`). Every tensor is [K].
+
+    Weights are relative: their mean over the prompts is 1.
+    """
 
     rates: Tensor
-    prompts: Tensor  # share of the prompts around this rate
+    prompts: Tensor  # the share of the prompts whose accuracy is near each rate
     weights: Tensor  # NaN where there are hardly any prompts
-    low: Tensor  # 95% interval over groups
+    low: Tensor  # `low` and `high` bound the 95% interval, by a bootstrap over groups.
     high: Tensor
-    predicted: Tensor | None  # for the algorithm with equal budgets
+    predicted: Tensor | None  # the weights that the algorithm should give with equal budgets
 
 
 class Groups(NamedTuple):
-    """G kinds of groups in a run's rollouts; [G] float64 each."""
+    """The G distinct kinds of groups in a run's rollouts. Every tensor is [G] float64."""
 
-    correct: Tensor  # number of correct responses, those of pilots included
+    correct: Tensor  # the number of correct responses, including the sampler's pilot responses
     wrong: Tensor
     correct_advantage: Tensor  # summed over the group's correct responses
     wrong_advantage: Tensor
-    num_groups: Tensor  # of this kind
+    num_groups: Tensor  # how many groups are of this kind
 
 
 class Outcome(NamedTuple):
-    """A group as it trained."""
+    """The number of correct responses and the summed advantages of one group in training."""
 
     size: int
     num_correct: int
-    correct_advantage: float  # summed over its correct responses
+    correct_advantage: float  # summed over the group's correct responses
     wrong_advantage: float
 
 
 def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
-    """Estimates the weights from all rollouts in a run directory.
+    """Estimates the weight of a prompt by its accuracy, from all rollouts in a run directory.
 
     Args:
         at_least: minimum number of groups.
 
     Raises:
-        UserError: there are fewer groups, or none with advantages.
+        UserError: the run has fewer than `at_least` groups, or none with advantages.
     """
     groups, outcomes = load_groups(run_dir / "rollouts")
     total = int(groups.num_groups.sum())
@@ -99,15 +107,20 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
 
 
 def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
-    """The groups of all rollout steps, equal ones counted, and their outcomes."""
+    """Reads the groups of all rollout steps, and counts the equal ones.
+
+    The `Groups` include the sampler's pilot responses, and the `Outcome`s do not.
+    """
     steps = [(step, 1, path) for step, path in numbered_files(folder)]
     pilot_files = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]
-    pilots: dict[str, tuple[int, int]] = {}  # correct and all, by prompt, of the latest pilots
+    # Maps each prompt to (correct, total) among the latest pilot responses of the sampler.
+    pilots: dict[str, tuple[int, int]] = {}
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
     if steps and None in pq.read_table(steps[0][2], columns=["verdict"])["verdict"].to_pylist():
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
-    for _, is_step, path in sorted(pilot_files + steps):  # pilots come before their step
+    # The sort puts each file of pilot responses before the file of its rollout step.
+    for _, is_step, path in sorted(pilot_files + steps):
         groups = read_groups(path)
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
@@ -129,11 +142,13 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
 
 
 def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] | None:
-    """Summed advantages of correct and of wrong responses, [size + 1] each, by number of correct
-    responses in a group.
+    """Tabulates a group's summed advantages by its number of correct responses.
 
-    None if groups differ in size, a number of correct responses never occurred, or advantages
-    depend on anything else. A few groups may deviate, such as those with an unverifiable response.
+    Returns the sums over correct and over wrong responses, [size + 1] each.
+
+    Returns None if groups differ in size, if some number of correct responses never occurred, or if
+    advantages depend on anything else. A few groups may deviate, such as those with an unverifiable
+    response.
     """
     size, *other_sizes = {outcome.size for outcome in outcomes}
     usual = dict[int, Outcome]()
@@ -142,7 +157,8 @@ def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] |
     num_regular = sum(
         count
         for outcome, count in outcomes.items()
-        if math.dist(outcome, usual[outcome.num_correct]) < 1e-4  # the rounding of advantages
+        # The tolerance allows for rounding errors in the advantages.
+        if math.dist(outcome, usual[outcome.num_correct]) < 1e-4
     )
     if other_sizes or len(usual) <= size or num_regular < MIN_REGULAR * outcomes.total():
         return None
@@ -152,7 +168,7 @@ def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] |
 
 
 def objective_if_known(run_dir: Path) -> PromptWeights | None:
-    """The weights of a run; None if it has few groups, or no advantages."""
+    """Returns the result of `objective`, or None if the run has too few groups or no advantages."""
     try:
         return objective(run_dir, MIN_GROUPS)
     except UserError:
@@ -183,18 +199,18 @@ def plot_objective(run_dir: Path, result: PromptWeights) -> None:
 
 
 def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Tensor, Tensor]:
-    """Weight omega(p) of a prompt in the objective, by its accept rate p (docs/formulas.md 9.5).
+    """Estimates a prompt's weight omega(p) from its accept rate p (docs/formulas.md 9.5).
 
-    The expected gradient of a prompt is omega(p) grad p, whatever advantages and budgets are, as
-    long as they follow from rewards. With A+ and A- the summed advantages of correct and wrong
+    The expected gradient of a prompt is omega(p) grad p for any advantages and budgets, as long as
+    both are determined by rewards. With A+ and A- the summed advantages of correct and wrong
     responses, omega(p) = E[(1 - p) A+ - p A-] / (p (1 - p)).
 
     The accept rate of a group is unknown, and an estimate from its rewards would correlate with its
     advantages. So each group counts at every rate, weighted by its posterior density there.
 
     Args:
-        prior: a and b of the Beta distribution of all prompts' accept rates.
-        rates: [K] in (0, 1).
+        prior: the parameters a and b of the Beta distribution of all prompts' accept rates.
+        rates: [K] the accept rates at which to estimate omega, in (0, 1).
 
     Returns:
         [K] omega and [K] density of prompts at these rates.
@@ -212,12 +228,12 @@ def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Te
 
 
 def omega_uniform(correct_advantage: Tensor, wrong_advantage: Tensor, rates: Tensor) -> Tensor:
-    """[K] exact omega(p) if every prompt gets n responses.
+    """Computes the exact omega(p) if every prompt gets n responses, [K].
 
     Args:
         correct_advantage, wrong_advantage: [n + 1] summed advantages of the correct and of the
             wrong responses in a group with 0 to n correct ones.
-        rates: [K] in (0, 1).
+        rates: [K] the accept rates at which to compute omega, in (0, 1).
     """
     num_correct = torch.arange(len(correct_advantage), dtype=torch.float64)[:, None]
     probabilities: Tensor = Binomial(len(correct_advantage) - 1, rates).log_prob(num_correct).exp()

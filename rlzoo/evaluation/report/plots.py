@@ -1,4 +1,4 @@
-"""Figures of runs: a panel for each metric."""
+"""Plots the metrics of runs, with one panel for each metric."""
 
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -21,21 +21,25 @@ from rlzoo.utils.own_files import own_write
 BLUE = "#1f5fa8"
 ORANGE = "#e07b28"
 GREY = "#8a8f98"
-STYLES = ("solid", "dotted", "dashed", "dashdot")  # of the columns of a panel, for several runs
-MAX_IN_PANELS = 8  # runs in the legends of panels; more have one for the figure
-EDGE_INCHES = 0.05  # between the top of a figure and its title
-MARGIN_INCHES = 0.7  # above and below the panels
+# With several runs, these line styles distinguish the metrics within a panel.
+STYLES = ("solid", "dotted", "dashed", "dashdot")
+# Up to this many runs, each panel has a legend. With more, the figure has a single one.
+MAX_IN_PANELS = 8
+EDGE_INCHES = 0.05  # the gap between the top of a figure and its title
+MARGIN_INCHES = 0.7  # the margin above and below the panels
 
-# Values by column; None or NaN where a cell is empty.
+# Maps each column of metrics.csv to its values, with None or NaN for empty cells.
 Metrics = Mapping[str, Sequence[float | None]] | Mapping[str, NDArray[np.float64]]
 
 
 def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
-    """Writes `run_dir/learning.png`, which has all panels against the generated responses, or
-    against the updates if the run has generated none.
+    """Plots all metrics of a run into `run_dir/learning.png`.
+
+    The x-axis counts the generated responses, or the updates if the run has generated none.
 
     Args:
-        labels: for the title, such as {"algo": "grpo", "seed": 0}; None is the directory's name.
+        labels: the content of the title, such as {"algo": "grpo", "seed": 0}. None uses the
+            directory's name.
 
     Raises:
         UserError: `metrics.csv` is missing or has no rows.
@@ -57,17 +61,20 @@ def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
 
 
 def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
-    """Writes a figure in the format of the file's ending. A PDF gets TrueType fonts, since
-    conferences refuse those of type 3."""
+    """Saves a figure in the format that the file's extension names.
+
+    A PDF gets TrueType fonts, since conferences reject Type 3 fonts.
+    """
     with rc_context({"pdf.fonttype": 42}), own_write(path.parent, path.name) as partial:
         figure.savefig(partial, dpi=dpi, format=path.suffix.removeprefix(".") or "png")
 
 
-@rc_context({"text.parse_math": False})  # names of columns and runs may contain $
+# Names of columns and runs may contain `$`, which matplotlib would parse as math.
+@rc_context({"text.parse_math": False})
 def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
-    """All panels of `rlzoo/logs/metrics.yaml`, for runs with their names.
+    """Plots the panels that `rlzoo/logs/metrics.yaml` defines, for (name, metrics) of each run.
 
-    One run has a color for each column, several have a color for each run.
+    With one run, each column gets its own color. With several, each run does.
     """
     panels = filled_panels([metrics for _, metrics in runs])
     num_rows = -(-len(panels) // 3)
@@ -82,7 +89,8 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
         for i, (run, metrics) in enumerate(runs):
             for j, (column, label) in enumerate(panel.columns.items()):
                 values = np.array(metrics.get(column, []), float) * panel.scale
-                is_finite = np.isfinite(values)  # validations are rare
+                # Validation metrics have a value in only a few rows.
+                is_finite = np.isfinite(values)
                 if is_finite.any():
                     axes.plot(
                         np.array(metrics[cost], float)[is_finite],
@@ -107,7 +115,8 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
 def fix_layout(figure: Figure) -> None:
     """Gives the panels of one run fixed margins, and tick labels that fit into them.
 
-    Every run ends with this figure, and a constrained layout would take most of its time.
+    Every run plots this figure at its end, and matplotlib's constrained layout would take most of
+    the plotting time.
     """
     margin = MARGIN_INCHES / figure.get_figheight()
     figure.subplots_adjust(0.07, margin, 0.99, 1 - margin, wspace=0.26, hspace=0.36)
@@ -119,8 +128,11 @@ def fix_layout(figure: Figure) -> None:
 
 
 def name_lines(axes: Axes, panel: Panel, num_runs: int) -> None:
-    """Adds a legend, unless the title names the only line. With many runs, which have a legend for
-    the figure, a text names the style of each column."""
+    """Adds a legend to a panel, unless its title already names the only line.
+
+    With many runs, the figure has a shared legend, and a text below the panel says which line style
+    belongs to which column.
+    """
     labels = [*panel.columns.values()]
     if num_runs == 1 and labels == [panel.title]:
         return
@@ -132,8 +144,9 @@ def name_lines(axes: Axes, panel: Panel, num_runs: int) -> None:
 
 
 def add_legend(figure: Figure, names: Sequence[str], colors: Sequence[str]) -> None:
-    """Adds a legend above the panels, and makes the figure higher by its rows."""
-    num_columns = max(1, 200 // (max(map(len, names)) + 8))  # 200 letters are as wide as the figure
+    """Adds a legend above the panels, and increases the figure's height to make room for it."""
+    # About 200 characters fit the width of the figure.
+    num_columns = max(1, 200 // (max(map(len, names)) + 8))
     figure.set_figheight(figure.get_figheight() + 0.2 * -(-len(names) // num_columns))
     lines = [Line2D([], [], color=color) for color in colors]
     options = {"ncols": num_columns, "fontsize": "x-small"}

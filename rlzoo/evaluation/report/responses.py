@@ -1,4 +1,4 @@
-"""The responses of a run, as the tab *Rollouts* of its page shows them."""
+"""Prepares the responses of a run for the *Rollouts* tab of its HTML report."""
 
 import json
 import math
@@ -23,24 +23,26 @@ from rlzoo.rewards.failures import failure_column
 from rlzoo.types import Turn
 from rlzoo.types.images import Images, vision
 
-MAX_RESPONSES = 5_000  # on a page
-MAX_TOKENS = 600_000  # also those that the policy has read
+MAX_RESPONSES = 5_000  # A report shows about this many responses at most.
+# The limit on the tokens of a report's responses. It includes tokens that the policy only read,
+# such as tool results.
+MAX_TOKENS = 600_000
 COLUMNS = (
     *("prompt_id", "response", "reward", "verdict", "answer_read", "advantage", "length"),
     *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
     *("origin", "lacks_answer"),
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
-MAX_PREVIEWS = 200  # prompts whose images a page shows
-PART = "reward/"  # before the name of a part, in its column
-ROUNDING = 1e-5  # of a reward in float32
+MAX_PREVIEWS = 200  # A report shows the images of at most this many prompts.
+PART = "reward/"  # The column of a reward part is this prefix plus the part's name.
+ROUNDING = 1e-5  # the tolerance for rounding errors in float32 rewards
 
 Row = dict[str, Any]
 Decode = Callable[[Sequence[int]], str]
 
 
 def token_decoder(run: Run) -> Decode | None:
-    """Returns the text of tokens; None if the tokenizer is not available."""
+    """Returns a function that decodes token ids, or None if the tokenizer is unavailable."""
     try:
         path = str(run.config.get("model.path"))
         other = run.config.get("tokenizer")
@@ -51,10 +53,10 @@ def token_decoder(run: Run) -> Decode | None:
 
 
 def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
-    """All responses to a random sample of prompts.
+    """Collects all responses to a random sample of prompts, for the *Rollouts* tab.
 
     Args:
-        page_share: share of the limits of a page that this run may use.
+        page_share: the fraction of `MAX_RESPONSES` and `MAX_TOKENS` that this run may use.
     """
     steps = numbered_files(run.folder / "rollouts")
     sizes = [file_size(path) for _, path in steps]
@@ -68,8 +70,9 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
         table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run.config)))
         ids = table["prompt_id"].to_pylist()
         is_shown = [crc32(id_.encode()) / 2**32 < share for id_ in ids]
-        table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))  # a step can be empty
-        rows += reader.rows(table, step + 1)  # steps as in metrics.csv
+        # The type is explicit, since pyarrow cannot infer it if a step has no responses.
+        table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))
+        rows += reader.rows(table, step + 1)  # metrics.csv numbers the steps from 1.
     validated = list[Row]()
     validations = numbered_files(run.folder / "validation")
     for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
@@ -83,14 +86,17 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
         "description": description,
         "prompts": reader.prompts,
         "rows": rows,
-        # Of the first and the last validation
+        # These are the responses of the first and the last validation.
         "validated": [{name: row.get(name) for name in VALIDATED} for row in validated],
         "vocabulary": {id_: decode([id_]) for id_ in token_ids} if decode else None,
     }
 
 
 def file_size(path: Path) -> tuple[int, int]:
-    """The numbers of responses and of their tokens, sampled or read, from a file's footer."""
+    """Counts the responses and their tokens in a parquet file, from its metadata alone.
+
+    The count includes tokens that the policy only read, such as tool results.
+    """
     metadata = pq.read_metadata(path)
     groups = (metadata.row_group(i) for i in range(metadata.num_row_groups))
     chunks = (group.column(i) for group in groups for i in range(group.num_columns))
@@ -99,11 +105,12 @@ def file_size(path: Path) -> tuple[int, int]:
 
 
 class ResponseReader:
-    """Makes rows for the page from files of rollouts.
+    """Converts rollout files into rows for the HTML report.
 
     Attributes:
-        prompts: by id, the question and answer of those that the rows belong to; for an episode
-            also the `text` that the policy read; and its `images`, if it has any.
+        prompts: maps the id of each prompt in the rows to its question and reference answer. For an
+            episode, the entry also has the `text` that the policy read. It has `images` if the
+            prompt does.
     """
 
     def __init__(self, weights: Mapping[str, float], decode: Decode | None) -> None:
@@ -113,7 +120,7 @@ class ResponseReader:
         self.num_previews = 0
 
     def rows(self, table: pyarrow.Table, step: int) -> list[Row]:
-        """The responses of a rollout step or a validation."""
+        """Converts the responses of a rollout step or a validation into rows."""
         groups = defaultdict[str, list[Row]](list)
         stored_rows = table.append_column("origin", pyarrow.array(origins(table))).to_pylist()
         for stored in stored_rows:
@@ -129,7 +136,7 @@ class ResponseReader:
         return rows
 
     def previews(self, images: Images) -> list[str | None]:
-        """Small copies of a prompt's images; None for one that the page leaves out."""
+        """Returns thumbnails of a prompt's images, with None for each that the report omits."""
         self.num_previews += 1
         is_shown = self.num_previews <= MAX_PREVIEWS
         return [vision("files").preview(file) if is_shown else None for file in images.files]
@@ -141,7 +148,8 @@ class ResponseReader:
             prompt["images"] = self.previews(Images.from_json(stored["images"]))
         row = {name: stored[name] for name in COLUMNS if name in stored}
         row["verdict"] = "correct" if row["verdict"] == "right" else row["verdict"]
-        row["is_favoured"] = (row.get("advantage") or 0) > 0  # before it is rounded
+        # Rounding could turn a small advantage into 0.
+        row["is_favoured"] = (row.get("advantage") or 0) > 0
         row |= {name: rounded(row.get(name)) for name in ("reward", "advantage")}
         for name in ("sampler_logprobs", GAP):
             row[name] = [round(float(value), 3) for value in row.get(name) or ()]
@@ -153,7 +161,10 @@ class ResponseReader:
 
 
 def group_means(group: Sequence[Row]) -> dict[str, float | None]:
-    """The mean of each column of rewards over the policy's own responses with a score in it."""
+    """Averages each reward column over a group's responses that have a score in that column.
+
+    Responses that `extend_rollouts` added do not count.
+    """
     own = [row for row in group if row["origin"] == "own"]
     is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in own], bool)
     means = {}
@@ -166,8 +177,10 @@ def group_means(group: Sequence[Row]) -> dict[str, float | None]:
 
 
 def part_baselines(group: Sequence[Row]) -> dict[str, float]:
-    """By column, what a part pays the scored responses of a group on average, before its weight.
-    Where it does not apply, it pays nothing."""
+    """Returns the unweighted mean of each reward part over a group's scored responses.
+
+    The keys are column names. A part counts as 0 for responses to which it does not apply.
+    """
     is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in group])
     columns = {
         x: np.array([row[x] for row in group], float) for x in group[0] if x.startswith(PART)
@@ -178,10 +191,13 @@ def part_baselines(group: Sequence[Row]) -> dict[str, float]:
 def part_scores(
     stored: Row, weights: Mapping[str, float], baselines: Mapping[str, float]
 ) -> list[Row]:
-    """Name, score and weight of the parts that apply to a response; one that failed has no score.
+    """Lists the name, score and weight of each reward part that applies to a response.
 
-    The weights are None unless they give the response's reward: a resume may have changed them.
-    A part `is_above` if it pays this response more than its group, which is what is learned.
+    A part that failed has no score.
+
+    The weights are None unless they reproduce the response's reward, since a resume may have
+    changed them. `is_above` says that a part rewards this response more than its group's mean, so
+    that training reinforces it.
     """
     scores = {
         column.removeprefix(PART): score
@@ -211,8 +227,10 @@ def part_scores(
 
 
 def stored_turns(stored: Row) -> list[Turn] | None:
-    """The turns of an episode; None for a plain response. In a file without that column, each run
-    of sampled tokens is one."""
+    """Returns the turns of an episode, or None for a plain response.
+
+    If the file lacks the column `turns`, each contiguous stretch of sampled tokens is one turn.
+    """
     if stored.get("turns") is not None:
         return [Turn(**fields) for fields in json.loads(stored["turns"])]
     if stored.get(GENERATED) is None or "turns" in stored:
@@ -223,13 +241,14 @@ def stored_turns(stored: Row) -> list[Turn] | None:
 def episode_calls(
     turns: Sequence[Turn], token_ids: Sequence[int], decode: Decode | None
 ) -> list[Row]:
-    """What each call of an episode read, wrote and earned.
+    """Describes what the policy read and wrote in each call of an episode, and the call's reward.
 
-    A call that continues another one has read all that the other read and wrote, and then `read`.
-    The first call of the prompt's sequence has read the prompt, and then `read`.
+    `read` holds only the new input of a call. A call that continues another one has first read all
+    that the other read and wrote. The first call that follows the prompt has first read the prompt.
     """
     calls = {}
-    latest: dict[int | None, tuple[int, int]] = {}  # number and stop of a call, by its context
+    # Maps each context, which identifies a sequence, to the number and end of its latest call.
+    latest: dict[int | None, tuple[int, int]] = {}
     for number, turn in sorted(enumerate(turns, start=1), key=lambda pair: pair[1].start):
         continued, read_from = latest.get(turn.context, (None, turn.context or 0))
         latest[turn.context] = number, turn.stop
@@ -246,5 +265,5 @@ def episode_calls(
 
 
 def rounded(value: float | None) -> float | None:
-    """None for a value that JSON lacks."""
+    """Rounds to three decimals. NaN and infinity, which JSON lacks, become None."""
     return round(value, 3) if value is not None and math.isfinite(value) else None

@@ -31,36 +31,46 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.utils.values import leaves
 
-CHOICES = {  # config groups that bring their own settings, and a setting that identifies the choice
+# These config groups bring their own settings. Each maps to the setting that identifies which
+# option of the group a run chose.
+CHOICES = {
     "algo": "algo._target_",
     "sampler": "sampler._target_",
     "model": "model.path",
     "data": "data._target_",
 }
-NAMED_BY_PATH = (("model", "hf"), ("data", "file"))  # choices that stand for any model or file
-MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")  # settings that a model brings
-READ_BY = {  # settings whose value counts, the later one first, and the setting that they read
+# `model=hf` and `data=file` stand for any model or file, so titles show the path's name instead.
+NAMED_BY_PATH = (("model", "hf"), ("data", "file"))
+# The choice of a model also sets these settings.
+MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")
+# Each key is a setting that defaults to the top-level setting it maps to. The key's value is the
+# one in effect. If two keys map to the same setting, the later one takes precedence.
+READ_BY = {
     "algo.lr": "lr",
     "algo.optimizer.lr": "lr",
     "algo.critic_lr": "critic_lr",
     "callbacks.validation.every": "val_every",
 }
-IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "resume", "report", "debug")  # not compared
+# These settings are ignored when the settings of runs are compared.
+IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "resume", "report", "debug")
 SUMMARY_TOTALS = ("responses", "tokens", "updates", "seconds", "planning_share", "pilot_share")
-MAX_RANK_STEPS = 50  # rollout steps with seconds by rank
+MAX_RANK_STEPS = 50  # The report shows the time of each rank for at most this many steps.
 
-Column = list[float | None]  # a value for each row of metrics.csv, None where a cell is empty
+# A column has a value for each row of metrics.csv, with None for empty cells.
+Column = list[float | None]
 
 
 def numbered_files(folder: Path, kind: str = "step") -> list[tuple[int, Path]]:
-    """(number, file) of the undamaged files KIND_NUMBER.parquet, in order. Their numbers begin at
-    0, those of rollout steps in metrics.csv at 1."""
+    """Lists (number, path) of the readable files KIND_NUMBER.parquet, sorted by number.
+
+    File numbers begin at 0, while the rollout steps in metrics.csv begin at 1.
+    """
     matches = ((re.fullmatch(rf"{kind}_(\d+)\.parquet", p.name), p) for p in folder.glob("*"))
     return sorted((int(match[1]), path) for match, path in matches if match and not damage(path))
 
 
 def damage(path: Path) -> str:
-    """Why a parquet file cannot be read; empty if it can."""
+    """Returns why a parquet file cannot be read, or an empty string if it can."""
     return _damage(path, path.stat().st_mtime_ns)
 
 
@@ -75,17 +85,20 @@ def _damage(path: Path, modified: int) -> str:
 
 
 class Fork(NamedTuple):
-    """Where a branch leaves its trunk, whose rows of metrics.csv it has up to there."""
+    """The point at which a run branched off from a checkpoint of another run, its trunk.
 
-    trunk: str  # its name
+    Up to this step, the branch's metrics.csv has the trunk's rows.
+    """
+
+    trunk: str  # the name of the run that was branched from
     rollout_step: int
 
 
 class Run(NamedTuple):
-    """A run, finished or not."""
+    """The settings and metrics of a run, which may still be unfinished."""
 
     folder: Path
-    config: dict[str, Any]  # by dotted key
+    config: dict[str, Any]  # the settings, keyed by dotted names such as `algo.lr`
     environment: dict[str, Any]
     summary: dict[str, Any]  # empty until the run has ended
     metrics: dict[str, Column]
@@ -96,7 +109,7 @@ class Run(NamedTuple):
 
     @property
     def fork(self) -> Fork | None:
-        """None unless the run began with a checkpoint of another one."""
+        """Where the run branched off, or None if it did not start from another run's checkpoint."""
         fork = self.environment.get("fork")
         if not fork:
             return None
@@ -106,12 +119,12 @@ class Run(NamedTuple):
 
     @property
     def part_weights(self) -> dict[str, float]:
-        """The weight of each part of the run's rewards, by the latest settings."""
+        """The weight of each reward part, according to the run's latest settings."""
         return {name: part.weight for name, part in part_settings(self.config).items()}
 
     @property
     def choices(self) -> dict[str, str]:
-        """Names of algorithm, sampler, model and data.
+        """The names of the run's algorithm, sampler, model and data.
 
         They are derived from the settings if the summary lacks them: before the end of a run, or
         if it was started from Python.
@@ -124,47 +137,50 @@ class Run(NamedTuple):
 
     @property
     def title_names(self) -> dict[str, str]:
-        """`choices`, with the names of the model and the file in place of `hf` and `file`."""
+        """Like `choices`, but with the model's and data file's names instead of `hf` and `file`."""
         summary = dict(item for item in self.summary.items() if item not in NAMED_BY_PATH)
         return self._replace(summary=summary).choices
 
     @property
     def has_verdicts(self) -> bool:
-        """False if the reward is only a number, so that no response is called correct."""
+        """Whether the reward marks responses as correct or wrong, besides giving a number."""
         has_accuracy = "accept_rate" in self.metrics or bool(validated_ks(self.metrics))
         return has_accuracy or not self.metrics.keys() & {"reward", VAL_REWARD}
 
     @property
     def k(self) -> int | None:
-        """The k of the last avg@k; None without it."""
+        """The k of the most recent validation's avg@k, or None if the run has no avg@k."""
         return next((k for k in reversed(validated_ks(self.metrics)) if self.values(AVG, k)), None)
 
     def values(self, name: str, k: int | str = "") -> list[float]:
-        """The numbers of a column in order, without empty cells."""
+        """Returns the values of a column in order, skipping empty cells."""
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """The same, since the last resume that changed what the column means."""
+        """Returns a column's values since the last resume that changed its meaning."""
         values = self.metrics.get(name, [])[first_comparable_row(self.metrics, name) :]
         return [value for value in values if value is not None]
 
     def score(self) -> str:
-        """The column of the validation score: avg@k in [0, 1], or the mean reward if no response is
-        called correct."""
+        """Returns the name of the column that holds the validation score.
+
+        The score is avg@k in [0, 1], or the mean reward if the reward marks no response as correct.
+        """
         return f"{AVG}{self.k}" if self.has_verdicts else VAL_REWARD
 
     def history(self) -> ScoreHistory:
-        """The validation scores that can be compared with the last one."""
+        """Returns the validation scores that are comparable with the last one."""
         first = first_comparable_row(self.metrics, self.score())
         steps, scores = (self.metrics.get(x, [])[first:] for x in ("rollout_step", self.score()))
         return score_history(steps, scores)
 
     def result(self, labels: Labels) -> Result:
-        """The costs and scores of these validations, for a comparison."""
+        """Collects the costs and scores of the validations in `history`, for a comparison."""
         first = first_comparable_row(self.metrics, self.score())
         cells = zip(self.metrics["rollout_step"], self.metrics.get(self.score(), []), strict=False)
         by_step = {step: i for i, (step, x) in enumerate(cells) if i >= first and x is not None}
-        rows = [*by_step.values()]  # of a step that was validated again after a resume, the later
+        # If a step was validated again after a resume, the later row is kept.
+        rows = [*by_step.values()]
         costs = [COST_COLUMNS.get(name, name) for name in COST_NAMES]
         columns = [*costs, f"{AVG}{self.k}", f"{PASS}{self.k}", VAL_REWARD]
         curve = {
@@ -181,7 +197,7 @@ class Run(NamedTuple):
 
 
 def short_name(value: str | None) -> str:
-    """`rlzoo.samplers.GVM` is gvm, and `org/Model-7B` is Model-7B."""
+    """Shortens a class or path: `rlzoo.samplers.GVM` to gvm, `org/Model-7B` to Model-7B."""
     if value is None:
         return "none"
     if value.startswith("rlzoo."):
@@ -221,7 +237,7 @@ def read_run(folder: Path) -> Run:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """The object in a file; an empty one if the file is missing or damaged."""
+    """Reads a JSON object from a file, or returns {} if the file is missing or damaged."""
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError):
@@ -230,7 +246,10 @@ def read_json(path: Path) -> dict[str, Any]:
 
 
 def rank_seconds(folder: Path) -> dict[int, dict[str, list[float]]]:
-    """Seconds of each rank by activity in the longest rollout steps; empty with one rank."""
+    """Returns the seconds that each rank spent on each activity in the longest rollout steps.
+
+    The result is empty for a run with one rank.
+    """
     steps: dict[int, dict[str, list[float]]] = {}
     for row in read_rows(folder / "ranks.csv"):
         num_ranks = len({name.partition("/")[0] for name in row if "/" in name})
@@ -246,11 +265,11 @@ def rank_seconds(folder: Path) -> dict[int, dict[str, list[float]]]:
 
 
 def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
-    """The value in each run, for all settings that are not equal in all runs.
+    """Maps each setting that differs between the runs to its value in each run.
 
-    A setting that belongs to an algorithm, a sampler, a model or data only counts if it differs
-    between runs with the same choice of these, and so it is with a part of the reward. Of several
-    keys with the same name and values, which are copies of one setting, the shortest counts.
+    A setting of an algorithm, sampler, model, data source or reward part counts only if it differs
+    between runs that use the same one. Keys with the same last name and the same values are copies
+    of one setting, and only the shortest of them counts.
     """
     configs = [used_settings(run) for run in runs]
     choices = {name: [run.choices[name] for run in runs] for name in CHOICES}
@@ -274,9 +293,12 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
 
 
 def used_settings(run: Run) -> dict[str, Any]:
-    """The settings without `sizes`, which are defaults of others, with the values that READ_BY
-    names, and with paths in the run directory relative to it. A released default that acts as
-    today's "auto" becomes that."""
+    """Normalizes a run's settings, so that they can be compared with those of other runs.
+
+    `sizes` is dropped, since it only holds defaults of other settings. The values in effect replace
+    the top-level settings, as `READ_BY` lists. Paths inside the run directory become relative to
+    it. A default of an earlier version that behaves like "auto" becomes "auto".
+    """
     run_dir = f"{run.config.get('run_dir', '')}/"
     config = {
         key: f"{value}/".removeprefix(run_dir)[:-1] if f"{value}/".startswith(run_dir) else value
@@ -293,16 +315,19 @@ def used_settings(run: Run) -> dict[str, Any]:
 
 
 def choice_of_key(key: str) -> str:
-    """The config group that a setting belongs to."""
+    """Returns the config group that a setting belongs to."""
     root = key.partition(".")[0]
     is_model = root in MODEL_KEYS or (key.endswith(".path") and root != "data")
     return "model" if is_model else root
 
 
 def run_labels(runs: Sequence[Run]) -> list[str]:
-    """A label for each run from its differing settings; runs that differ in the seed share it.
+    """Labels each run by its differing settings.
 
-    Trunks and branches have the names of their folders, unless they are such seeds.
+    Runs that differ only in the seed share a label.
+
+    If a run is a branch of another run, all runs are labelled by their folder names instead, unless
+    some differ only in the seed.
     """
     labels = setting_labels(runs)
     names = [run.name for run in runs]
@@ -311,7 +336,7 @@ def run_labels(runs: Sequence[Run]) -> list[str]:
 
 
 def setting_labels(runs: Sequence[Run]) -> list[str]:
-    """The first few settings that tell all runs with different settings apart."""
+    """Labels runs by the first few settings that suffice to tell different settings apart."""
     columns = []
     for key, values in differing_settings(runs).items():
         name = key.removesuffix("._target_").rpartition(".")[2]

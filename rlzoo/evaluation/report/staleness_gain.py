@@ -1,8 +1,8 @@
-"""Predicts from the seconds of on-policy rollout steps how much faster `max_staleness` makes them.
+"""Predicts the speedup from `max_staleness`, using the timings of on-policy rollout steps.
 
-With `max_staleness=K`, step s starts when the updates of step s - K - 1 have ended. It takes at
-least as long as it did alone, and shares engine, tools and rewards with older steps, which are
-served first. Its updates follow those of step s - 1.
+With `max_staleness=K`, step s starts when the updates of step s - K - 1 have ended. The step takes
+at least as long as it did without overlap. It shares the engine, tools and rewards with older
+steps, which are served first. Its updates follow those of step s - 1.
 
 Steps are assumed to use the engine and the rewards one after another. An engine that decodes
 several steps in one batch, or a judge that scores them at once, gains more than predicted.
@@ -16,32 +16,36 @@ from typing import Any, NamedTuple
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.panels import phase_columns
 
-CHOICES = (1, 3, 7)  # of max_staleness
-MOST_OF_GAIN = 0.8  # share of the seconds that the largest choice saves, which is enough
-MIN_SPEEDUP = 1.25  # of rollout steps, which is worth training on older tokens
+CHOICES = (1, 3, 7)  # the values of `max_staleness` that may be advised
+# A value of `max_staleness` is enough if it saves this share of the time that the largest saves.
+MOST_OF_GAIN = 0.8
+# Rollout steps must become this many times as fast to justify training on stale tokens.
+MIN_SPEEDUP = 1.25
 MIN_IDLE_SHARE = 0.25
-MIN_IDLE_SECONDS = 1.0  # of the median step; less is the overhead of a tiny run
+# The median step must idle this long. Shorter waits are just the overhead of a tiny run.
+MIN_IDLE_SECONDS = 1.0
 IDLE_SHARE = "time/idle_share"
 ROLLOUT_PHASES = ("sampling/train", "verifying/train", "gathering/train")
 TRAINER_PHASES = ("scoring", "teacher", "training", "policy_change", "weight_sync", "offload")
 
 
 class StepSeconds(NamedTuple):
-    """The seconds of an on-policy rollout step."""
+    """How many seconds each part of an on-policy rollout step takes."""
 
     engine: float
-    idle: float  # in which neither engine nor trainer works
+    idle: float  # the time in which neither the engine nor the trainer works
     trainer: float
-    tools: float = 0.0  # that it would take if as many of its episodes as may run always did
-    rewards: float = 0.0  # of `idle`, after the last response
-    drains: bool = False  # whether it starts only after all older steps have trained
+    # The time that tools or agents would need if the maximum number of episodes always ran at once.
+    tools: float = 0.0
+    rewards: float = 0.0  # the part of `idle` spent on rewards after the last response
+    drains: bool = False  # whether the step must wait until all older steps have trained
 
     @classmethod
     def from_row(cls, row: Mapping[str, Any], capacity: int | None) -> "StepSeconds":
         """Reads a row of metrics.csv.
 
         Args:
-            capacity: see `episode_capacity`.
+            capacity: how many episodes can run at once; see `episode_capacity`.
         """
         rollout = sum(row.get(f"time/{phase}") or 0.0 for phase in ROLLOUT_PHASES)
         trainer = sum(row.get(f"time/{phase}") or 0.0 for phase in TRAINER_PHASES)
@@ -60,19 +64,22 @@ class StepSeconds(NamedTuple):
 
 class Prediction(NamedTuple):
     max_staleness: int
-    speedup: float  # of the rollout steps, without validations and pilots
+    speedup: float  # Counts only rollout steps, not validations or a sampler's pilot responses.
 
 
 def is_part_of_step(phase: str) -> bool:
-    """Whether `time/idle_share` is a share of this phase too. "other" is mostly the run's start."""
+    """Returns whether a phase counts towards the total of which `time/idle_share` is a share.
+
+    The phase "other" does not, since it is mostly the start of the run.
+    """
     return phase not in ("checkpointing", "other") and not phase.endswith("/val")
 
 
 def episode_capacity(settings: Mapping[str, Any]) -> int | None:
-    """Episodes of an agent, or calls of tools, that all ranks run at once; None if it is unknown.
+    """Returns how many agent episodes or tool calls all ranks can run at once, or None if unknown.
 
     Args:
-        settings: by dotted key.
+        settings: the run's settings, keyed by dotted names.
     """
     per_rank = settings.get("environment.max_episodes") or settings.get("environment.threads")
     counts: list[Any] = [
@@ -83,12 +90,13 @@ def episode_capacity(settings: Mapping[str, Any]) -> int | None:
 
 
 def total_seconds(steps: Sequence[StepSeconds], max_staleness: int, has_server: bool) -> float:
-    """Seconds until the last step has trained.
+    """Simulates the steps with `max_staleness`, and returns the seconds until all have trained.
 
     Args:
-        has_server: whether the engine generates during updates.
+        has_server: whether the engine is a separate server, which keeps generating during updates.
     """
-    ends = [0.0]  # of the updates of each step, after the start of the run
+    # The times at which each step's updates end, preceded by 0 for the start of the run.
+    ends = [0.0]
     drained = engine_free = tools_free = rewards_free = 0.0
     for index, step in enumerate(steps):
         if step.drains:
@@ -114,8 +122,10 @@ def idle_share(steps: Sequence[StepSeconds]) -> float:
 
 
 def advised_staleness(steps: Sequence[StepSeconds], has_server: bool) -> Prediction | None:
-    """The smallest choice that saves most of what the largest one does; None if steps wait little,
-    or the gain is small."""
+    """Chooses the smallest `max_staleness` that achieves most of the possible speedup.
+
+    Returns None if the steps hardly wait, or if the speedup is small.
+    """
     if not steps or median(step.idle for step in steps) < MIN_IDLE_SECONDS:
         return None
     if idle_share(steps) < MIN_IDLE_SHARE:
@@ -141,9 +151,13 @@ def describe_prediction(prediction: Prediction) -> str:
 
 
 def measured_steps(run: Run) -> list[StepSeconds]:
-    """The rollout steps of an on-policy run. The queue would be drained before pilots, and before
-    the validation of a run with episodes."""
-    if IDLE_SHARE not in run.metrics:  # of supervised training, or by an older version
+    """Reads the timings of an on-policy run's rollout steps.
+
+    Steps cannot overlap across a sampler's pilot responses, or across the validation of a run with
+    episodes. The steps after these are marked with `drains`.
+    """
+    # Supervised runs and runs of older rlzoo versions lack this metric.
+    if IDLE_SHARE not in run.metrics:
         return []
     capacity = episode_capacity(run.config)
     has_episodes = "tools/seconds" in run.metrics

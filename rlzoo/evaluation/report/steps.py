@@ -1,6 +1,7 @@
-"""Reads the file of a rollout step: who wrote each response, and how the policy fared.
+"""Reads the file of a rollout step: the origin of each response, and each group's results.
 
-Accuracies count the policy's own responses, and costs count all that it generated.
+The policy's "own" responses are those that `extend_rollouts` did not add. Accuracies count only
+these, while costs count all responses that the policy generated.
 """
 
 from collections.abc import Mapping
@@ -17,40 +18,48 @@ from rlzoo.logs.part_settings import SOURCE_KEY, part_settings
 from rlzoo.rewards.incentives.files import ADDED, own_mask
 
 GIVEN_TOKENS = "given_tokens"
-ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # that `lacks_answer` reads
-VERIFIERS = (".MathReward", ".MajorityVote")  # the ends of their `_target_`
+ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # `lacks_answer` needs these columns.
+# A reward part is the math verifier if its `_target_` ends with one of these names.
+VERIFIERS = (".MathReward", ".MajorityVote")
 
 
 class Group(NamedTuple):
-    """The policy's own responses to a prompt in one rollout step, or its pilots."""
+    """Statistics of the responses to one prompt, in a rollout step or in a sampler's pilot round.
+
+    Responses that `extend_rollouts` added count only in `num_generated`.
+    """
 
     prompt_id: str
     num_correct: int
     size: int
-    num_generated: int  # with those that the policy generated for `extend_rollouts`
+    num_generated: int  # includes responses that the policy generated for `extend_rollouts`
     correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
-    wrong_advantage: float  # and of all others
+    wrong_advantage: float  # the same sum for all other responses
 
 
 def read_columns(path: Path, *names: str) -> pyarrow.Table:
-    """Those of some columns that a file has."""
+    """Reads the named columns of a parquet file, skipping those that it lacks."""
     present = pq.read_schema(path).names
     return pq.read_table(path, columns=[name for name in names if name in present])
 
 
 def read_own(path: Path, *names: str) -> pyarrow.Table:
-    """The same, of the policy's own responses."""
+    """Reads columns like `read_columns`, without the responses that `extend_rollouts` added."""
     table = read_columns(path, *names, ADDED)
     return table.filter(own_mask(table))
 
 
 def column_values(table: pyarrow.Table, name: str) -> list[Any]:
-    """[N] the cells of a column; all are None if the table lacks it."""
+    """Returns the N cells of a column. All are None if the table lacks the column."""
     return table[name].to_pylist() if name in table.column_names else [None] * len(table)
 
 
 def origins(table: pyarrow.Table) -> NDArray[np.str_]:
-    """[N] "own"; "added" if the policy generated a response for `extend_rollouts`; else "given"."""
+    """Labels each response with its origin, [N].
+
+    An ordinary response is "own". One from `extend_rollouts` is "added" if the policy generated it,
+    and "given" if it contains tokens that the algorithm supplied.
+    """
     names = np.where(own_mask(table), "own", "added")
     if GIVEN_TOKENS in table.column_names:
         is_given = [cell.is_valid and cell.values.true_count > 0 for cell in table[GIVEN_TOKENS]]
@@ -59,7 +68,10 @@ def origins(table: pyarrow.Table) -> NDArray[np.str_]:
 
 
 def read_groups(path: Path) -> list[Group]:
-    """The groups of a file that have an accuracy, without pilots that are in a step's file too."""
+    """Reads the groups of a file whose responses have verdicts.
+
+    Pilot responses that were reused for training are skipped, since a step's file has them too.
+    """
     table = read_columns(path, "prompt_id", "verdict", "advantage", REUSED, ADDED, GIVEN_TOKENS)
     table = table.filter(table["verdict"].is_valid())
     if REUSED in table.column_names:
@@ -84,15 +96,17 @@ def read_groups(path: Path) -> list[Group]:
 
 
 def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.bool_]:
-    """[N] True on wrong responses in which the reward looked for an answer and found none.
+    """Marks the wrong responses in which the reward looked for an answer and found none, [N].
 
-    Most rewards record no answers. One does if it is the math verifier, or if it has recorded any.
+    Most rewards record no answers. A reward is assumed to record them if it is the math verifier,
+    or if it has recorded any in this table.
 
     Args:
         config: the settings of the run by dotted key.
     """
     verdicts, answers, sources, graders = (column_values(table, x) for x in ANSWER_COLUMNS)
-    rewards = [*zip(sources, graders, strict=True)]  # each pair may have its own reward
+    # Each (source, grader) pair may have its own reward.
+    rewards = [*zip(sources, graders, strict=True)]
     recording = {reward for reward, answer in zip(rewards, answers, strict=True) if answer}
     if verifies_all_sources(config):
         recording |= {(source, None) for source in sources}
@@ -103,6 +117,6 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
 
 
 def verifies_all_sources(config: Mapping[str, Any]) -> bool:
-    """Whether a run has one reward, of which the math verifier is a part."""
+    """Returns whether all data sources share one reward that includes the math verifier."""
     targets = (str(config.get(f"{part.key}._target_")) for part in part_settings(config).values())
     return any(x.endswith(VERIFIERS) for x in targets) and not any(map(SOURCE_KEY.match, config))

@@ -1,4 +1,4 @@
-"""Learning curves: their mean over seeds, and the cost at which they reach a score."""
+"""Averages learning curves over seeds, and computes the cost at which they reach a score."""
 
 import math
 from collections.abc import Sequence
@@ -11,11 +11,12 @@ from scipy.optimize import isotonic_regression
 
 from rlzoo.evaluation.statistics import seed_interval, student_quantile
 
-ROUNDING = 1e-9  # by which a mean of equal scores may differ from them
+# The tolerance for rounding: a mean of equal scores may differ from them by this much.
+ROUNDING = 1e-9
 
 
 class Curve(NamedTuple):
-    """The V validations of a run, or their mean over seeds."""
+    """A learning curve: cost and score at each of V validations, of a run or a mean over seeds."""
 
     costs: NDArray[np.float64]  # [V]
     scores: NDArray[np.float64]  # [V]
@@ -25,10 +26,10 @@ class Curve(NamedTuple):
         return float(np.interp(cost, self.costs, self.scores))
 
     def cost_to_reach(self, target: float) -> float:
-        """Interpolated between two validations; NaN if the curve never reaches the target.
+        """Returns the cost at which the curve reaches `target`, or NaN if it never does.
 
-        Isotonic regression first makes the curve monotonic, so that one lucky validation does not
-        count.
+        The cost is interpolated between two validations. Isotonic regression first makes the curve
+        monotonic, so that one lucky validation does not count.
         """
         rising = isotonic_regression(self.scores).x
         reached = np.flatnonzero(rising >= target - ROUNDING)
@@ -41,8 +42,11 @@ class Curve(NamedTuple):
 
 
 def align(curves: Sequence[Curve]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """[seeds, V] costs and scores. A run with more validations than another is read at the same
-    shares of its whole cost, so that all ends coincide."""
+    """Brings curves to the same length, and returns their costs and scores, [seeds, V] each.
+
+    A curve with more validations than the shortest one is interpolated at the same fractions of its
+    total cost, so that the ends of all curves line up.
+    """
     fewest = min((curve.costs for curve in curves), key=len)
     costs = []
     scores = []
@@ -54,23 +58,26 @@ def align(curves: Sequence[Curve]) -> tuple[NDArray[np.float64], NDArray[np.floa
 
 
 def mean_curve(curves: Sequence[Curve]) -> Curve:
-    """The mean cost and the mean score of each validation."""
+    """Averages the cost and the score of each validation over several curves."""
     costs, scores = align(curves)
     return Curve(costs.mean(0), scores.mean(0), fmean(curve.final for curve in curves))
 
 
 def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
-    """[2, V] the `seed_interval` around `mean_curve`."""
+    """Returns the lower and upper bounds of the `seed_interval` around `mean_curve`, [2, V]."""
     _, scores = align(curves)
     return np.transpose([seed_interval(validation) for validation in scores.T])
 
 
 def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
-    """How many times cheaper a variant's mean curve reaches the reference's final score than the
-    reference's own; NaN if one of them starts there, or never reaches it.
+    """Returns how many times cheaper a variant reaches the reference's final score.
 
-    Ratios of single runs would have to invent a cost for those that miss the target, as half of the
-    reference's runs do, or to leave out the worst runs. A mean curve has all runs as they were.
+    The ratio is the cost of the reference's mean curve divided by that of the variant's. It is NaN
+    if either curve starts at that score or never reaches it.
+
+    Mean curves are used because they include every run unchanged. Ratios of single runs would have
+    to leave out the runs that miss the target, as half of the reference's runs do, or invent a cost
+    for them.
 
     Args:
         pairs: the curves of the variant and of the reference, for each seed.
@@ -84,9 +91,9 @@ def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
 
 
 def ratio_interval(pairs: Sequence[tuple[Curve, Curve]]) -> tuple[float, float]:
-    """The 95% interval of `cost_ratio`, by the jackknife over seeds on its logarithm.
+    """Returns the 95% interval of `cost_ratio`, by a jackknife over seeds on its logarithm.
 
-    NaN below three seeds, and if there is no ratio without one of them.
+    The bounds are NaN with fewer than three seeds, or if leaving out a seed makes the ratio NaN.
     """
     count = len(pairs)
     if count < 3:

@@ -1,4 +1,4 @@
-"""The learning curves of a comparison, in the size at which a paper prints them."""
+"""Plots the learning curves of a comparison, at the size at which a paper prints them."""
 
 import math
 import textwrap
@@ -22,11 +22,11 @@ from rlzoo.evaluation.report.comparison.table import Comparison
 from rlzoo.evaluation.statistics import interval_name
 
 DPI = 300
-POINTS = 8  # of all text
-MARGIN = 0.6  # inches beside the panels, for the y-axis
-HANDLE = 0.55  # inches of a line in the legend, with its spaces
-# The reference is black. Any two colors differ in brightness, and each of the first 35 lines has
-# its own pair of marker and dashes.
+POINTS = 8  # font size of all text
+MARGIN = 0.6  # inches reserved beside the panels for the y-axis
+HANDLE = 0.55  # width in inches of a legend's line sample, including its padding
+# The reference variant is black. Any two colors differ in brightness, and each of the first 35
+# lines has a unique combination of marker and dash pattern.
 COLORS = ("#000000", "#e69f00", "#0072b2", "#e0563f", "#3b1f7a", "#8fd6b4")
 MARKERS = "os^DvPX"
 DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
@@ -34,7 +34,10 @@ DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
 
 @rc_context({"font.size": POINTS, "axes.linewidth": 0.6, "text.parse_math": False})
 def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
-    """A panel for each cell, all with the same scales, with the mean curve of each variant.
+    """Plots the mean curve of each variant, in panels that share their scales.
+
+    There is one panel for each cell, which is a set of variants that differ only in their last
+    label.
 
     Raises:
         UserError: there are no curves.
@@ -47,7 +50,7 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
     names.sort(key=lambda name: name != comparison.reference)
     columns = options.columns or (1 if len(cells) == 1 and len(names) <= len(COLORS) else 2)
     figure = Figure(figsize=(WIDTHS[columns], 1), dpi=DPI, layout="constrained")
-    FigureCanvasAgg(figure)  # measures text
+    FigureCanvasAgg(figure)  # The figure needs a canvas to measure the size of text.
     xlabel = options.xlabel or COST_NAMES[comparison.against]
     ylabel = options.ylabel or metric.label
     panels = add_panels(figure, [", ".join(cell) for cell in cells], 2 * columns, xlabel, ylabel)
@@ -71,7 +74,7 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
 def add_panels(
     figure: Figure, titles: Sequence[str], max_in_row: int, xlabel: str, ylabel: str
 ) -> list[Axes]:
-    """Adds labelled panels, and makes the figure as high as they need."""
+    """Adds a grid of labelled panels, and sets the figure's height to fit them."""
     num_rows = math.ceil(len(titles) / max_in_row)
     num_columns = math.ceil(len(titles) / num_rows)
     height = min(2.6, max(1.4, 0.55 * figure.get_figwidth() / num_columns))
@@ -95,7 +98,8 @@ def add_panels(
         axes.grid(alpha=0.25, linewidth=0.5)
         panels.append(axes)
     row_height = height + max(map(text_height, titles)) + 0.15
-    num_labelled = 2 if len(titles) % num_columns else 1  # rows with an x-axis
+    # If the last row is incomplete, the row above it also shows x-axis labels.
+    num_labelled = 2 if len(titles) % num_columns else 1
     figure.set_figheight(num_rows * row_height + num_labelled * (text_height(xlabel) + 0.2))
     return panels
 
@@ -139,19 +143,19 @@ def add_height(figure: Figure, inches: float) -> None:
 
 
 def text_height(text: str) -> float:
-    """Inches."""
+    """Returns the height of a text in inches."""
     return len(text.splitlines()) * 1.25 * POINTS / 72
 
 
 def text_width(text: str) -> float:
-    """Inches of the longest line."""
+    """Returns the width of a text's longest line in inches."""
     font = FontProperties(size=POINTS)
     sizes = (text_to_path.get_text_width_height_descent(x, font, False) for x in text.splitlines())
     return max((width for width, _, _ in sizes), default=0.0) / 72
 
 
 def wrap(text: str, inches: float) -> str:
-    """The text in lines that are at most this wide."""
+    """Wraps a text into lines that are at most `inches` wide."""
     lines = text
     while (width := text_width(lines)) > inches:
         num_letters = int(max(map(len, lines.splitlines())) * inches / width)

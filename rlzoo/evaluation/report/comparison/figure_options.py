@@ -1,13 +1,14 @@
-"""The metric, size and labels of a comparison's figure, and their flags, without matplotlib."""
+"""Options and command-line flags for a comparison's figure. It does not import matplotlib."""
 
 import argparse
 from typing import NamedTuple
 
-WIDTHS = {1: 3.25, 2: 6.75}  # inches of one column and of both, as in ICML's style
+# The figure's width in inches for one and for two columns of a paper, as in ICML's style.
+WIDTHS = {1: 3.25, 2: 6.75}
 
 
 class FigureOptions(NamedTuple):
-    """None chooses by the comparison."""
+    """The user's options for a figure. An option that is None is chosen automatically."""
 
     columns: int | None = None
     xlabel: str | None = None
@@ -16,7 +17,7 @@ class FigureOptions(NamedTuple):
 
 
 def add_figure_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags for `FigureOptions`."""
+    """Adds the command-line flags that correspond to `FigureOptions`."""
     parser.add_argument(
         "--columns", type=int, choices=WIDTHS, help="width of the figure, in columns of a paper"
     )

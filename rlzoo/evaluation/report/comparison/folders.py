@@ -24,22 +24,23 @@ from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 
-DEFAULT_EVALUATION = "evaluation/default"  # where `TrainedRun.evaluate` writes
-FIGURES = "figures.json"  # which an evaluation writes last
+DEFAULT_EVALUATION = "evaluation/default"  # `TrainedRun.evaluate` writes to this folder.
+# An evaluation writes this file last, so the file shows that the evaluation is complete.
+FIGURES = "figures.json"
 DRIFT = "drift.json"
 
 
 class NoResults(UserError):
-    """Nothing can be compared yet."""
+    """Raised if there is no finished run or evaluation to compare yet."""
 
 
 class Folder(NamedTuple):
     path: Path
-    name: str | None = None  # of its variant, if the user has given one
+    name: str | None = None  # the name that the user gave to the variant in this folder, if any
 
 
 def named_folders(paths: Sequence[Any] | Mapping[Any, Any]) -> list[Folder]:
-    """Folders from a list of paths, or from a path or a list of paths by name."""
+    """Converts a list of paths, or a mapping from names to one or more paths, to `Folder`s."""
     if not isinstance(paths, Mapping):
         return [Folder(Path(path).expanduser()) for path in paths]
     return [
@@ -53,10 +54,10 @@ def compare_folders(folders: Sequence[Folder], **choices: Any) -> Comparison:
     """Compares all runs and evaluations in some folders, or the stored results of a study.
 
     Args:
-        choices: fields of `Design`; None keeps that of the study, or the default.
+        choices: overrides for fields of `Design`. None keeps the study's value, or the default.
 
     Raises:
-        UserError: a folder has nothing to compare, or no variant is called as the reference.
+        UserError: a folder has nothing to compare, or `reference` is not the name of a variant.
     """
     results, design = read_folders(folders)
     if not results:
@@ -91,7 +92,7 @@ def is_evaluation(path: Path) -> bool:
 
 
 def expand_folders(folders: Sequence[Folder]) -> list[Folder]:
-    """Each run and evaluation in the folders, once."""
+    """Lists every run and evaluation in the folders, without duplicates."""
     expanded = dict[tuple[Path, str | None], Folder]()
     for folder, name in folders:
         paths = results_in(folder)
@@ -108,7 +109,10 @@ def expand_folders(folders: Sequence[Folder]) -> list[Folder]:
 
 
 def results_in(folder: Path) -> list[Path]:
-    """A run or an evaluation, or those below a folder: its runs, if it has both."""
+    """Returns the run or evaluation that `folder` is, or else those below it.
+
+    If there are both runs and evaluations below it, only the runs are returned.
+    """
     if (folder / "config.yaml").is_file() or is_evaluation(folder):
         return [folder]
     if (index := read_index(folder)) and index.runs:
@@ -119,14 +123,14 @@ def results_in(folder: Path) -> list[Path]:
 
 
 def owner(path: Path) -> Path:
-    """The run directory that a folder is, or that has it under `evaluation/`."""
+    """Returns the run directory whose `evaluation/` contains `path`, or else `path` itself."""
     path = path.resolve()
     is_inside = is_evaluation(path) and (path.parent.parent / "metrics.csv").exists()
     return path.parent.parent if is_inside else path
 
 
 def study_of(path: Path) -> StudyIndex | None:
-    """The study that has made a run or an evaluation."""
+    """Returns the index of the study that produced a run or an evaluation, or None."""
     run_dir = owner(path)
     index = read_index(run_dir.parent)
     if index is None or run_dir.name not in index.runs:
@@ -135,7 +139,10 @@ def study_of(path: Path) -> StudyIndex | None:
 
 
 def common_study(folders: Sequence[Folder]) -> StudyIndex | None:
-    """The study that has made all folders, unless the user has named one."""
+    """Returns the index of the study that produced all folders, or None.
+
+    It is also None if the user has given any folder a name.
+    """
     parents = {owner(folder.path).parent for folder in folders}
     if len(parents) == 1 and all(name is None and study_of(path) for path, name in folders):
         return read_index(parents.pop())
@@ -143,11 +150,15 @@ def common_study(folders: Sequence[Folder]) -> StudyIndex | None:
 
 
 def default_names(paths: Sequence[Path]) -> dict[Path, str]:
-    """Runs are called by the settings in which they differ, evaluations by their paths. So are runs
-    of which two have the same settings and seed: their code may differ."""
+    """Names runs by the settings in which they differ, and evaluations by their paths.
+
+    If two runs have the same settings and seed, their code may differ, so runs with these settings
+    are named by their paths too.
+    """
     names = dict(zip(paths, path_names(paths), strict=True))
     if run_dirs := [path for path in paths if not is_evaluation(path)]:
-        from rlzoo.evaluation.report.runs import (  # imports PyTorch, which takes seconds
+        # Imported lazily: this module loads PyTorch, which takes seconds.
+        from rlzoo.evaluation.report.runs import (
             read_run,
             run_labels,
         )
@@ -161,7 +172,7 @@ def default_names(paths: Sequence[Path]) -> dict[Path, str]:
 
 
 def path_names(paths: Sequence[Path]) -> list[str]:
-    """The parts of the paths in which they differ."""
+    """Shortens paths by removing the leading and trailing components that all of them share."""
     parts = [list(path.absolute().parts) for path in paths]
     for end in (0, -1):
         while min(map(len, parts), default=0) > 1 and len({x[end] for x in parts}) == 1:
@@ -171,13 +182,14 @@ def path_names(paths: Sequence[Path]) -> list[str]:
 
 
 def read_result(path: Path, labels: Labels) -> Result:
-    """Reads an evaluation, or a run with its drift and its evaluation, if it has them."""
+    """Reads an evaluation, or a run together with its evaluation and `drift.json`, if present."""
     index = study_of(path)
     if is_evaluation(path):
         result = Result(labels, training_seed(path))
         add_benchmarks(result, path, index)
         return result
-    from rlzoo.evaluation.report.runs import read_run  # imports PyTorch, which takes seconds
+    # Imported lazily: this module loads PyTorch, which takes seconds.
+    from rlzoo.evaluation.report.runs import read_run
 
     result = read_run(path).result(labels)
     result.run_dir = path
@@ -191,7 +203,10 @@ def read_result(path: Path, labels: Labels) -> Result:
 
 
 def add_drift(result: Result, drift: Mapping[str, Any]) -> None:
-    """Adds what `rlzoo.cli.study.drift.measure_drift` has stored."""
+    """Adds the policy's entropy and its KL divergence from the initial policy to a result.
+
+    `drift` is the stored output of `rlzoo.cli.study.drift.measure_drift`.
+    """
     result.totals |= drift["final"]
     if steps := result.values("rollout_step"):
         points = [drift["along"].get(str(int(step)), {}) for step in steps[:-1]]
@@ -201,7 +216,11 @@ def add_drift(result: Result, drift: Mapping[str, Any]) -> None:
 
 
 def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -> None:
-    """Adds all responses of an evaluation; of a study's, the suites and the k that it asks for."""
+    """Adds the scores of an evaluation to a result.
+
+    All stored responses count, except in a study, where only the suites and the k that the study
+    requested do.
+    """
     result.evaluation_warnings = read_run_warnings(evaluation, owner(evaluation).name)
     ks: dict[str, int | None] = dict.fromkeys(evaluated_suites(evaluation))
     if index and (evaluation / FIGURES).exists():
@@ -216,7 +235,7 @@ def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -
 
 
 def training_seed(evaluation: Path) -> int | None:
-    """The seed of the run that has trained an evaluated model; None if there is no such run."""
+    """Returns the seed of the run that trained an evaluated model, or None without such a run."""
     file = evaluation / "config.yaml"
     model = (read_settings(file) if file.exists() else {}).get("model") or {}
     weights = Path(model.get("init_from") or model.get("path") or "")
@@ -227,7 +246,9 @@ def training_seed(evaluation: Path) -> int | None:
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:
-    """Gives several evaluations of a variant the seeds 0, 1, ... unless they have their own."""
+    """Assigns the seeds 0, 1, ... to a variant's evaluations, if several exist and any lacks
+    one.
+    """
     for labels in {result.labels for result in results}:
         evaluations = [x for x in results if x.labels == labels and not x.curve]
         if len(evaluations) > 1 and any(result.seed is None for result in evaluations):
@@ -237,7 +258,7 @@ def number_seeds(results: Sequence[Result]) -> list[Result]:
 
 
 def merge(results: Sequence[Result]) -> list[Result]:
-    """Joins a run and the evaluations that have its variant and seed."""
+    """Merges each run with the evaluations that have the same variant and seed."""
     merged = dict[tuple[Labels, int | None], Result]()
     for result in results:
         key = result.labels, result.seed

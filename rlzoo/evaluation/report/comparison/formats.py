@@ -1,4 +1,4 @@
-"""A comparison as a DataFrame, as JSON, and as text for Markdown, LaTeX and the page."""
+"""Formats a comparison as a DataFrame, as JSON, and as text for Markdown, LaTeX and HTML."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -20,19 +20,23 @@ from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.tables import latex_table, latex_text, markdown_table
 
 MISSING = "–"
-MAX_METRICS = 4  # side by side, which fit the width of a page
+# At most this many metrics stand side by side in a table, so that it fits the width of a page.
+MAX_METRICS = 4
 UNKNOWN = Mean(math.nan, 0)
 
 
 class Subtable(NamedTuple):
-    """Some columns of the table as text. A cell may wrap at its line breaks, and `**` is bold."""
+    """Some columns of the comparison table, as text.
+
+    A cell may wrap at its line breaks, and `**` marks bold text.
+    """
 
     title: str
-    rows: list[list[str]]  # the header first
+    rows: list[list[str]]  # The first row is the header.
 
 
 def data_frame(comparison: Comparison) -> pd.DataFrame:
-    """A row for each variant; `rlzoo.compare` lists the columns."""
+    """Returns a DataFrame with a row for each variant. `rlzoo.compare` documents the columns."""
     design = comparison.design
     records = []
     for row in comparison.rows:
@@ -81,8 +85,11 @@ def cost_values(row: Row) -> dict[str, float]:
 
 
 def all_pairs(comparison: Comparison) -> dict[str, Any]:
-    """`comparison.json`: avg@k in [0, 1] or mean rewards, and the differences of all pairs of
-    variants in a cell, the first minus the second."""
+    """Returns the content of `comparison.json`: scores, and differences between variants.
+
+    A score is avg@k in [0, 1], or a mean reward. Every two variants that differ only in their last
+    label are compared, as the first minus the second.
+    """
     content: dict[str, Any] = {"questions": {}, "scores": {}, "differences": []}
     for row in comparison.rows:
         content["scores"][row.name] = json_means(row.scores, "stderr")
@@ -99,7 +106,7 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 
 
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
-    """By suite: `value`, `low`, `high`, and `stderr` or `p_value`."""
+    """Maps each suite to its `value`, `low`, `high` and `last_key` (`stderr` or `p_value`)."""
     suites = {}
     for metric, mean in means.items():
         values = {key: x / metric.scale for key, x in mean._asdict().items()} | {"p_value": mean.p}
@@ -110,7 +117,10 @@ def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, 
 
 
 def format_comparison(comparison: Comparison, kind: str) -> str:
-    """The table with its notes as `markdown`, `latex` or `csv`. LaTeX leaves out the details."""
+    """Formats the comparison table and its notes as `markdown`, `latex` or `csv`.
+
+    LaTeX omits the table of details.
+    """
     if kind == "csv":
         return str(data_frame(comparison).to_csv(index=False, lineterminator="\n"))
     num_axes = len(comparison.design.axes)
@@ -118,7 +128,8 @@ def format_comparison(comparison: Comparison, kind: str) -> str:
         tables = [latex_table(part.rows, num_axes) for part in parts(comparison, details=False)]
         text = "\n".join(map(latex_text, notes(comparison)))
         paragraph = f"\\parbox{{\\linewidth}}{{\\footnotesize\\raggedright\n{text}}}\n"
-        # Warnings are comments, since they are for the author and may have any character.
+        # Warnings become LaTeX comments, since they are meant for the paper's author and may
+        # contain any character.
         comments = "".join(f"% {warning}\n" for warning in comparison.warnings)
         return "\\par\\medskip\\noindent\n".join([*tables, paragraph]) + comments
     tables = [markdown_table(part.rows, num_axes) for part in parts(comparison)]
@@ -139,7 +150,11 @@ def parts(comparison: Comparison, details: bool = True) -> Iterator[Subtable]:
 
 
 def metric_groups(metrics: list[Metric]) -> Iterator[list[Metric]]:
-    """All metrics together if they fit, else those of each kind in groups of similar size."""
+    """Splits metrics into groups that each fit into one table.
+
+    If they do not all fit, the metrics of each kind (avg@k, pass@k, reward) are split into groups
+    of similar size.
+    """
     if len(metrics) <= MAX_METRICS:
         yield metrics
         return
@@ -149,7 +164,7 @@ def metric_groups(metrics: list[Metric]) -> Iterator[list[Metric]]:
 
 
 def score_part(comparison: Comparison, metrics: Sequence[Metric]) -> Subtable:
-    """A line with the scores of each variant, and below it one with its differences."""
+    """Builds the table of scores. Below each variant is its difference from the reference."""
     axes = comparison.design.axes
     lines = [[*axes, "seeds", *(f"{metric.source}\n{metric.title}" for metric in metrics)]]
     for row in comparison.rows:
@@ -164,7 +179,10 @@ def score_part(comparison: Comparison, metrics: Sequence[Metric]) -> Subtable:
 
 
 def labelled_part(title: str, comparison: Comparison, cells: Sequence[dict[str, str]]) -> Subtable:
-    """A line for each variant from its cells by heading, without columns that are empty."""
+    """Builds a table with a row for each variant, leaving out empty columns.
+
+    `cells` has one mapping from heading to text for each variant.
+    """
     headings = [name for name in cells[0] if any(line[name] != MISSING for line in cells)]
     pairs = zip(comparison.rows, cells, strict=True)
     lines = [[*row.labels, *(line[name] for name in headings)] for row, line in pairs]
@@ -191,7 +209,8 @@ def cost_cells(row: Row, comparison: Comparison, metric: Metric) -> dict[str, st
 
 
 def detail_cells(row: Row, metric: Metric) -> dict[str, str]:
-    columns = {  # heading and decimals
+    # Each value is the column's heading and its number of decimals.
+    columns = {
         "first": (f"first {metric.title}", decimals(metric)),
         "best": (f"best {metric.title}", decimals(metric)),
         "final_pass": (f"final pass@{metric.k}, %", 1),
@@ -222,7 +241,9 @@ def score_text(score: Mean | None, metric: Metric) -> str:
         return MISSING
     digits = decimals(metric)
     text = number(score.value, digits)
-    if math.isfinite(score.stderr):  # an interval over questions is not symmetric
+    # Only means over questions have a standard error. Their interval is not symmetric, so both
+    # bounds are shown.
+    if math.isfinite(score.stderr):
         return f"{text}\n({number(score.low, digits)}–{number(score.high, digits)})"
     if score.size == 2:
         return f"{text}\n({number(score.smallest, digits)}–{number(score.largest, digits)})"
@@ -253,7 +274,7 @@ def ratio_text(ratio: Mean | None) -> str:
 
 
 def notes(comparison: Comparison) -> list[str]:
-    """How to read the table, then each note with the variants that it is about."""
+    """Returns the table's footnotes: how to read it, then remarks and the variants they concern."""
     variants = dict[str, list[str]]()
     for row in comparison.rows:
         for note in dict.fromkeys(row.notes):

@@ -1,4 +1,4 @@
-"""Scores and paired differences with their intervals, over seeds or over questions."""
+"""Computes scores and paired differences with intervals, over seeds or over questions."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -16,37 +16,42 @@ Value = TypeVar("Value")
 
 
 class Mean(NamedTuple):
-    """A score or a difference in the unit of its metric; NaN for what cannot be computed."""
+    """A mean score or a mean difference, in the unit of its metric.
+
+    A field that cannot be computed is NaN.
+    """
 
     value: float
-    size: int  # seeds, pairs of seeds, or questions
-    low: float = math.nan  # of the 95% interval
+    size: int  # the number of seeds, pairs of seeds, or questions
+    low: float = math.nan  # `low` and `high` bound the 95% interval.
     high: float = math.nan
-    smallest: float = math.nan  # score of a seed
+    smallest: float = math.nan  # `smallest` and `largest` are the extreme scores among the seeds.
     largest: float = math.nan
-    stderr: float = math.nan  # of a score over questions
-    p: float = math.nan  # of a difference
-    p_holm: float = math.nan  # corrected for all tests of the table
+    stderr: float = math.nan  # the standard error, set only for a mean score over questions
+    p: float = math.nan  # the p-value, set only for a difference
+    p_holm: float = math.nan  # the p-value after Holm's correction for all tests in the table
 
 
 def pair_seeds(
     variant: Mapping[int | None, Value], reference: Mapping[int | None, Value]
 ) -> list[tuple[Value, Value]]:
-    """The values of equal seeds. A model without seeds, such as the untrained one, is paired with
-    every seed."""
+    """Pairs the values of a variant and its reference that have the same seed.
+
+    A model without a seed, such as the untrained one, is paired with every seed.
+    """
     if [None] in ([*variant], [*reference]):
         return [(first, second) for first in variant.values() for second in reference.values()]
     return [(value, reference[seed]) for seed, value in variant.items() if seed in reference]
 
 
 def mean_over_seeds(values: Sequence[float]) -> Mean:
-    """Has an interval from three seeds on, see `seed_interval`."""
+    """Averages scores over seeds. With three or more seeds, it adds the `seed_interval`."""
     low, high = statistics.seed_interval(values) if len(values) > 2 else (math.nan, math.nan)
     return Mean(fmean(values), len(values), low, high, min(values), max(values))
 
 
 def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
-    """The first minus the second values; tested only if the differences vary."""
+    """Averages the differences within pairs, first minus second, and tests them if they vary."""
     first, second = np.transpose(pairs)
     if np.ptp(first - second) < ROUNDING:
         return Mean(fmean(first - second), len(pairs))
@@ -55,7 +60,7 @@ def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
 
 
 def question_scores(metric: Metric, result: Result) -> list[list[float]]:
-    """For each suite of the metric."""
+    """Returns the scores of the individual questions, as one list for each suite of the metric."""
     return [[*result.benchmarks[x].by_question[metric.kind].values()] for x in metric.suites]
 
 

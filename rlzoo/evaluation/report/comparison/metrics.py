@@ -17,8 +17,9 @@ class Metric(NamedTuple):
     """A column of scores: accuracies in percent, or mean rewards."""
 
     kind: str
-    k: int | None  # None if results differ in it
-    suites: tuple[str, ...] = ()  # whose mean it is; without any, it is the final validation
+    k: int | None  # None if the compared results differ in k
+    # The metric is the mean over these suites. If there are none, it is the final validation score.
+    suites: tuple[str, ...] = ()
     final_validations: int = 1
 
     @property
@@ -45,7 +46,7 @@ class Metric(NamedTuple):
         return 1 if self.kind == "reward" else 100
 
     def value(self, result: Result) -> float:
-        """NaN if the result lacks it."""
+        """Returns a result's score on this metric, or NaN if it has none."""
         if not self.suites:
             return self.scale * result.history(self.kind).final(self.final_validations)
         if not result.benchmarks.keys() >= {*self.suites}:
@@ -53,7 +54,7 @@ class Metric(NamedTuple):
         return self.scale * fmean(result.benchmarks[x].means[self.kind] for x in self.suites)
 
     def curve(self, result: Result, cost: str) -> Curve | None:
-        """The validations of a run; None without a final score, or if the cost is unknown."""
+        """Returns a run's validation curve, or None if its final score or cost is unknown."""
         costs = np.array(result.values(cost))
         scores = self.scale * np.array(result.values(score_column(self.kind, result.k)))
         is_known = np.isfinite(costs + scores)
@@ -69,7 +70,10 @@ def common_k(ks: Iterable[int | None]) -> int | None:
 
 
 def validation_metric(results: Sequence[Result], final_validations: int) -> Metric | None:
-    """avg@k, or the mean reward if a run has no accuracy; None if there are only evaluations."""
+    """Chooses the validation metric: avg@k, or the mean reward if any run has no accuracy.
+
+    Returns None if the results are only evaluations.
+    """
     runs = [result for result in results if result.curve]
     if not runs:
         return None
@@ -82,7 +86,10 @@ def suite_names(results: Sequence[Result]) -> list[str]:
 
 
 def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metric]:
-    """avg@k of each suite and their average, then the same for pass@k, then mean rewards."""
+    """Lists the metrics of the evaluation suites, in the order of the table's columns.
+
+    First come avg@k of each suite and their average, then the same for pass@k, then mean rewards.
+    """
     by_kind: dict[str, list[Metric]] = {kind: [] for kind in KINDS}
     for suite in suite_names(results):
         benchmarks = [result.benchmarks[suite] for result in results if suite in result.benchmarks]
@@ -101,7 +108,7 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
 
 
 def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Result]:
-    """The results with the scores on those questions of a suite that all have answered."""
+    """Restricts each suite's scores to the questions that all its evaluations have answered."""
     results = [replace(result, benchmarks={**result.benchmarks}) for result in results]
     for suite in suite_names(results):
         evaluated = [x.benchmarks for x in results if suite in x.benchmarks]
@@ -124,7 +131,10 @@ def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Res
 
 
 def make_benchmark(k: int, scores: dict[str, dict[str, float]], ids: Iterable[str]) -> Benchmark:
-    """A benchmark of some questions, in the order of their ids, from scores by kind and id."""
+    """Builds a `Benchmark` from the questions in `ids`, sorted by id.
+
+    `scores` maps each kind of score to its values by question id.
+    """
     order = sorted(ids)
     by_question = {kind: {id_: values[id_] for id_ in order} for kind, values in scores.items()}
     arrays = {kind: np.array([*values.values()]) for kind, values in by_question.items()}

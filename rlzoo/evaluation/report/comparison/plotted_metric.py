@@ -1,4 +1,4 @@
-"""The curves that the figure of a comparison shows: the validation score, or any other metric."""
+"""Reads the curves for a comparison's figure: the validation score, or any other metric."""
 
 import difflib
 import functools
@@ -29,18 +29,18 @@ SCORE = re.compile(r"(?:val/)?(avg|pass)(?:@|_at_)(\d+|k)", re.IGNORECASE)
 SAMPLED_ENTROPY = "entropy of sampled tokens, nats"
 LOGGED_ENTROPY = "entropy, nats (partly estimated)"
 
-Points = tuple[Iterable[float], Iterable[float]]  # costs and values
+Points = tuple[Iterable[float], Iterable[float]]  # the costs (x) and the metric's values (y)
 NO_POINTS: Points = (), ()
 
 
 class PlottedMetric(NamedTuple):
     label: str
     is_percent: bool
-    curves: dict[Labels, list[Curve]]  # of the seeds of each variant that has any
+    curves: dict[Labels, list[Curve]]  # one curve per seed, for each variant that has any curves
 
 
 class Source(NamedTuple):
-    """A place where runs have the values of a metric."""
+    """One way to read a metric from a run, with the axis label and the factor for its values."""
 
     label: str
     scale: float
@@ -50,8 +50,8 @@ class Source(NamedTuple):
 def plotted_metric(comparison: Comparison, name: str | None) -> PlottedMetric:
     """Reads the curves of the metric that `--metric` names, or else of the validation score.
 
-    All curves are from one source, so that they are measured in the same way. It is the first of
-    those that the most runs have.
+    All curves come from one `Source`, so that they are measured in the same way. The source that
+    the most runs have is used, and the first one in case of a tie.
 
     Raises:
         UserError: no run has a curve.
@@ -86,10 +86,11 @@ def validation_score(comparison: Comparison) -> PlottedMetric:
 
 
 def column_of(name: str, k: int | None = None) -> str:
-    """Returns the column that a name stands for: `pass@4` is `val/pass_at_4`.
+    """Translates a metric's name to its column: `pass@4` becomes `val/pass_at_4`.
 
     Args:
-        k: the responses to each validation question, which `avg@k` and `pass@k` stand for.
+        k: the number of responses per validation question. It replaces the letter k in `avg@k` and
+            `pass@k`.
     """
     if (match := SCORE.fullmatch(name)) is None:
         return name
@@ -97,12 +98,13 @@ def column_of(name: str, k: int | None = None) -> str:
 
 
 def sources_of(name: str, k: int | None, cost: str) -> list[Source]:
-    """Lists the places that may have a metric, the best one first."""
+    """Lists the sources from which a metric may be read, the preferred one first."""
     logged = functools.partial(logged_points, name, cost)
     stored = functools.partial(stored_points, name, cost)
     if name == "entropy":
-        # The logged entropy is of the responses that train, and is estimated for those without a
-        # gradient, so it differs between algorithms even if their policies are equal.
+        # The logged entropy is the last choice. It covers only the responses that train, and is
+        # estimated for those without a gradient, so it differs between algorithms even if their
+        # policies are equal.
         return [
             Source(SAMPLED_ENTROPY, 1, functools.partial(sampled_entropy_points, cost)),
             Source(SAMPLED_ENTROPY, 1, functools.partial(drift_entropy_points, cost)),
@@ -113,7 +115,7 @@ def sources_of(name: str, k: int | None, cost: str) -> list[Source]:
 
 
 def describe_column(column: str) -> tuple[str, float]:
-    """Returns the label of a column's axis, and the factor that gives its values that unit."""
+    """Returns the axis label for a column, and the factor that converts it to the label's unit."""
     if match := SCORE.fullmatch(column):
         return f"validation {match[1]}@{match[2]}, %", 100
     if match := re.fullmatch(r"val/(.+)/(avg|pass)_at_(\d+)", column):
@@ -127,7 +129,7 @@ def describe_column(column: str) -> tuple[str, float]:
 
 
 def logged_points(name: str, cost: str, result: Result) -> Points:
-    """Reads a column of metrics.csv, since the last resume that changed what it means."""
+    """Reads a column of metrics.csv, starting at the last resume that changed its meaning."""
     metrics = read_metrics(result.run_dir) if result.run_dir else {}
     column = column_of(name, result.k)
     costs = metrics.get(COST_COLUMNS.get(cost, cost))
@@ -139,7 +141,7 @@ def logged_points(name: str, cost: str, result: Result) -> Points:
 
 
 def stored_points(name: str, cost: str, result: Result) -> Points:
-    """Reads a column of curves.csv, which is all that remains of a deleted run directory."""
+    """Reads a column of a study's curves.csv, which remains when run directories are deleted."""
     column = column_of(name, result.k)
     if not column.startswith("val/") and column != DRIFT_KL:
         return NO_POINTS
@@ -147,7 +149,11 @@ def stored_points(name: str, cost: str, result: Result) -> Points:
 
 
 def drift_entropy_points(cost: str, result: Result) -> Points:
-    """Reads the entropy of curves.csv. Its last value is left out, since it is of other prompts."""
+    """Reads the entropy from a study's curves.csv.
+
+    The last value is left out, since it was measured on validation prompts and the others on
+    training prompts.
+    """
     return result.values(cost)[:-1], result.values("entropy")[:-1]
 
 
@@ -159,7 +165,7 @@ def sampled_entropy_points(cost: str, result: Result) -> Points:
     costs = metrics.get(COST_COLUMNS.get(cost, cost), ())
     cost_of_step = dict(zip(metrics["rollout_step"], costs, strict=False))
     files = numbered_files(result.run_dir / "rollouts")
-    # The files count their steps from 0, and metrics.csv from 1.
+    # Rollout files number the steps from 0, while metrics.csv numbers them from 1.
     return (
         [cost_of_step.get(number + 1, math.nan) for number, _ in files],
         [sampled_entropy(path, path.stat().st_mtime_ns) for _, path in files],
@@ -171,7 +177,7 @@ def sampled_entropy(path: Path, modified: int) -> float:
     """Returns the mean of -log p over all tokens that the policy generated in a rollout step.
 
     Args:
-        modified: the time of the file, so that the cache notices a new one.
+        modified: the file's modification time. It only serves to invalidate the cache.
     """
     table = read_own(path, "sampler_logprobs", GENERATED)
     logprobs = pc.list_flatten(table["sampler_logprobs"]).to_numpy()
@@ -181,7 +187,7 @@ def sampled_entropy(path: Path, modified: int) -> float:
 
 
 def make_curve(points: Points, scale: float) -> Curve | None:
-    """Returns the curve of the points that have a cost and a value; None if there is none."""
+    """Builds a curve from the points with a known cost and value, or returns None without any."""
     costs, values = (np.array([*numbers], float) for numbers in points)
     is_known = np.isfinite(costs + values)
     if not is_known.any() or (is_known.sum() > 1 and not costs[is_known].any()):
@@ -191,7 +197,7 @@ def make_curve(points: Points, scale: float) -> Curve | None:
 
 
 def describe_missing(name: str, results: Iterable[Result], cost: str) -> str:
-    """Says that no run has a metric, and which ones they have."""
+    """Returns the error message for a metric that no run has, with the available alternatives."""
     run_dirs = [result.run_dir for result in results if result.run_dir]
     problem = f"--metric {name}: no run has values of it against its {COST_NAMES[cost]}."
     if not run_dirs:
@@ -204,7 +210,7 @@ def describe_missing(name: str, results: Iterable[Result], cost: str) -> str:
 
 
 def suggestion(name: str, columns: Iterable[str]) -> str:
-    """Returns advice for a wrong name, with the most similar of some columns."""
+    """Returns advice for an unknown metric name, suggesting the most similar of `columns`."""
     names = [*columns, "avg@k", "pass@k"]
     similar = difflib.get_close_matches(column_of(name), names, n=3)
     question = f"Did you mean {' or '.join(similar)}? " if similar else ""

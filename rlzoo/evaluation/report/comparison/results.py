@@ -1,4 +1,4 @@
-"""What is compared: the result of each run, and the user's choices."""
+"""The inputs of a comparison: the result of each run, and the user's options."""
 
 import math
 from dataclasses import dataclass, field
@@ -11,7 +11,8 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1
 
 Cost = Literal["rollout_step", "responses", "tokens", "updates", "seconds", "decoding_steps"]
-COST_NAMES = {  # by column of a curve
+# Maps each cost column of a learning curve to its label.
+COST_NAMES = {
     "rollout_step": "rollout steps",
     "responses": "responses",
     "tokens": "tokens",
@@ -19,28 +20,33 @@ COST_NAMES = {  # by column of a curve
     "seconds": "seconds",
     "decoding_steps": "decoding steps",
 }
-KINDS = ("avg", "pass", "reward")  # of scores: avg@k and pass@k in [0, 1], and the mean reward
+# The kinds of scores: avg@k and pass@k, both in [0, 1], and the mean reward.
+KINDS = ("avg", "pass", "reward")
 
-Labels = tuple[str, ...]  # the name of a variant on each axis
+# Identifies a variant by one label for each axis of the comparison; see `Design.axes`.
+Labels = tuple[str, ...]
 
 
 def score_column(kind: str, k: int | None) -> str:
-    """Such as `avg_at_8`; None stands for several values of k."""
+    """Returns a score's column name, such as `avg_at_8`, or `avg_at_k` if k varies (None)."""
     return kind if kind == "reward" else f"{kind}_at_{k or 'k'}"
 
 
 @checked
 @dataclass
 class Design:
-    """The choices that a comparison depends on.
+    """The user's options for a comparison.
 
     Args:
-        axes: what the labels of a variant stand for. Variants that differ only on the last axis
-            form a cell.
-        reference: the label on the last axis with which each cell is compared; None: the first.
-        against: the cost; None: responses, or updates if none were generated.
-        final_validations: see `ScoreHistory.final`.
-        title: of the figure.
+        axes: the dimensions in which variants differ, such as model and algorithm. A variant has
+            one label for each. Variants that differ only on the last axis form a cell.
+        reference: the label, on the last axis, of the baseline within each cell. None chooses the
+            first variant.
+        against: the cost against which scores are compared. None chooses responses, or updates if
+            no responses were generated.
+        final_validations: how many of a run's last validations are averaged for its final score;
+            see `ScoreHistory.final`.
+        title: the figure's title.
     """
 
     axes: list[str]
@@ -50,12 +56,12 @@ class Design:
     title: str | None = None
 
     def column(self, name: str) -> str:
-        """The column of a measured value in a table, in which an axis may have taken its name."""
+        """Returns a value's column name, prefixed with `run/` if an axis has the same name."""
         return f"run/{name}" if name in self.axes else name
 
 
 class Benchmark(NamedTuple):
-    """The scores of one model on a suite, by kind."""
+    """The scores of one model on a suite, keyed by the kind of score (see `KINDS`)."""
 
     k: int
     means: dict[str, float]
@@ -64,18 +70,23 @@ class Benchmark(NamedTuple):
 
 @dataclass
 class Result:
-    """A run, an evaluation, or a run with the evaluation of its policy."""
+    """The scores and costs of a run, of an evaluation, or of a run and its policy's evaluation."""
 
     labels: Labels
-    seed: int | None  # of the training; None for a model that has no other seeds
-    curve: dict[str, list[float]] = field(default_factory=dict)  # costs and scores of validations
-    totals: dict[str, float] = field(default_factory=dict)  # costs and drift of the whole run
+    # The training seed. It is None for a model that exists only once, such as the untrained one.
+    seed: int | None
+    # Maps each cost and score column to its values, one for each validation.
+    curve: dict[str, list[float]] = field(default_factory=dict)
+    # Values of the whole run: its costs, and the final policy's entropy and KL from the initial
+    # one.
+    totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True
-    # What the responses of each benchmark depend on besides the model, as far as that is stored
+    # For each suite, the stored settings that its responses depend on besides the model.
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
-    questions: dict[str, dict[str, int]] = field(default_factory=dict)  # see `read_questions`
-    # These are what the training has logged, and what the evaluation of its policy has.
+    # For each suite, a checksum of every question; see `read_questions`.
+    questions: dict[str, dict[str, int]] = field(default_factory=dict)
+    # The warnings that were logged during training, and during the evaluation of the policy.
     warnings: list[LoggedWarning] = field(default_factory=list)
     evaluation_warnings: list[LoggedWarning] = field(default_factory=list)
     # A result that was read from a study's CSV files has no run directory.
@@ -83,12 +94,12 @@ class Result:
 
     @property
     def k(self) -> int | None:
-        """Of the validation; None if it has no accuracy."""
+        """The k of the validation's avg@k, or None if the validation has no accuracy."""
         ks = (name.removeprefix("avg_at_") for name in self.curve if name.startswith("avg_at_"))
         return next(map(int, ks), None)
 
     def values(self, column: str) -> list[float]:
-        """A value for each validation; NaN where it is unknown."""
+        """Returns a column's value at each validation, with NaN where it is unknown."""
         return self.curve.get(column, [math.nan] * len(self.curve.get("rollout_step", ())))
 
     def history(self, kind: str) -> ScoreHistory:

@@ -28,12 +28,15 @@ STORED_WARNINGS = "warnings.json"
 
 
 class StudyIndex(NamedTuple):
-    """What a study tells the commands that compare its results."""
+    """The content of `study.json`, which tells other commands how to compare a study's results."""
 
     design: Design
-    runs: dict[str, Labels]  # by the name of each run directory beside the file, in order
-    evaluation: str | None = None  # the study's evaluation, relative to a run directory
-    suites: Mapping[str, str] = {}  # the names in the table, where they are not those of the suites
+    # Maps the name of each run directory next to `study.json` to its variant, in the study's order.
+    runs: dict[str, Labels]
+    # The folder of the study's evaluation, relative to each run directory.
+    evaluation: str | None = None
+    # Maps a suite to its name in the table, if that differs from the suite's own name.
+    suites: Mapping[str, str] = {}
 
     def write(self, folder: Path) -> None:
         content = self._asdict() | {"design": asdict(self.design)}
@@ -41,7 +44,7 @@ class StudyIndex(NamedTuple):
 
 
 def read_index(folder: Path) -> StudyIndex | None:
-    """None if no study has written to the folder."""
+    """Reads a folder's `study.json`, or returns None if no study has written one."""
     path = folder / INDEX
     if not path.is_file():
         return None
@@ -74,7 +77,7 @@ def write_results(folder: Path, results: Sequence[Result], design: Design) -> No
 
 
 def write_stored_warnings(folder: Path, results: Sequence[Result]) -> None:
-    """Writes the warnings of the runs that have any, so that they outlast the run directories."""
+    """Saves the runs' warnings with the study, so that they outlast the run directories."""
     entries = [
         {
             "variant": result.labels,
@@ -128,7 +131,7 @@ def run_values(result: Result) -> dict[str, float]:
 
 
 def read_results(folder: Path, axes: Sequence[str]) -> list[Result]:
-    """The results that `write_results` has stored; none if it has not."""
+    """Reads the results that `write_results` stored. The list is empty if there are none."""
     points = dict[tuple[Labels, int], list[dict[str, float]]]()
     for labels, seed, values in read_table(folder / "curves.csv", axes):
         points.setdefault((labels, seed), []).append(values)
@@ -158,7 +161,7 @@ def stored_benchmarks(values: Mapping[str, float]) -> dict[str, Benchmark]:
 
 
 def read_table(path: Path, axes: Sequence[str]) -> Iterator[tuple[Labels, int, dict[str, float]]]:
-    """Labels, seed and the numbers of each row; nothing if the file does not exist."""
+    """Yields the labels, seed and numbers of each CSV row, or nothing if the file is missing."""
     if not path.exists():
         return
     fix = "Restore the file that rlzoo study wrote, or remove it and run the study again."

@@ -1,4 +1,4 @@
-"""Computes every number of a comparison, with a note for each that cannot be computed."""
+"""Computes every number of a comparison, and adds a note for each that cannot be computed."""
 
 import math
 from collections.abc import Sequence
@@ -21,32 +21,35 @@ from rlzoo.evaluation.report.comparison.results import COST_NAMES, Design, Label
 from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.statistics import CONFIDENCE, holm
 
-EQUAL_COST = 0.05  # share by which the costs of two variants may differ and count as equal
+# The costs of two variants count as equal if they differ by at most this fraction.
+EQUAL_COST = 0.05
 TOTALS = ("entropy", "kl_to_start", "responses", "tokens", "updates", "seconds")
 
 
 class Reach(NamedTuple):
-    """When a variant reaches the final score of its reference."""
+    """The cost at which a variant reaches the final score of its reference."""
 
     target: float
-    num_reached: int  # single runs
+    num_reached: int  # how many individual runs reach the target
     num_runs: int
-    cost: float  # of the mean curve; NaN if it never does
+    cost: float  # the cost at which the mean curve reaches the target; NaN if it never does
     is_interpolated: bool
 
 
 @dataclass
 class Row:
-    """A variant, with its means over seeds."""
+    """One row of the comparison table: a variant, with its means over seeds."""
 
     labels: Labels
     results: list[Result]
     scores: dict[Metric, Mean] = field(default_factory=dict)
-    differences: dict[Metric, Mean] = field(default_factory=dict)  # minus the reference
-    cost: float = math.nan  # until the last validation
+    # For each metric, this variant's score minus that of the reference.
+    differences: dict[Metric, Mean] = field(default_factory=dict)
+    cost: float = math.nan  # the mean cost up to the last validation
     reach: Reach | None = None
     cost_ratio: Mean | None = None
-    at_equal_cost: Mean | None = None  # the difference in validation, if the costs differ
+    # The difference in validation score at equal cost. It is set only if the total costs differ.
+    at_equal_cost: Mean | None = None
     details: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
@@ -55,12 +58,12 @@ class Row:
         return ", ".join(self.labels)
 
     def values(self, metric: Metric) -> dict[int | None, float]:
-        """By seed, of the results that have the metric."""
+        """Maps each seed to its score on `metric`, skipping results without one."""
         values = {result.seed: metric.value(result) for result in self.results}
         return {seed: value for seed, value in values.items() if math.isfinite(value)}
 
     def curves(self, metric: Metric, cost: str) -> dict[int | None, Curve]:
-        """By seed, of the results that have one."""
+        """Maps each seed to its learning curve, skipping results without one."""
         return {x.seed: curve for x in self.results if (curve := metric.curve(x, cost))}
 
 
@@ -69,18 +72,18 @@ class Comparison(NamedTuple):
     reference: str
     against: str
     validation: Metric | None
-    metrics: list[Metric]  # the validation and the benchmarks
-    is_over_questions: bool  # else intervals and tests are over seeds
+    metrics: list[Metric]  # the validation score, then the metrics of the evaluation suites
+    is_over_questions: bool  # whether intervals and tests are over questions instead of seeds
     rows: list[Row]
-    notes: list[str]  # of the whole table
-    warnings: list[str]  # see `warning_notes`
+    notes: list[str]  # footnotes that apply to the whole table
+    warnings: list[str]  # the warnings that the runs logged; see `warning_notes`
 
 
 def compare_results(results: Sequence[Result], design: Design) -> Comparison:
-    """Compares each variant with the reference of its cell.
+    """Compares each variant with the reference variant that shares all labels but the last.
 
     Args:
-        results: at most one for a variant and seed, in the order of the rows.
+        results: at most one result for each variant and seed, in the order of the table's rows.
     """
     notes = list[str]()
     rows = make_rows(on_common_questions(results, notes))
@@ -121,7 +124,10 @@ def compare_results(results: Sequence[Result], design: Design) -> Comparison:
 
 
 def make_rows(results: Sequence[Result]) -> dict[Labels, Row]:
-    """A row for each variant. Runs that have not ended count only if none of its runs has."""
+    """Groups results into one row for each variant.
+
+    Unfinished runs count only if none of the variant's runs has finished.
+    """
     rows = dict[Labels, Row]()
     cells = list(dict.fromkeys(result.labels[:-1] for result in results))
     for result in sorted(results, key=lambda result: cells.index(result.labels[:-1])):
@@ -180,7 +186,10 @@ def add_differences(row: Row, reference: Row, comparison: Comparison) -> None:
 
 
 def add_details(row: Row, metric: Metric) -> None:
-    """Adds first and best validation, the final pass@k, and the totals that all runs have."""
+    """Adds the first and best validation score, the final pass@k, and the totals to a row.
+
+    A value is left out unless all runs of the variant have it.
+    """
     runs = [result for result in row.results if result.history(metric.kind).trained]
     histories = [run.history(metric.kind) for run in runs]
     values = {
@@ -219,7 +228,7 @@ def add_costs(row: Row, reference: Row | None, metric: Metric, against: str) -> 
 
 
 def difference_at_equal_cost(pairs: Sequence[tuple[Curve, Curve]]) -> Mean:
-    """The difference where the cheaper run of each pair ends."""
+    """Returns the mean score difference at the cost where the cheaper run of each pair ends."""
     scores = []
     for variant, reference in pairs:
         cost = min(variant.costs[-1], reference.costs[-1])
@@ -243,7 +252,7 @@ def add_cost_ratio(row: Row, pairs: Sequence[tuple[Curve, Curve]]) -> None:
 
 
 def correct_p_values(comparison: Comparison) -> None:
-    """Sets `p_holm` of all tests, and says what their number does to a single p-value."""
+    """Sets `p_holm` of all tests, and adds a note on the effect of multiple comparisons."""
     tests = [
         (row.differences, metric)
         for row in comparison.rows

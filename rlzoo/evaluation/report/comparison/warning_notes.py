@@ -1,4 +1,4 @@
-"""The warnings of the compared runs and evaluations: each once, with the variants that had it."""
+"""Lists each warning of the compared runs and evaluations once, with the variants that had it."""
 
 import re
 from collections import Counter
@@ -10,16 +10,20 @@ from rlzoo.logs.warning_files import LoggedWarning, read_warnings
 
 
 def read_run_warnings(folder: Path, run_name: str) -> list[LoggedWarning]:
-    """Reads the warnings of a run or its evaluation. In their paths, `RUN` replaces the name of the
-    run directory, so that they are equal in all runs."""
+    """Reads the warnings of a run or of its evaluation.
+
+    In paths within the messages, `RUN` replaces the name of the run directory, so that the same
+    warning has the same text in all runs.
+    """
     name = re.compile(rf"(?<=/){re.escape(run_name)}(?![\w-]|\.\w)")
     return [x._replace(message=name.sub("RUN", x.message)) for x in read_warnings(folder)]
 
 
 def warning_notes(results: Sequence[Result]) -> dict[str, str]:
-    """Returns a line for each warning of some results, by its `LoggedWarning.key`."""
+    """Returns one line of text for each distinct warning, keyed by its `LoggedWarning.key`."""
     by_result = [[*result.evaluation_warnings, *result.warnings] for result in results]
-    # The log of an earlier version has no kinds, so its warnings take that of one with their text.
+    # Warnings from an earlier rlzoo version have no `kind`. They get the key of a warning that has
+    # a `kind` and the same text.
     keys = {x._replace(kind="").key: x.key for warnings in by_result for x in warnings if x.kind}
     occurrences: dict[str, list[tuple[Result, str]]] = {}
     for result, warnings in zip(results, by_result, strict=True):
@@ -33,8 +37,8 @@ def describe_warning(occurrences: Sequence[tuple[Result, str]], num_runs: Counte
     """Names the variants that had a warning, and quotes the first run's message.
 
     Args:
-        occurrences: each result that had it, with its message.
-        num_runs: of each variant, with or without the warning.
+        occurrences: each result that had the warning, with its message.
+        num_runs: the number of runs of each variant, with or without the warning.
     """
     counts = Counter(variant_name(result) for result, _ in occurrences)
     variants = [
