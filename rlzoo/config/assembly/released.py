@@ -40,7 +40,7 @@ from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.auto import Auto
 from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
-from rlzoo.utils.targets import ancestors, is_kind, target_of
+from rlzoo.utils.targets import ancestors, target_of
 from rlzoo.utils.values import value_at
 
 
@@ -181,7 +181,7 @@ def restore_discount(cfg: Settings) -> None:
     sampler = local.object_at(path) if local.is_local(path) else target_of(cfg.sampler)
     if isinstance(sampler, Auto) and "discount" in defaulted_arguments(sampler):
         set_released_discount(sampler)
-    elif is_kind(sampler, Auto):
+    elif isinstance(sampler, type) and issubclass(sampler, Auto):
         argument = constructor_signature(sampler).parameters.get("discount")
         default = constructor_signature(Auto).parameters["discount"].default
         is_omitted = "discount" not in cfg.sampler and argument and argument.default == default
