@@ -164,7 +164,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
 
 
 def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
-    """Refuses settings that the evaluation sets itself, and warns of those without effect."""
+    """Refuses overrides of keys that the evaluation sets, and warns of those without effect."""
     action = next((name for name in READ_BY if cfg[name] is not None), None)
     for override in overrides:
         key = override.lstrip("+~").partition("=")[0]
@@ -178,12 +178,13 @@ def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
 
 
 def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
-    """The local copy of the questions of a suite, anywhere in a folder.
+    """Searches a folder and its subfolders for the local copy of a suite's questions.
 
     Args:
-        name: of the suite.
-        folder: the setting `copies`.
-        files: possible names without suffix, such as `gsm8k/test`; else it is called as the suite.
+        name: the name of the suite.
+        folder: the folder to search, from the setting `copies`.
+        files: possible file names without suffix, such as `gsm8k/test`. If none exists, a file with
+            the suite's name is used.
     """
     root = Path(folder).expanduser()
     copies = sorted({str(path) for file in files for path in root.rglob(f"{file}.*")})
@@ -198,7 +199,7 @@ def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
 
 
 def check_arguments(arguments: Sequence[str]) -> None:
-    """Raises a UserError for flags, and for models and suites without their keys."""
+    """Raises a UserError for `--flags`, and for a model or suite given without its `KEY=`."""
     if flags := [text for text in arguments if text.startswith("--")]:
         raise no_flag(flags[0], arguments)
     names = [text for text in arguments if re.fullmatch(r"[^=~,\[\]{}][^=\[\]{}]*", text)]
@@ -215,11 +216,12 @@ def suite_names() -> list[str]:
 
 
 def check_evaluation(cfg: DictConfig) -> None:
-    """`check_settings` for conf/evaluate.yaml."""
+    """Checks the types and values of the evaluation settings, like `check_settings` for a run."""
     path = cfg.model.path
     generates = cfg.compare is None and cfg.rescore is None and bool(cfg.eval)
     if generates and isinstance(path, str) and not Path(path).expanduser().exists():
-        model_directory(path, "model")  # raises an error before PyTorch is imported
+        # Called only to report a wrong model path early, before PyTorch is imported.
+        model_directory(path, "model")
     problems: dict[str, str] = {}
 
     def types() -> Iterator[tuple[str, Any]]:
@@ -253,7 +255,7 @@ def evaluate(cfg: DictConfig) -> None:
 
 
 def compare(cfg: DictConfig) -> None:
-    """Prints a table of methods by benchmarks and paired tests, and writes them to files."""
+    """Compares stored evaluations, and prints and saves a score table with paired tests."""
     from rlzoo.evaluation.report.comparison.folders import compare_folders, named_folders
     from rlzoo.evaluation.report.comparison.formats import all_pairs, format_comparison
 

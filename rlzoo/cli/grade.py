@@ -1,6 +1,6 @@
-"""`rlzoo grade REFERENCE RESPONSE [QUESTION]`: whether a response gives the reference answer.
+"""`rlzoo grade REFERENCE RESPONSE [QUESTION]`: checks a response against a reference answer.
 
-Prints correct, wrong or unverifiable, and then what was read of both.
+Prints correct, wrong or unverifiable, and then the answers that the verifier extracted from both.
 """
 
 import argparse
@@ -13,11 +13,12 @@ from rlzoo.utils.input_limits import load_json
 
 REFERENCE_HELP = r"""such as '\frac{1}{2}', or a list of accepted answers: '["2", "-2"]'"""
 QUESTION_HELP = "as in training, an answer that is copied from it is wrong"
-RESULTS = ("correct", "wrong", "unverifiable")  # the first that an accepted answer gives counts
+# The possible results, best first. With several accepted answers, the best result is reported.
+RESULTS = ("correct", "wrong", "unverifiable")
 
 
 def accepted_answers(reference: str) -> list[str]:
-    """The texts of a JSON list, or else the reference answer itself."""
+    """Returns the accepted answers: the strings of a JSON list, or else `reference` itself."""
     with suppress(ValueError):
         answers = load_json(reference)
         if isinstance(answers, list) and {*map(type, answers)} == {str}:
@@ -26,7 +27,10 @@ def accepted_answers(reference: str) -> list[str]:
 
 
 def texts_last(argv: Sequence[str]) -> list[str]:
-    """A command line with its texts after `--`, so that -1/2 is an answer and no option."""
+    """Moves the positional arguments behind `--`, so that argparse takes -1/2 for an answer.
+
+    Otherwise an answer that begins with a minus sign would be parsed as an option.
+    """
     options = []
     texts: list[str] = []
     arguments = iter(argv)

@@ -1,4 +1,4 @@
-"""What `plan=true` and `trial=true` say about partial rollouts."""
+"""Estimates the speedup from partial rollouts, and words the advice of `plan=` and `trial=true`."""
 
 import time
 from collections.abc import Sequence
@@ -18,16 +18,18 @@ from rlzoo.types import Rollouts
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import derive_seed
 
-MIN_SPEEDUP = 1.25  # of a rollout step, which is worth training on older tokens
+# Partial rollouts train on older tokens, so they are advised only if they make a rollout step at
+# least this many times as fast.
+MIN_SPEEDUP = 1.25
 
 
 class Gain(NamedTuple):
-    """Partial rollouts in one rollout step of a trial."""
+    """The time that partial rollouts would save in one rollout step of a trial."""
 
     segment_tokens: int
-    longest: int  # tokens of the step's longest response
-    step_seconds: float  # with whole responses
-    saved_seconds: float | None  # None if they were not measured
+    longest: int  # the length of the step's longest response, in tokens
+    step_seconds: float  # the duration of the step without partial rollouts
+    saved_seconds: float | None  # None if the saving was not measured
 
     @property
     def speedup(self) -> float | None:
@@ -37,16 +39,19 @@ class Gain(NamedTuple):
 
 
 def segment_tokens_of(cfg: DictConfig, sampler: Sampler | None = None) -> int | None:
-    """The run's `partial_rollout_tokens`, or else the usual number; None if the run cannot have
-    partial rollouts.
+    """Returns the value of `partial_rollout_tokens` for which the speedup is estimated.
+
+    That is the run's setting, or the recommended value if it has none. Returns None if the run
+    cannot use partial rollouts.
 
     Args:
-        sampler: that of `cfg`, if it is built already.
+        sampler: the run's sampler, if it has already been built.
 
     Raises:
-        UserError: it cannot, but the setting asks for them.
+        UserError: `partial_rollout_tokens` is set, but the run cannot use partial rollouts.
     """
-    if "partial_rollout_tokens" not in cfg.datamodule:  # algo=sft
+    # The data module of `algo=sft` has no such setting.
+    if "partial_rollout_tokens" not in cfg.datamodule:
         return None
     if cfg.datamodule.max_staleness and not is_set(cfg):
         return None
@@ -73,10 +78,13 @@ def is_set(cfg: DictConfig) -> bool:
 
 
 def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
-    """Returns a line of `plan=true`, whose advice follows the middle length.
+    """Returns the line about partial rollouts that `plan=true` prints.
+
+    The advice depends on the speedup at the middle one of the assumed response lengths.
 
     Args:
-        speedups: of a rollout step at each mean length, the shortest first; empty if unknown.
+        speedups: the speedup of a rollout step at each assumed mean response length, the shortest
+            first. Empty if it is unknown.
     """
     setting = f"partial_rollout_tokens={tokens}"
     if not speedups:
@@ -89,7 +97,10 @@ def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
 
 
 def trial_note(cfg: DictConfig, gain: Gain) -> str | None:
-    """A line of `trial=true`; None if the run neither has partial rollouts nor could use them."""
+    """Returns the line about partial rollouts that `trial=true` prints.
+
+    Returns None if the run does not use partial rollouts and would gain nothing from them.
+    """
     setting = f"partial_rollout_tokens={gain.segment_tokens}"
     if gain.longest <= gain.segment_tokens:
         note = f"{setting} gains nothing: the longest response has {gain.longest} tokens."
@@ -104,7 +115,10 @@ def trial_note(cfg: DictConfig, gain: Gain) -> str | None:
 
 
 def trial_advice(cfg: DictConfig, gain: Gain) -> tuple[dict[str, int | None], str] | None:
-    """A setting to add and its reason, if the run should have or lose partial rollouts."""
+    """Returns an override that turns partial rollouts on or off, with its reason.
+
+    Returns None if the run's setting is already right, or if the speedup was not measured.
+    """
     if gain.speedup is None or (gain.speedup >= MIN_SPEEDUP) == is_set(cfg):
         return None
     if is_set(cfg):
@@ -114,9 +128,13 @@ def trial_advice(cfg: DictConfig, gain: Gain) -> tuple[dict[str, int | None], st
 
 
 def steady_groups(rollouts: Rollouts, segment_tokens: int) -> list[Group]:
-    """The work of a step with partial rollouts, if every step starts responses like these: each
-    of them once from its start, and once from each of its cuts."""
-    groups: dict[tuple[int, int], Group] = {}  # by prompt and tokens so far
+    """Returns the unfinished responses that a typical step with partial rollouts would extend.
+
+    If every step starts responses like `rollouts`, then each step generates every segment of them
+    once. So each response appears once empty, and once cut at each multiple of `segment_tokens`.
+    """
+    # The key is the prompt's index and the number of tokens generated so far.
+    groups: dict[tuple[int, int], Group] = {}
     for i, prompt in enumerate(rollouts.group_ids.tolist()):
         for length in range(0, len(rollouts.responses[i]), segment_tokens):
             response = PartialResponse(
@@ -133,8 +151,11 @@ def steady_groups(rollouts: Rollouts, segment_tokens: int) -> list[Group]:
 def generation_seconds(
     generator: RolloutGenerator, rollouts: Rollouts, segment_tokens: int
 ) -> float:
-    """Seconds that the slowest rank needs for `steady_groups`, whose tokens count as those of
-    pilots; collective. The engine must have the policy's weights."""
+    """Generates one segment for all `steady_groups`, and returns the slowest rank's seconds.
+
+    All ranks must call it, and the engine must have the policy's weights. The generated tokens are
+    counted as pilot tokens.
+    """
     groups = steady_groups(rollouts, segment_tokens)
     rank, num_ranks = world()
     indices = groups_of_ranks(groups, generator.params, segment_tokens, num_ranks)[rank]

@@ -1,8 +1,9 @@
 """`plan=true`: estimates the memory, responses and hours of a run without loading anything.
 
-The length of responses is unknown, so tokens and hours are given for three mean lengths. A run that
-does not fit is estimated too, with the settings that would fit, and so is one that its start would
-refuse (`rlzoo.cli.plan_checks`). On several GPUs, the plan compares layouts.
+The length of responses is unknown in advance, so tokens and hours are given for three mean lengths.
+A run that does not fit into memory is still estimated, and the plan names settings that would fit.
+A run that would be refused at its start is estimated too (see `rlzoo.cli.plan_checks`). On several
+GPUs, the plan also compares layouts, which are ways to distribute the run over the GPUs.
 """
 
 from collections.abc import Iterator, Sequence
@@ -57,37 +58,50 @@ from rlzoo.models import flops
 from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.utils.targets import target_of
 
-MEAN_LENGTHS = (0.25, 0.5, 1.0)  # of a response, as shares of its maximum length
-DEFAULT_GPU = "h100"  # for plan=true on a machine without a GPU
-HOST_BYTES = 2e12  # The memory of a machine other than this one is assumed to be a DGX H100's.
+# The mean response lengths that a plan assumes, as shares of the maximum response length.
+MEAN_LENGTHS = (0.25, 0.5, 1.0)
+# `plan=true` assumes this GPU for a GPU run if this machine has none.
+DEFAULT_GPU = "h100"
+# A plan for another machine assumes this much host memory, which is that of a DGX H100.
+HOST_BYTES = 2e12
 
 
 class Plan(NamedTuple):
     memory: Forecast
     gpu: flops.Gpu | None
-    work: list[Work]  # for several mean lengths; none if the run generates nothing
-    hours: list[dict[str, float]]  # of each, by phase; empty on a CPU
-    passes: int = 0  # that end the run, if the size of the data is unknown
-    speedups: Sequence[float] = ()  # of a rollout step with partial rollouts, at each mean length
-    segment_tokens: int | None = None  # of those partial rollouts
-    added: AddedResponses | None = None  # None if the algorithm has no estimate
-    refusals: Sequence[str] = ()  # see `PlanChecks`
+    # One entry for each assumed mean response length. Empty if the run generates no responses.
+    work: list[Work]
+    # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU.
+    hours: list[dict[str, float]]
+    # The number of passes over the data that end the run, if the size of the data is unknown.
+    # Otherwise 0.
+    passes: int = 0
+    # The speedup of a rollout step from partial rollouts, at each mean response length.
+    speedups: Sequence[float] = ()
+    # The value of `partial_rollout_tokens` that `speedups` assumes.
+    segment_tokens: int | None = None
+    # The extra responses that `extend_rollouts` generates. None if the algorithm gives no estimate.
+    added: AddedResponses | None = None
+    # The errors that would stop the run at its start, from `PlanChecks`.
+    refusals: Sequence[str] = ()
     unchecked: Sequence[str] = ()
-    layouts: Sequence[LayoutHours] = ()  # Those that fit, the fastest at the middle length first.
+    # The GPU layouts that fit into memory, sorted by their hours at the middle response length.
+    layouts: Sequence[LayoutHours] = ()
 
     @property
     def middle_hours(self) -> float | None:
-        """The hours of the run at the middle length; None if there is no estimate."""
+        """The run's total hours at the middle response length, or None without an estimate."""
         if not self.hours or not self.hours[0]:
             return None
         return sum(self.hours[len(self.hours) // 2].values())
 
 
 def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> Plan:
-    """Estimates a run whose settings were checked.
+    """Estimates the memory, work and hours of a run. Its settings must already be checked.
 
     Args:
-        mean_lengths: of a response, as ascending shares of its maximum length.
+        mean_lengths: the mean response lengths to assume, as ascending shares of the maximum
+            response length.
 
     Raises:
         UserError: the model's configuration is missing, or a GPU is named for a run on a CPU.
@@ -114,11 +128,17 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
 
 
 def assume_machine(cfg: DictConfig) -> Assumptions:
-    """Describes this machine for `plan=true`, or one with the named GPU and all packages."""
+    """Returns the hardware and packages that the plan assumes.
+
+    `plan=true` uses this machine. For a named GPU, or a GPU run on a machine without one, the plan
+    assumes another machine on which all optional packages are installed.
+    """
     gpu = planned_gpu(cfg)
     size = local_data(cfg)
     if gpu is not None and not (cfg.plan is True and torch.cuda.is_available()):
-        has_vllm = gpu.peak is not None  # engine=auto is transformers on a GPU without bfloat16
+        # On a GPU without bfloat16, which has no `peak`, engine=auto chooses transformers and not
+        # vLLM.
+        has_vllm = gpu.peak is not None
         return Assumptions(gpu.memory, has_vllm, read_config, size, gpu, HOST_BYTES)
     return Assumptions(
         device_bytes=machine_bytes() / cfg.trainer.devices if gpu is None else gpu.memory,
@@ -138,8 +158,10 @@ def estimate(
     mean_lengths: Sequence[float],
     tokens: int | None,
 ) -> Plan:
-    """Estimates the work and the hours of a run, its hours in other layouts, and its gain from
-    partial rollouts of so many tokens."""
+    """Estimates a run's work and hours, also for other GPU layouts and with partial rollouts.
+
+    `tokens` is the value of `partial_rollout_tokens` for which the speedup is estimated.
+    """
     cfg = resolved.settings
     size = resolved.data_size
     forecast = resolved.forecast
@@ -172,8 +194,10 @@ def estimate(
 
 
 def local_data(cfg: DictConfig) -> DataSize | None:
-    """The size of the data if they are files on this machine; None if they are not, or if they
-    cannot be read, which `PlanChecks` reports."""
+    """Returns the size of the data set if it consists of readable files on this machine.
+
+    Otherwise returns None. `PlanChecks` reports files that cannot be read.
+    """
     if not has_local_data(cfg):
         return None
     size = None
@@ -185,7 +209,7 @@ def local_data(cfg: DictConfig) -> DataSize | None:
 
 
 def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
-    """The GPU named by `plan=`, or the one of this machine; None for a run on a CPU."""
+    """Returns the GPU that `plan=` names, or this machine's GPU; None for a run on a CPU."""
     if not on_gpu(cfg):
         if cfg.plan is True:
             return None
@@ -200,7 +224,7 @@ def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
 
 
 def plan_lines(cfg: DictConfig) -> Iterator[str]:
-    """The estimate as text, line by line."""
+    """Yields the lines that `plan=` prints."""
     plan = plan_run(cfg)
     devices = cfg.trainer.devices * cfg.trainer.num_nodes
     device = "CPU process" if plan.gpu is None else f"{plan.gpu.name} of {gb(plan.gpu.memory)} GB"
@@ -217,7 +241,7 @@ def plan_lines(cfg: DictConfig) -> Iterator[str]:
 
 
 def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
-    """Whether the run fits, what ends it, and what the figures leave out."""
+    """Yields notes on whether the run fits, which limit ends it, and what the estimates omit."""
     forecast = plan.memory
     limits = cfg.limits
     phase = exceeding_phase(forecast)
@@ -291,7 +315,7 @@ def batch_note(forecast: Forecast, step: GenerationWork) -> str:
 
 
 def hours_note(plan: Plan) -> str:
-    """What the hours leave out, or why there are none."""
+    """Returns a note on what the estimated hours omit, or on why there is no estimate."""
     if plan.gpu is None:
         return "There are no estimates of hours on a CPU. Measure with limits.max_seconds=60."
     if not plan.hours[0]:

@@ -1,5 +1,8 @@
-"""Runs the checks of a run's start for `plan=`, as far as they need only settings and the model's
-configuration. The plan is for any machine, so they ask for no GPU, vLLM, DeepSpeed or peft."""
+"""Runs a training run's start-up checks for `plan=`, without loading the model.
+
+Only checks that need no more than the settings and the model's configuration are run. A plan may be
+for another machine, so no check requires a GPU, vLLM, DeepSpeed or peft.
+"""
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -41,11 +44,12 @@ from rlzoo.types import Prompt
 from rlzoo.utils.server_split import check_one_machine, configured_split
 from rlzoo.utils.targets import build, is_kind, target_of
 
-PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")  # their constructors load nothing
+# A plan can build the rewards of these modules, because their constructors load nothing.
+PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")
 
 
 class NoPrompts:
-    """Takes the place of the data."""
+    """An empty prompt source, with which a data module can be built without loading data."""
 
     template = PromptTemplate()
 
@@ -54,17 +58,19 @@ class NoPrompts:
 
 
 class PlanChecks:
-    """Collects what a run would refuse at its start, and what only the run can check.
+    """Collects the errors that would stop a run at its start, and lists what cannot be checked.
 
     Args:
-        model: on the meta device.
+        model: the policy, on the meta device.
         has_vllm: whether engine=auto is vLLM.
-        automatic: the sizes that a run fits to its data.
+        automatic: the names of the data module's sizes that the user has not set, and that the run
+            adapts to its data.
 
     Attributes:
-        sampler: the run's, once a check has built it.
-        refusals: the run's messages.
-        unchecked: the subjects that need a tokenizer, data or a part that a plan does not build.
+        sampler: the run's sampler, once a check has built it.
+        refusals: the error messages with which the run would stop.
+        unchecked: what could not be checked, because it needs the tokenizer, the data or a
+            component that a plan does not build.
     """
 
     def __init__(
@@ -76,7 +82,8 @@ class PlanChecks:
         self.model = model
         self.automatic = automatic
         self.engine = self.cfg.get("engine") or {}
-        if "vllm" in self.engine and "transformers" in self.engine:  # engine=auto
+        # engine=auto holds the settings of both engines.
+        if "vllm" in self.engine and "transformers" in self.engine:
             self.engine = self.engine["vllm" if has_vllm else "transformers"]
         self.sampler: Sampler | None = None
         self.refusals: list[str] = []
@@ -96,7 +103,7 @@ class PlanChecks:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Records the refusal that ends a block."""
+        """Catches a UserError in the block and adds its message to `refusals`."""
         try:
             yield
         except UserError as error:
@@ -174,8 +181,11 @@ class PlanChecks:
                 check()
 
     def data_module(self) -> RolloutDataModule:
-        """The run's data module without prompts. The checks ask only what its engine can do, and
-        whether it has an environment, so it gets descriptions of both."""
+        """Builds the run's data module, without prompts.
+
+        The checks only ask what the engine supports and whether there is an environment. So the
+        data module gets descriptions of the two instead of real objects.
+        """
         cfg = self.cfg
         sampler: Sampler = build(cfg.sampler)
         self.sampler = sampler
@@ -197,7 +207,10 @@ class PlanChecks:
         return data
 
     def plain_reward(self) -> WeightedReward | None:
-        """The reward; None if a part may load a model, or need a key or a sandbox."""
+        """Builds the reward, or returns None if that might be costly or impossible here.
+
+        A part outside PLAIN_REWARDS may load a model, or need an API key or a sandbox.
+        """
         node = all_reward_parts(self.cfg)
         parts = (node.get("parts") or {"": node}).values() if node else ()
         if all(str(part.get("_target_")).startswith(PLAIN_REWARDS) for part in parts if part):
@@ -207,7 +220,7 @@ class PlanChecks:
 
 
 def highest_temperature(cfg: DictConfig) -> float:
-    """Of training, the validation split and the suites."""
+    """Returns the highest sampling temperature of training, validation and evaluation suites."""
     temperatures = [cfg.datamodule.temperature, cfg.datamodule.get("val_temperature")]
     temperatures += [
         suite.get("temperature") for suite in (cfg.get("eval") or {}).values() if suite
@@ -216,7 +229,7 @@ def highest_temperature(cfg: DictConfig) -> float:
 
 
 def has_local_data(cfg: DictConfig) -> bool:
-    """Whether the data are files on this machine."""
+    """Returns whether the data set consists of files that exist on this machine."""
     values = [data.get("path") or () for data in data_nodes(cfg).values()]
     paths = [path for value in values for path in ([value] if isinstance(value, str) else value)]
     return bool(paths) and all(Path(file).expanduser().exists() for file in paths)

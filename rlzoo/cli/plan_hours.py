@@ -1,4 +1,4 @@
-"""Estimates the hours of a planned run from those of its rollout steps (`rlzoo.memory.speed`)."""
+"""Estimates the hours of a planned run from the time per rollout step (`rlzoo.memory.speed`)."""
 
 from functools import partial
 from typing import NamedTuple
@@ -18,21 +18,25 @@ BETWEEN_STEPS = ("pilots", "validation", "planning")
 
 
 class HoursEstimate(NamedTuple):
-    """What the hours of a run depend on, besides its layout and the length of its responses."""
+    """The inputs for estimating a run's hours, apart from its GPU layout and response length."""
 
     cfg: DictConfig
     algo: Trainable
-    model: PreTrainedModel  # It is on the meta device.
+    model: PreTrainedModel  # on the meta device
     gpu: Gpu
-    segment_tokens: int | None  # The tokens of partial rollouts; None generates whole responses.
+    # The value of `partial_rollout_tokens`, or None if responses are generated whole.
+    segment_tokens: int | None
 
     @property
     def prompt(self) -> float:
         return PROMPT_LENGTH * int(self.cfg.datamodule.max_prompt_tokens)
 
     def by_phase(self, forecast: Forecast, work: Work) -> dict[str, float]:
-        """Returns the hours of each phase. Generation is only known for vLLM. Weight syncs, the
-        verifier, checkpoints and the start are left out."""
+        """Returns the estimated hours of each phase of the run.
+
+        Generation is estimated only for vLLM. Weight syncs, the verifier, checkpoints and start-up
+        are left out.
+        """
         seconds = self.engine_seconds(forecast, work) | self.trainer_seconds(forecast, work)
         return {name: value / 3600 for name, value in seconds.items() if value}
 
@@ -53,7 +57,7 @@ class HoursEstimate(NamedTuple):
         return seconds
 
     def calls(self, work: Work) -> dict[str, tuple[int, GenerationWork]]:
-        """Returns, for each phase that generates, its number of calls and all their responses."""
+        """Returns the number of engine calls and their total work, by phase that generates."""
         data = self.cfg.datamodule
         limit = data.max_response_tokens
         whole = GenerationWork(0, self.prompt, work.mean, limit)
@@ -83,12 +87,13 @@ class HoursEstimate(NamedTuple):
         passes = trainer_work(self.algo, self.model, forecast.inputs, step)
         of_step = trainer_seconds(forecast, self.gpu, passes)
         seconds = {name: work.steps * value for name, value in of_step.items()}
-        # This is an upper bound, since only correct pilots are scored.
+        # This assumes a forward pass for every pilot response. It is an upper bound, since only
+        # correct pilots are scored.
         operations = passes.forward * work.pilots
         seconds["planning"] = passing_seconds(operations, self.gpu, forecast.inputs.setting.ranks)
         return seconds
 
 
 def step_hours(hours: dict[str, float]) -> float:
-    """Returns the hours of all rollout steps, without what happens between them."""
+    """Returns the total hours of the rollout steps, without the phases in BETWEEN_STEPS."""
     return sum(value for name, value in hours.items() if name not in BETWEEN_STEPS)

@@ -1,4 +1,4 @@
-"""What `plan=` says about the layouts of a run on several GPUs."""
+"""The part of `plan=` that compares layouts, which are ways to distribute a run over GPUs."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -11,11 +11,12 @@ from rlzoo.memory.layouts import Layout, layout_of
 from rlzoo.models.flops import Gpu
 
 NUM_SHOWN = 3
-MUCH_SLOWER = 1.2  # A run that takes more than so many times the fastest layout's hours is told.
+# The plan points out a faster layout if the run takes more than this many times as long.
+MUCH_SLOWER = 1.2
 
 
 class LayoutHours(NamedTuple):
-    """The hours of a run in a layout, if its responses have a mean of so many tokens."""
+    """A run's estimated hours in one GPU layout, at a mean response length of `mean` tokens."""
 
     layout: Layout
     hours: float
@@ -25,7 +26,7 @@ class LayoutHours(NamedTuple):
 def rank_layouts(
     estimate: HoursEstimate, forecasts: Iterable[Forecast], work: Work
 ) -> list[LayoutHours]:
-    """Returns the layouts of some forecasts, the fastest first."""
+    """Estimates the hours of each forecast's GPU layout, and sorts the fastest first."""
     ranking = []
     for forecast in forecasts:
         hours = sum(estimate.by_phase(forecast, work).values())
@@ -36,7 +37,7 @@ def rank_layouts(
 def layout_rows(
     ranking: Sequence[LayoutHours], forecast: Forecast, hours: float
 ) -> Iterator[list[str]]:
-    """Yields the table of the fastest layouts, and of the run's own, which takes so many hours."""
+    """Yields the rows of a table of the fastest layouts and the run's own, which takes `hours`."""
     own = layout_of(forecast.inputs)
     shown = {x.layout: x.hours for x in ranking[:NUM_SHOWN]} | {own: hours}
     decimals = 1 if min(shown.values()) >= 1 else 2
@@ -48,10 +49,10 @@ def layout_rows(
 def layout_notes(
     ranking: Sequence[LayoutHours], forecast: Forecast, hours: float | None, gpu: Gpu | None
 ) -> Iterator[str]:
-    """Yields why `auto` has chosen the run's layout, and a better one if there is one.
+    """Yields notes on why `auto` chose the run's GPU layout, and on a better layout, if any.
 
     Args:
-        hours: of the run; None if it does not fit, or if there is no estimate.
+        hours: the run's estimated hours; None if it does not fit, or if there is no estimate.
     """
     if forecast.layout_line:
         yield forecast.layout_line

@@ -19,7 +19,7 @@ ROWS = {
 def work_rows(
     works: Sequence[Work], by_phase: Sequence[Mapping[str, float]]
 ) -> Iterator[list[str]]:
-    """Rows of the first table, with a column for each mean length."""
+    """Yields the rows of the table of work and hours, with a column per mean response length."""
     if not works:
         return
     for name, field in ROWS.items():
@@ -35,7 +35,7 @@ def work_rows(
 
 
 def memory_rows(forecast: Forecast) -> Iterator[list[str]]:
-    """Rows of the second table: GB of a device, with a column for each phase."""
+    """Yields the rows of the memory table: GB per device, with a column for each phase."""
     phases = {name: dict(getattr(forecast, name)) for name in forecast.phases}
     for sizes in phases.values():
         weights = min(forecast.inputs.engine.weights, sizes.get("engine", 0))
@@ -49,7 +49,7 @@ def memory_rows(forecast: Forecast) -> Iterator[list[str]]:
 
 
 def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Aligned text, with a dot for 0."""
+    """Formats rows as lines with aligned columns, showing each zero as a dot."""
     cells = [["." if cell in ("0", "0.0") else cell for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for first, *rest in cells:

@@ -27,21 +27,27 @@ QUESTIONS = {
 
 
 class Work(NamedTuple):
-    """What a run does until its first limit, if its responses have some mean length."""
+    """The steps, responses and validations of a run until its first limit, at one response
+    length.
+    """
 
-    mean: float  # The mean tokens of a response.
+    mean: float  # The assumed mean length of a response, in tokens.
     steps: int  # The number of rollout steps.
     updates: int  # An upper bound, since updates without a gradient are skipped.
     responses: int  # The number of responses for training.
-    plans: int  # How often the sampler allocates budgets.
+    plans: int  # How often the sampler allocates responses to prompts.
     pilots: int  # The number of pilot responses.
-    reused: int  # The number of pilots that also count in `responses`.
+    # The number of pilot responses that are also trained on, and so also count in `responses`.
+    reused: int
     validations: int
     validated: int  # The number of responses in all validations.
-    ended_by: str | None  # The first limit; None if there is none and this is one epoch.
+    # The limit that ends the run. None if there is no limit, and the counts are for one epoch.
+    ended_by: str | None
     added: int = 0  # The number of responses that `extend_rollouts` generates.
-    added_mean: float = 0.0  # The mean new tokens of an added response.
-    validated_length: float = 1.0  # A validation response is so many times as long as `mean`.
+    # The mean number of newly generated tokens in a response that `extend_rollouts` adds.
+    added_mean: float = 0.0
+    # The mean length of a validation response, as a multiple of `mean`.
+    validated_length: float = 1.0
 
     @property
     def tokens(self) -> float:
@@ -63,24 +69,24 @@ def count_work(
     val_lengths: Sequence[int] = (),
     steps: int | None = None,
 ) -> Work:
-    """The work of a run until its first limit.
+    """Counts the steps, responses and validations of a run until it reaches its first limit.
 
     Args:
-        mean: tokens of a response.
-        num_validated: questions of the validation set, if they were counted.
-        updates: of a rollout step; None reads the settings.
-        added: by the algorithm's `extend_rollouts`.
-        context: the model's positions, which limit the responses of validation too.
+        mean: the mean length of a response, in tokens.
+        num_validated: the number of questions in the validation set, if it is known.
+        updates: the number of updates per rollout step; None reads it from the settings.
+        added: the extra responses that the algorithm's `extend_rollouts` generates.
+        context: the model's context length, which also limits the length of validation responses.
         sampler, sampled: see `expected_length`.
-        val_lengths: the tokens of some responses at validation's highest length limit. Without
-            them, lengths are taken to grow in proportion to the limit.
-        steps: counts the work of so many rollout steps, whatever the limits are.
+        val_lengths: the lengths of some responses that were sampled with validation's highest
+            length limit. Without them, lengths are assumed to grow in proportion to the limit.
+        steps: if given, the work of this many rollout steps is counted, whatever the limits are.
     """
     costs, length = expected_length(cfg, mean, updates, added, sampler, sampled)
     last_step, ended_by = length or (costs.steps_per_epoch, None)
     steps = steps or last_step
     plans = math.ceil(steps / costs.steps_per_epoch)
-    # The interval of validation follows the settings, whatever a sampler adds.
+    # The validation interval is based on `responses_per_step`, even if a sampler generates more.
     per_step = costs._replace(responses=cfg.datamodule.responses_per_step).mean_responses
     times, by_limit = validations(cfg, steps, per_step, num_validated)
     validated = by_limit.total()
@@ -111,12 +117,13 @@ def count_work(
 def validations(
     cfg: DictConfig, steps: int, per_step: float, prompts: int | None
 ) -> tuple[int, Counter[int]]:
-    """How often a run is validated, first and last included, and the number of these responses for
-    each maximum length.
+    """Counts a run's validations, including those at its start and end, and their responses.
+
+    The responses are counted separately for each limit on the response length.
 
     Args:
-        per_step: responses of a rollout step, pilots included.
-        prompts: of the validation set; None: as many as the configuration allows.
+        per_step: the number of responses per rollout step, pilots included.
+        prompts: the number of validation prompts; None assumes as many as the settings allow.
     """
     if OmegaConf.select(cfg, "callbacks.validation") is None:
         return 0, Counter()
@@ -126,7 +133,8 @@ def validations(
             x.get("num_val") or x.get("val_prompts") or 0 for x in data_nodes(cfg).values()
         )
     limit = cfg.datamodule.get("val_max_response_tokens") or cfg.datamodule.max_response_tokens
-    # Each set has an interval (None for the default one), responses, and their maximum length.
+    # Each validation set has one entry: its interval in steps (None for the default), its number of
+    # responses, and their length limit.
     costs: list[tuple[int | None, int, int]] = [(None, prompts * k, limit)]
     for name, suite in suites(cfg).items():
         responses = (questions(name, suite) or 0) * (suite.k or k)
@@ -142,10 +150,10 @@ def validations(
 
 
 def suites(cfg: DictConfig) -> dict[str, DictConfig]:
-    """Benchmarks that a run is validated on, by name."""
+    """Returns the benchmarks on which a run is validated, by name."""
     return dict(OmegaConf.select(cfg, "callbacks.validation.suites") or {})
 
 
 def questions(name: str, suite: DictConfig) -> int | None:
-    """The size of a benchmark; None if only its file tells."""
+    """Returns the number of questions in a benchmark, or None if its file would have to be read."""
     return suite.data.get("num_test") or QUESTIONS.get(name)

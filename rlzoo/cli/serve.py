@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 
 LENGTHS = {"max_prompt_tokens", "max_response_tokens"}
-WATCH_SECONDS = 0.5  # between two looks at whether the servers still run
+WATCH_SECONDS = 0.5  # the interval at which `watch` checks that the servers still run
 
 
 def read_settings(arguments: Sequence[str]) -> DictConfig:
-    """A run's settings, with servers of its own in place of any addresses."""
+    """Composes a run's settings, changed to start local servers instead of using addresses."""
     from rlzoo.config.composition import compose_config
     from rlzoo.config.schema import check_settings
     from rlzoo.run import expand_arguments
@@ -46,7 +46,10 @@ def read_settings(arguments: Sequence[str]) -> DictConfig:
 
 
 def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
-    """The run's engine. The data is read only if the lengths or the images depend on it."""
+    """Builds the run's server engine.
+
+    The data is read only if it determines the length limits or whether there are images.
+    """
     import torch
 
     from rlzoo.config.answers import adapt_to_rewards
@@ -63,7 +66,8 @@ def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
     if may_have_images or LENGTHS & {*automatic_sizes(cfg)}:
         adapt_to_rewards(cfg)
         resolve_data(cfg)
-    # A new run refuses a directory that has files, and several machines may serve it.
+    # The servers get their own directory, because a new run refuses one that already has files. The
+    # host name is included because several machines may serve the same run.
     cfg.run_dir = f"outputs/{run_name()}-servers-{socket.gethostname()}"
     engine: VLLMServerEngine = build(cfg.engine, eos_token_ids=[])
     engine.expect(cfg.model.get("images") is True, cfg.get("environment") is not None)
@@ -108,7 +112,10 @@ def serve(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
 
 
 def watch(local: "LocalServers") -> None:
-    """Reports each server that ends. A run goes on with the others."""
+    """Reports each server that ends, and raises a UserError once all have ended.
+
+    A training run continues with the remaining servers.
+    """
     running = local.addresses
     while running:
         time.sleep(WATCH_SECONDS)
@@ -140,7 +147,9 @@ def main(argv: Sequence[str]) -> None:
             print_commands(engine, options.host, options.port)
             return
         signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # SLURM's warning: the run finishes its step
+        # SLURM sends SIGUSR1 before the time limit. The servers must stay up while the run finishes
+        # its rollout step.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         serve(engine, options.host, options.port)
     except UserError as error:
         parser.exit(2, f"rlzoo serve: {error}\n")

@@ -1,4 +1,4 @@
-"""What `plan=` estimates of the run's own servers."""
+"""The part of `plan=` that estimates the vLLM servers which a run starts itself."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -19,13 +19,13 @@ from rlzoo.utils.server_split import (
 
 
 class ServerPlan(NamedTuple):
-    """Servers on GPUs. Bytes are those of one server, over all its GPUs."""
+    """The estimated memory of a run's vLLM servers. Bytes are per server, over all its GPUs."""
 
     split: ServerSplit
     shape: Shape
     weights: float
     cache: float
-    fits: bool  # whether the cache holds a response of the maximum length
+    fits: bool  # whether the KV cache can hold one response of the maximum length
     max_num_seqs: int
 
     def generation_seconds(self, work: GenerationWork, gpu: Gpu) -> float:
@@ -35,7 +35,7 @@ class ServerPlan(NamedTuple):
 
 
 def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> ServerPlan | None:
-    """None without own servers, and on a CPU."""
+    """Estimates the memory of the servers that a run starts; None without any, or on a CPU."""
     split = configured_split(cfg.engine)
     if split is None or gpu is None:
         return None
@@ -50,7 +50,7 @@ def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> Serv
 
 
 def server_notes(cfg: DictConfig, plan: ServerPlan | None) -> Iterator[str]:
-    """How trainer and servers share the machine, and whether a server fits."""
+    """Yields notes on how trainer and servers share the GPUs, and on whether a server fits."""
     split = configured_split(cfg.engine)
     if split is None:
         return

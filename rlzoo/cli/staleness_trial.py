@@ -1,4 +1,4 @@
-"""What `trial=true` says about `max_staleness`."""
+"""The part of `trial=true` that predicts the speedup from `max_staleness` and advises a value."""
 
 import copy
 import math
@@ -24,22 +24,26 @@ from rlzoo.evaluation.report.staleness_gain import (
     run_has_server,
 )
 
-MAX_STEPS = 256  # of a run that are simulated
+# At most this many rollout steps of a run are simulated.
+MAX_STEPS = 256
 
 
 class Outlook(NamedTuple):
-    """The rollout steps that a run would have without staleness."""
+    """The simulated timings of a run's rollout steps without staleness, to predict a speedup."""
 
     steps: list[StepSeconds]
     has_server: bool
 
 
 class StalenessCheck(Callback):
-    """Finds out in a trial whether its run can have `max_staleness`, and refuses it as the run
-    would. The trial itself has no prefetching and no partial rollouts.
+    """Checks during a trial whether the full run could use `max_staleness`.
+
+    If the setting is used but not supported, it raises the same error as the run would. The trial
+    itself has neither prefetching nor partial rollouts, so the check restores both settings on a
+    copy of the data module.
 
     Args:
-        cfg: the settings of the run.
+        cfg: the settings of the full run.
     """
 
     def __init__(self, cfg: DictConfig) -> None:
@@ -59,10 +63,11 @@ class StalenessCheck(Callback):
 def read_outlook(
     cfg: DictConfig, trial_dir: Path, episode_seconds: Sequence[Sequence[float]], work: Work
 ) -> Outlook | None:
-    """The outlook of a run from the metrics of its trial; None if its loggers write none.
+    """Simulates the run's step timings from the trial's metrics.csv; None without that file.
 
     Args:
-        episode_seconds: of each step of the trial, what each episode spent in tools or its agent.
+        episode_seconds: for each step of the trial, the seconds that each episode spent in its
+            tools or its agent.
     """
     if not (trial_dir / "metrics.csv").exists():
         return None
@@ -74,14 +79,16 @@ def read_outlook(
 def simulated_steps(
     measured: Sequence[StepSeconds], episode_seconds: Sequence[Sequence[float]], work: Work
 ) -> list[StepSeconds]:
-    """The steps of a run, from the few of its trial.
+    """Extrapolates the timings of a run's rollout steps from the few steps of its trial.
 
-    Steps that take equally long would overlap perfectly. So each simulated step samples its
-    episodes from those of the trial, and waits for the slowest one.
+    Steps of equal duration would overlap perfectly, which would overstate the speedup. So each
+    simulated step samples its episodes from those of the trial, and waits for the slowest one.
     """
     durations = [seconds for step in episode_seconds for seconds in step]
     pairs = [*zip(measured, episode_seconds, strict=True)]
-    pairs = pairs[1:] or pairs  # the first step also starts tools and rewards
+    # The first step is skipped if there are others, since its time includes starting tools and
+    # rewards.
+    pairs = pairs[1:] or pairs
     num_drains = max(1, work.validations - 1 if durations else 0, work.plans if work.pilots else 0)
     interval = math.ceil(work.steps / num_drains)
     generator = Random(0)
@@ -97,14 +104,14 @@ def simulated_steps(
 
 
 def speedup_of_setting(cfg: DictConfig, outlook: Outlook | None) -> float:
-    """Of the run's rollout steps, by its own `max_staleness`."""
+    """Returns the predicted speedup of the rollout steps from the run's `max_staleness`."""
     if outlook is None:
         return 1.0
     return predict(outlook.steps, cfg.datamodule.max_staleness, outlook.has_server).speedup
 
 
 def staleness_note(cfg: DictConfig, outlook: Outlook) -> str | None:
-    """A line for a run that has `max_staleness`."""
+    """Returns the trial's line about the effect of `max_staleness`, or None if it is not set."""
     if not cfg.datamodule.max_staleness:
         return None
     prediction = predict(outlook.steps, cfg.datamodule.max_staleness, outlook.has_server)
@@ -115,7 +122,7 @@ def staleness_note(cfg: DictConfig, outlook: Outlook) -> str | None:
 
 
 def staleness_advice(cfg: DictConfig, outlook: Outlook) -> tuple[dict[str, int], str] | None:
-    """A setting to add and its reason, if the run should have `max_staleness`."""
+    """Returns an override that sets `max_staleness`, with its reason, if the run would benefit."""
     prediction = advised_staleness(outlook.steps, outlook.has_server)
     if prediction is None or cfg.datamodule.max_staleness:
         return None

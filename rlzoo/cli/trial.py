@@ -1,8 +1,10 @@
-"""`trial=true`: trains one rollout step, and says what a run would learn from, how long it takes,
-and what would help.
+"""`trial=true`: trains for one rollout step to preview a run.
 
-This module makes the trial's settings and runs it. `trial_callback` measures, `trial_signal` and
-`trial_time` interpret, and `trial_report` and `trial_advice` write the text.
+It reports what the run would learn from, how long it would take, and which settings would help.
+
+This module builds the trial's settings and runs it. `trial_callback` takes the measurements,
+`trial_signal` and `trial_time` interpret them, and `trial_report` and `trial_advice` write the
+text.
 """
 
 import copy
@@ -34,11 +36,13 @@ from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.cluster import is_first
 
-# A trial begins further steps for so long, since the first one also has the costs of the start.
+# A trial keeps starting rollout steps for this many seconds, because the time of the first step
+# includes start-up costs.
 MIN_SECONDS = 20.0
-# On a CPU, a whole rollout step of a model with more parameters than this may take hours.
+# On a CPU, a full rollout step may take hours if the model has more parameters than this.
 TINY = 5e7
-# The steps of such a model have these sizes. Their groups are as large as the run's.
+# The trial of such a model on a CPU uses smaller steps, with the sizes below. The number of
+# responses per prompt stays that of the run.
 MIN_PROMPTS = 4
 MAX_PROMPTS = 8
 RESPONSES = 32
@@ -46,7 +50,7 @@ MAX_TOKENS = 256
 
 
 def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
-    """Makes a trial of a run whose settings were checked, and prints what it found.
+    """Runs a trial and prints its findings. The settings must already be checked.
 
     Raises:
         UserError: the run cannot start, or generates no responses.
@@ -71,7 +75,8 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
 
     def resolve_whole(step: DictConfig, algo: Algorithm) -> None:
         forecast = fit_memory(whole, size=size, algo=algo)
-        # The trial has the run's layout, though its own settings might allow another.
+        # The trial uses the full run's GPU layout, even if its own smaller sizes would allow
+        # another.
         step.strategy = whole.strategy
         replace_auto(step, dict.fromkeys(TENSOR_PARALLEL, forecast.inputs.engine.parallel))
         if has_automatic_limit(cfg) and algo.extends_rollouts:
@@ -83,7 +88,8 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
         train(one_step(cfg, whole, is_reduced), [trial, staleness], prepare=resolve_whole)
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
-        (folder / "summary.json").unlink()  # Without it, the next trial may replace this one.
+        # summary.json marks a finished run. Deleting it lets the next trial overwrite this folder.
+        (folder / "summary.json").unlink()
         result.num_validated = count_prompts(whole).validated
         if staleness.obstacle is None:
             work = run_work(whole, result)
@@ -96,8 +102,11 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
 
 @contextmanager
 def restored_state(sampler: object) -> Iterator[None]:
-    """Makes a program's sampler object forget the trial, since the run may get it next. Other
-    samplers are built anew for each run."""
+    """Restores the state of a user's sampler object after the trial.
+
+    The same object may be passed to the real run next. Samplers that come from settings are built
+    anew for each run, and need no reset.
+    """
     action = f"Resetting {type(sampler).__name__} to its state before the trial"
     state = None
     if isinstance(sampler, Sampler):
@@ -112,11 +121,13 @@ def restored_state(sampler: object) -> Iterator[None]:
 
 
 def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig:
-    """Returns the settings of a run of one rollout step, or several if they are short. It has the
-    run's algorithm and sampler, and saves nothing but its responses.
+    """Returns the trial's settings: one rollout step, or several if the steps are short.
+
+    The trial uses the full run's algorithm and sampler, and saves nothing but its responses.
 
     Args:
-        whole: `cfg` with the sizes that depend on model and data.
+        whole: the full run's settings, in which the sizes that depend on model and data are
+            resolved.
         is_reduced: whether the step has few prompts and short responses.
     """
     step = copy.deepcopy(cfg)
@@ -128,14 +139,16 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
         prompts = min(prompts, MAX_PROMPTS, max(MIN_PROMPTS, RESPONSES // group))
         data.max_response_tokens = min(sizes.max_response_tokens, MAX_TOKENS)
     data.responses_per_step = prompts * group
-    data.prompts_per_epoch = prompts  # So a sampler generates the pilots of one step only.
+    # With an epoch of one step, a sampler generates pilot responses for that step only.
+    data.prompts_per_epoch = prompts
     data.refresh_every = None
     data.partial_rollout_tokens = None
     data.max_staleness = 0
     step.limits = {"max_seconds": MIN_SECONDS}
     for name in ("validation", "checkpoint", "preemption", "export"):
         step.callbacks[name] = None
-    # The short limit would otherwise reduce the validation split, with a message.
+    # The full run's validation size is copied. Otherwise the trial's short limit would shrink the
+    # validation split and log a message about it.
     for name in {"num_val", "val_prompts"} & {*step.data}:
         step.data[name] = whole.data[name]
     step.logger = {name: node for name, node in step.logger.items() if name == "csv"}

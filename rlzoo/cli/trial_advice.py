@@ -1,4 +1,4 @@
-"""Says which settings would help a run, from the result of its trial."""
+"""Recommends settings for a run, based on the result of its trial."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -18,22 +18,30 @@ from rlzoo.memory.workload import on_gpu
 from rlzoo.rewards.incentives.watch import describe_harm
 
 FOLDER = "trial"  # The trial writes to this folder of the run directory.
-ENOUGH_ENDED = 0.7  # With a smaller share of complete responses, a higher limit is advised.
-LITTLE = 0.5  # Below this `Signal.worth`, other templates are tried.
-CLEARLY = 1.5  # Another template must be so many times as good, or as short, to be advised.
-SMALL_STEP = 64  # A short run on a CPU has at most so many responses in a step.
+# If a smaller share of responses ends before the length limit, a higher limit is advised.
+ENOUGH_ENDED = 0.7
+# If `Signal.worth` (usually the share of prompts that give a learning signal) is below this, the
+# trial tries other prompt templates.
+LITTLE = 0.5
+# Another template is advised only if it is better, or its responses are shorter, by this factor.
+CLEARLY = 1.5
+# The short run that is advised on a CPU has at most this many responses per rollout step.
+SMALL_STEP = 64
 
 Values = Mapping[str, str | int | None]
 
 
 class Syntax(Enum):
-    """How the caller of a trial writes settings."""
+    """The syntax in which advice writes settings: command-line overrides or Python arguments."""
 
     COMMAND = auto()
     PYTHON = auto()
 
     def write(self, values: Values) -> str:
-        """Returns settings as the caller would type them. They have the names of `rlzoo.train`."""
+        """Formats settings as the user would type them.
+
+        The keys of `values` are argument names of `rlzoo.train`.
+        """
         if self is Syntax.PYTHON:
             literals = {k: json.dumps(x) if isinstance(x, str) else x for k, x in values.items()}
             return ", ".join(f"{name}={value}" for name, value in literals.items())
@@ -43,7 +51,7 @@ class Syntax(Enum):
 
 
 class Advice(NamedTuple):
-    """Settings to add, which may be none, and the reason."""
+    """One recommendation: the settings to add, which may be empty, and the reason."""
 
     values: Values
     reason: str
@@ -52,7 +60,7 @@ class Advice(NamedTuple):
 def advice_lines(
     cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax
 ) -> Iterator[str]:
-    """Yields each reason, and then all advised settings in one line."""
+    """Yields a line with the reason for each recommendation, then one with all advised settings."""
     values: dict[str, str | int | None] = {}
     for item in advice(cfg, trial, hours, syntax):
         values |= item.values
@@ -63,9 +71,11 @@ def advice_lines(
 
 
 def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) -> Iterator[Advice]:
-    """Yields what would help the run."""
+    """Yields the recommendations that follow from a trial's measurements."""
     yours = trial.signals[YOURS]
-    if yours.fact:  # Such rewards and times say nothing about a run whose episodes work.
+    # Most episodes ended without a result, so the measured rewards and times say nothing about a
+    # working run.
+    if yours.fact:
         return
     for incentive in trial.incentive_watch.harmful() if trial.incentive_watch else ():
         yield Advice({}, describe_harm(incentive, Path(cfg.run_dir) / FOLDER))
@@ -89,14 +99,18 @@ def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) ->
 
 
 def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bool) -> str:
-    """Returns the template that leads in `Signal.worth` if it is clearly better than the run's,
-    and otherwise `YOURS`. Among equal ones, that with the shortest responses leads.
+    """Returns the name of the prompt template to advise, or `YOURS` to keep the run's template.
+
+    The template with the highest `Signal.worth` wins, but only if it is clearly better than the
+    run's. Ties go to the template with the shortest responses.
 
     Args:
-        counts_tokens: whether clearly shorter responses are reason enough, as they are on a CPU.
+        counts_tokens: whether clearly shorter responses alone justify a change, as they do on a
+            CPU.
     """
     yours = signals[YOURS]
-    # If the policy knows the answers, a template makes prompts teach only by misleading it.
+    # If most responses are already correct, another template can give more groups of mixed rewards
+    # only by misleading the policy. So templates with a lower accuracy are ruled out.
     least_correct = (yours.correct or 0) if yours.is_mostly_correct else 0
     names = [name for name, signal in signals.items() if (signal.correct or 0) >= least_correct]
     name = max(names, key=lambda x: (signals[x].worth(basis), -signals[x].tokens))
@@ -117,7 +131,7 @@ def template_advice(name: str, signal: Signal, syntax: Syntax) -> Advice:
 
 
 def length_advice(cfg: DictConfig, trial: TrialResult, signal: Signal) -> Advice | None:
-    """Advises a higher length limit if many responses reach the run's, and the model has room."""
+    """Advises a higher length limit if many responses are truncated and the context has room."""
     limit = cfg.datamodule.max_response_tokens
     reaches_runs_limit = trial.max_tokens is None or limit <= trial.max_tokens
     higher = 4 * limit if trial.response_room is None else min(4 * limit, trial.response_room)
@@ -128,11 +142,16 @@ def length_advice(cfg: DictConfig, trial: TrialResult, signal: Signal) -> Advice
 
 
 def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
-    """Returns what to change if few prompts teach. A teacher's signal does not depend on that."""
+    """Returns advice for a run in which few prompts give a learning signal, or else None.
+
+    An algorithm with a teacher gets no such advice, since its signal does not depend on the
+    rewards.
+    """
     if basis is Basis.TEACHER or signal.worth(basis) >= LITTLE / 2:
         return None
     if signal.correct is None and basis is not Basis.CONTRAST:
-        return None  # The run's own warning names what the algorithm lacks.
+        # The reward has no verdicts, and the run already warns of what the algorithm is missing.
+        return None
     if signal.correct is None:
         return (
             "The responses to most prompts have equal rewards: use a reward with finer steps, or"
@@ -148,14 +167,17 @@ def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
 
 
 def waiting_advice(cfg: DictConfig, trial: TrialResult) -> tuple[Values, str] | None:
-    """Advises `max_staleness` or partial rollouts, of which a run can have only one."""
+    """Advises either `max_staleness` or partial rollouts, since a run cannot use both."""
     if trial.outlook and (overlap := staleness_advice(cfg, trial.outlook)):
         return overlap
     return trial_advice(cfg, trial.gain) if trial.gain else None
 
 
 def short_run_advice(cfg: DictConfig, longest_correct: int) -> Advice:
-    """Advises half an hour on a CPU. Its steps divide the run's, so that they fill an epoch too."""
+    """Advises a half-hour run with small rollout steps, for a run that would take long on a CPU.
+
+    The advised step size divides the run's step size, so an epoch is still a whole number of steps.
+    """
     data = cfg.datamodule
     step = data.responses_per_step
     group = data.responses_per_prompt

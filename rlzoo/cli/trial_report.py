@@ -15,7 +15,7 @@ from rlzoo.types import Rollouts
 
 
 def first_result(rollouts: Rollouts, tokenizer: Any) -> Iterator[str]:
-    """Yields the lines about the first graded responses of a trial."""
+    """Yields a summary of a trial's first graded responses, and one response as an example."""
     if fact := main_fact(rollouts.episodes):
         yield f"{fact}\n"
     responses = format_count(len(rollouts), "response")
@@ -37,7 +37,10 @@ def describe_grades(rollouts: Rollouts) -> str:
 
 
 def signal_lines(trial: TrialResult) -> Iterator[str]:
-    """Yields the table of prompt templates, its explanation, and the source of the signal."""
+    """Yields the table that compares prompt templates, and the lines that explain it.
+
+    The last lines say which parts of the reward give the learning signal.
+    """
     yours = trial.signals[YOURS]
     yield from table(list(rows(trial.signals)))
     yield ""
@@ -73,7 +76,7 @@ def teaching_rule(trial: TrialResult) -> str:
 
 
 def source_lines(sources: Sources, basis: Basis) -> Iterator[str]:
-    """Yields which parts of the reward give the signal, and whether it follows the length."""
+    """Yields lines on which reward parts give the learning signal, and if it tracks length."""
     subject = "The reward's signal" if basis is Basis.TEACHER else "The signal"
     active = [f"{name} ({format_count(n, 'prompt')})" for name, n in sources.parts.items() if n]
     origin = " and ".join(active)

@@ -1,4 +1,4 @@
-"""Holds what a trial has measured. Its report, time estimate and advice read only this."""
+"""The measurements of a trial, from which its report, time estimate and advice are derived."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field
@@ -14,25 +14,28 @@ from rlzoo.samplers.base import Sampler
 class TrialResult:
     """The measurements of a trial.
 
-    The timed steps are all but the first, which also starts things; or the first if it is alone.
+    The first rollout step includes start-up costs, so it is timed only if it is the only step.
 
     Attributes:
         algorithm: the name of the algorithm's class.
-        signals: a row for each prompt template. The first is that of the run.
-        seconds: the mean seconds of a timed step, by phase of the ledger.
-        counts: the mean counts of the ledger in a timed step.
-        start_seconds: the time that a run spends only once.
+        signals: the statistics of the responses for each prompt template, the run's own template
+            first.
+        seconds: the mean seconds per timed step, by phase.
+        counts: the mean of each `Ledger` counter (responses, tokens, updates) per timed step.
+        start_seconds: the start-up time, which a run spends only once.
         step_responses: the `responses_per_step` of the trial.
-        step_pilots: the pilots that one of its steps generates.
-        max_tokens: the length at which the trial cuts off all responses; None if it has the run's
+        step_pilots: the number of pilot responses that one step of the trial generates.
+        max_tokens: the length at which the trial truncates all responses; None if it uses the run's
             limits.
         response_room: the longest response that fits into the model's context, if that is limited.
-        val_lengths: the tokens of some responses that are as long as those of validation.
+        val_lengths: the lengths, in tokens, of some responses that represent those of validation.
         num_validated: the number of questions in the run's validation split.
         episode_seconds: for each step, the time that each episode spent in its tools or its agent.
         gain: the time that partial rollouts would save.
-        outlook: the steps for `max_staleness`; None if the run cannot have that setting.
-        incentive_watch: has the responses of all steps, which is more than a run's watch keeps.
+        outlook: the simulated steps from which the effect of `max_staleness` is predicted; None if
+            the run cannot use that setting.
+        incentive_watch: looks for rewards that favour wrong responses. It gets the responses of all
+            steps, which is more than it keeps in a real run.
     """
 
     algorithm: str = ""

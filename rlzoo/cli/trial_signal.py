@@ -19,28 +19,36 @@ from rlzoo.types import Prompt, Rollouts
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
-YOURS = "yours"  # This is the name of the run's own prompt template in the table.
-SMALL_IMAGE = 512 * 512  # This number of pixels is advised on a CPU.
+# The label of the run's own prompt template in the trial's table.
+YOURS = "yours"
+# On a CPU, the trial advises scaling large images down to this number of pixels.
+SMALL_IMAGE = 512 * 512
 SHAPING = "the algorithm's shape_rewards"
-MIN_LENGTH_CORRELATION = 0.6  # From this correlation on, a reward is said to follow the length.
+# If rewards and response lengths correlate at least this strongly, the trial reports that the
+# learning signal is the length.
+MIN_LENGTH_CORRELATION = 0.6
 
 
 class Basis(Enum):
-    """What an algorithm learns from."""
+    """The kind of learning signal that an algorithm needs from a prompt's responses."""
 
-    CONTRAST = auto()  # It compares the responses to a prompt, as GRPO does.
-    CORRECT = auto()  # It needs a correct response, as RAFT and SDPO do.
-    REWARDS = auto()  # It needs no contrast among the policy's own responses, as PPO does not.
-    TEACHER = auto()  # It has a teacher or worked solutions.
+    # The algorithm compares the responses to one prompt with each other, as GRPO does.
+    CONTRAST = auto()
+    # The algorithm needs a correct response, as RAFT and SDPO do.
+    CORRECT = auto()
+    # The algorithm can learn even if a prompt's responses have equal rewards, as PPO can.
+    REWARDS = auto()
+    # The algorithm learns from a teacher or from worked solutions.
+    TEACHER = auto()
 
     @property
     def needs_step(self) -> bool:
-        """Whether only the algorithm's own rollout step shows which prompts teach."""
+        """Whether it takes a real training step to see which prompts give a learning signal."""
         return self in (Basis.REWARDS, Basis.TEACHER)
 
 
 def basis_of(algo: PolicyAlgorithm) -> Basis:
-    """Returns what an algorithm learns from, by its declarations."""
+    """Returns the kind of learning signal that an algorithm needs, from its declared traits."""
     requirements = declared_requirements(algo)
     traits = algo.traits
     if "solutions" in requirements or algo.teachers is not None:
@@ -55,21 +63,29 @@ def basis_of(algo: PolicyAlgorithm) -> Basis:
 
 
 class Signal(NamedTuple):
-    """A row of the trial's table: the responses with one prompt template."""
+    """Statistics of the responses under one prompt template, shown as a row of the trial's
+    table.
+    """
 
     responses: int
     prompts: int
-    teaching: int | None  # The number of prompts that teach the task; None if it is unknown.
+    # The number of prompts that give a learning signal for the task; None if it is unknown.
+    teaching: int | None
     correct: float | None  # The share of correct responses; None if the reward has no verdicts.
     ended: float  # The share of responses that ended before the length limit.
     tokens: float  # The mean length of a response.
-    longest_correct: int  # The tokens of the longest correct response; 0 if there is none.
-    fact: str | None = None  # Says so if most episodes ended without a result; see `main_fact`.
-    image_tokens: float = 0.0  # The mean tokens of a prompt's images, unless they are scaled down.
+    # The length of the longest correct response, in tokens; 0 if there is none.
+    longest_correct: int
+    # The message from `main_fact` if most episodes ended without a result, and otherwise None.
+    fact: str | None = None
+    # The mean number of image tokens per prompt; 0 if the run already limits images to SMALL_IMAGE.
+    image_tokens: float = 0.0
 
     @classmethod
     def of(cls, step: Rollouts, basis: Basis, trains: Tensor | None = None) -> Signal:
-        """Describes the policy's own responses. Added ones count only where they teach.
+        """Computes the statistics of the policy's own responses in a rollout step.
+
+        Responses that the algorithm has added count only towards `teaching`.
 
         Args:
             trains: [N] bool, see `training_mask`; None if the algorithm has not seen the responses.
@@ -89,8 +105,11 @@ class Signal(NamedTuple):
         )
 
     def worth(self, basis: Basis) -> float:
-        """Returns the share by which prompt templates are compared: that of the prompts that teach,
-        or that of correct responses if only a rollout step would show the former."""
+        """Returns the score by which prompt templates are compared, from 0 to 1.
+
+        It is the share of prompts that give a learning signal. If only a real training step could
+        show that share, it is the share of correct responses.
+        """
         if basis.needs_step and self.correct is not None:
             return self.correct
         return (self.teaching or 0) / self.prompts
@@ -101,29 +120,32 @@ class Signal(NamedTuple):
 
 
 class Sources(NamedTuple):
-    """Where the advantages of a rollout step come from."""
+    """Describes which parts of the reward cause the advantages in a rollout step."""
 
-    # The number of prompts with a response that has an advantage or a teacher.
+    # The number of prompts that were trained on: those with a nonzero advantage or a teacher.
     trained: int = 0
-    # For each part of the reward, the number of these prompts for which its scores differ.
+    # For each part of the reward, the number of trained prompts whose responses differ in its
+    # score.
     parts: Mapping[str, int] = {}
     # Whether rewards differ, although no compared responses differ in correctness.
     ignores_correctness: bool = False
-    # The mean tokens of the favored responses and of the others, if the rewards follow the length.
+    # If the rewards track the response length: the mean length of the responses with above-average
+    # reward, and that of the others.
     lengths: tuple[float, float] | None = None
 
 
 def training_mask(step: Rollouts, algo: PolicyAlgorithm) -> Tensor:
-    """Returns [N] bool, the responses of a trained step that had an advantage or a teacher."""
+    """Returns a mask [N] of a trained step's responses that had an advantage or a teacher."""
     assert step.advantages is not None and step.needs_forward is not None, "set by prepare_updates"
     if algo.traits.compares_distributions:
         return step.needs_forward
-    # A loss without advantages has NaN for the responses that it trains on.
+    # A loss without advantages stores NaN for the responses that it trains on, and NaN != 0 is
+    # true.
     return step.advantages != 0
 
 
 def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
-    """Returns [N] bool, responses from which an algorithm of this basis can learn the task."""
+    """Returns a mask [N] of the responses from which an algorithm of this kind learns the task."""
     if basis is Basis.CORRECT:
         return step.correct & ~step.excluded
     grades = torch.where(step.judged, step.correct.float(), step.rewards)
@@ -131,15 +153,20 @@ def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
 
 
 def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tensor:
-    """Returns [N] bool, the counted responses of groups whose counted values [N] are not equal."""
+    """Returns a mask [N] of the `counted` responses whose group has unequal `values` [N].
+
+    Only the counted responses of a group are compared.
+    """
     differs = torch.zeros_like(counted)
     differs[counted] = ~group_stats(values[counted], group_ids[counted]).degenerate
     return differs
 
 
 def count_prompts(step: Rollouts, mask: Tensor) -> int:
-    """Counts the step's own prompts with a response in the mask [N]. A prompt `PARENT/NAME` that
-    the algorithm has made counts for its parent."""
+    """Counts the step's original prompts that have a response in `mask` [N].
+
+    If the algorithm has derived a prompt with the id `PARENT/NAME`, it counts for its parent.
+    """
     own = {prompt.id for prompt in step.without_added().prompts}
     marked = {step.prompts[group].id for group in step.group_ids[mask].tolist()}
     derived = marked - own
@@ -147,7 +174,7 @@ def count_prompts(step: Rollouts, mask: Tensor) -> int:
 
 
 def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, float]) -> Sources:
-    """Finds the parts of the reward that tell apart the responses of the prompts that train.
+    """Finds the parts of the reward whose scores differ among the responses that were trained on.
 
     Args:
         weights: the weight of each part of the reward.
@@ -166,7 +193,10 @@ def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, fl
 def compare_rewards(
     step: Rollouts, group_ids: Tensor, counted: Tensor, weights: Mapping[str, float]
 ) -> Sources:
-    """Describes how the rewards of the counted responses [N] differ within their groups [N]."""
+    """Describes how the rewards of the `counted` responses differ within their groups.
+
+    `counted` and `group_ids` have shape [N].
+    """
 
     def differ(values: Tensor) -> Tensor:
         return differ_in_group(values.nan_to_num(), group_ids, counted)
@@ -191,8 +221,10 @@ def compare_rewards(
 def favored_lengths(
     rewards: Tensor, lengths: Tensor, group_ids: Tensor
 ) -> tuple[float, float] | None:
-    """Returns the mean length of the responses above their group's mean reward, and that of the
-    others; None unless rewards and lengths [N] are strongly correlated within groups."""
+    """Returns the mean lengths of responses above their group's mean reward, and of the others.
+
+    Returns None unless `rewards` [N] and `lengths` [N] are strongly correlated within groups.
+    """
     centered = [x - group_stats(x, group_ids).mean for x in (rewards, lengths)]
     if torch.cosine_similarity(centered[0], centered[1], dim=0).abs() < MIN_LENGTH_CORRELATION:
         return None
@@ -201,6 +233,6 @@ def favored_lengths(
 
 
 def large_image_tokens(prompt: Prompt) -> int:
-    """Returns the tokens of a prompt's images, or 0 if the run scales them down already."""
+    """Returns a prompt's number of image tokens, or 0 if the run already scales images down."""
     limit = prompt.images.max_pixels if prompt.images else None
     return 0 if limit is not None and limit <= SMALL_IMAGE else num_image_tokens(prompt)

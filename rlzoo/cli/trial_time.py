@@ -1,4 +1,4 @@
-"""Estimates the rollout steps and the time of a run from those of its trial."""
+"""Extrapolates the number of rollout steps and the duration of a run from its trial."""
 
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -14,19 +14,25 @@ from rlzoo.config.assembly.memory import val_response_tokens
 from rlzoo.logs.limits import MAX_STEPS, AddedResponses
 from rlzoo.logs.progress import format_count
 
-# These phases of the ledger take equally long in a rollout step of any size.
+# These timed phases take equally long, whatever the size of the rollout step.
 FIXED_PHASES = ("weight_sync", "offload", "other")
-GENERATED = ("train", "pilot")  # The sampler asks for the responses of these streams.
+# The kinds of responses that the sampler requests: those for training, and pilots.
+GENERATED = ("train", "pilot")
 
 
 def sampled_share(trial: TrialResult) -> float:
-    """Returns the responses of a step as a multiple of `responses_per_step`. A sampler may replace
-    prompts, or stop early."""
+    """Returns the measured responses per step as a multiple of `responses_per_step`.
+
+    It differs from 1 if the sampler replaces prompts or stops early.
+    """
     return trial.counts["responses/train"] / trial.step_responses
 
 
 def added_responses(trial: TrialResult) -> AddedResponses:
-    """Returns what `extend_rollouts` has generated, whether it has returned it or not."""
+    """Returns the relative number and length of the responses that `extend_rollouts` generated.
+
+    Responses that the hook generated but did not return are included.
+    """
     counts = trial.counts
     if not counts["responses/added"]:
         return AddedResponses()
@@ -72,14 +78,15 @@ def run_hours(cfg: DictConfig, trial: TrialResult) -> float:
 
 
 def generation_seconds_per(trial: TrialResult, unit: str) -> float:
-    """Returns the seconds in which one of "responses" or "tokens" is generated and graded."""
+    """Returns the seconds to generate and grade one unit, which is "responses" or "tokens"."""
     seconds = sum(s for name, s in trial.seconds.items() if name.partition("/")[2] in GENERATED)
     count = sum(trial.counts[f"{unit}/{stream}"] for stream in GENERATED)
-    return seconds / max(1.0, count)  # An agent may end without any token.
+    # The count can be 0, since an agent may finish without generating a token.
+    return seconds / max(1.0, count)
 
 
 def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
-    """Returns the seconds that some work takes at the speed of the trial."""
+    """Returns the seconds that `work` would take at the speed measured in the trial."""
     seconds = {k: s for k, s in trial.seconds.items() if k.partition("/")[2] not in GENERATED}
     per_step = sum(seconds.pop(name, 0.0) for name in FIXED_PHASES)
     if trial.gain and is_set(cfg):
@@ -102,7 +109,7 @@ def duration(hours: float) -> str:
 
 
 def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[str]:
-    """Yields the length of the run, and what the estimate includes and lacks."""
+    """Yields the lines on the run's estimated duration, and on what the estimate leaves out."""
     work = run_work(cfg, trial)
     sampled = sampled_share(trial)
     if sampled != 1:

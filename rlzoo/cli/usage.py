@@ -40,21 +40,21 @@ GROUPS = (
     "trainer",
     "logger",
 )
-WIDTH = 100  # columns of the overview
+WIDTH = 100  # the line width of `rlzoo run --help`, in characters
 QUESTION = re.compile(r"\+*([\w/.]+)=\?")
 EXAMPLES = """
   rlzoo run run_dir=outputs/mine ckpt_path=last limits.max_responses=4096
   rlzoo run trainer=gpu model=Qwen/Qwen2.5-Math-1.5B data=numina_math
 """
-# The full name of a setting, its value, and its comment or docstring in each file.
+# A setting's full key, its value, and the comment or docstring that explains it in each file.
 Description = tuple[str, str, dict[Path, str]]
 
 
 def help_text(overrides: Sequence[str]) -> str | None:
-    """The help that a command line asks for; None if it asks for none.
+    """Returns the help that `--help` or `KEY=?` asks for, or None if there is no such request.
 
     Raises:
-        UserError: it asks for a setting that does not exist.
+        UserError: `KEY=?` names a setting that does not exist.
     """
     if {"-h", "--help"} & {*overrides}:
         return overview()
@@ -70,7 +70,7 @@ def help_text(overrides: Sequence[str]) -> str | None:
 
 
 def overview() -> str:
-    """The settings to change first, all groups with their choices, and examples, on one screen."""
+    """Returns the one-screen `--help`: the main settings, each group's choices, and examples."""
     text = (conf_dir() / "train.yaml").read_text("utf-8")
     first = re.findall("# Change first: (.*)", text)[0].split()
     rows = {name: (x, y) for name, x, y in re.findall(r"(?m)^  - (\w+): +(\S+) +# (.*)", text)}
@@ -97,7 +97,7 @@ def overview() -> str:
 
 
 def describe_group(group: str) -> str:
-    """A line for each choice of a group, from the first comment of its file."""
+    """Lists the choices of a config group, each described by the first comment in its file."""
     descriptions = choices(group.replace(".", "/"))
     width = max(map(len, descriptions)) + 2
     lines = [f"  {name:{width}}{description}" for name, description in descriptions.items()]
@@ -108,9 +108,10 @@ def describe_group(group: str) -> str:
 
 
 def describe_defaults(names: Sequence[str], model: str, datamodule: str) -> Iterator[Description]:
-    """`describe_settings` for keys of train.yaml and of a choice of model and data module.
+    """Describes settings from train.yaml and from the given model and data module files.
 
-    It reads only these three files, since Hydra needs most of a second to compose all of them.
+    Unlike `describe_settings`, it reads only these three files, since Hydra needs most of a second
+    to compose the whole configuration.
     """
     files = [
         (conf_dir() / "model" / f"{model}.yaml", ""),
@@ -125,11 +126,11 @@ def describe_defaults(names: Sequence[str], model: str, datamodule: str) -> Iter
 
 
 def describe_settings(names: Sequence[str], overrides: Sequence[str]) -> Iterator[Description]:
-    """The description of each setting.
+    """Returns the full key, value and explanations of each named setting.
 
     Args:
-        names: may be short, such as `kl_coef`.
-        overrides: of the command line, which may change the values.
+        names: the names of the settings. Short names such as `kl_coef` are allowed.
+        overrides: the other command-line overrides, which may change the values.
 
     Raises:
         UserError: there is no such setting.
@@ -146,14 +147,16 @@ def describe_settings(names: Sequence[str], overrides: Sequence[str]) -> Iterato
 def describe_keys(
     cfg: DictConfig, keys: Sequence[str], files: Sequence[tuple[Path, str]]
 ) -> Iterator[Description]:
-    """The description of each key of a configuration.
+    """Yields the value and the explanatory comments of each of `keys` in a configuration.
 
     Args:
-        files: those of the configuration, each with the package of its keys.
+        files: the YAML files of the configuration, each with its Hydra package (the prefix of its
+            keys).
     """
     tables = [(file, comments_in(file, package)) for file, package in files if file.is_file()]
     class_defaults = {}
-    if any(key.startswith("algo.") for key in keys):  # a user's class takes long to import
+    # The algorithm's class is inspected only when needed, since a user's class is slow to import.
+    if any(key.startswith("algo.") for key in keys):
         tables = [*algorithm_comments(str(cfg.algo._target_)), *tables]
         class_defaults = defaults_of_subclass(cfg.algo)
     written = dict(leaves(to_container(cfg, resolve=False))) | class_defaults
@@ -165,7 +168,9 @@ def describe_keys(
         if sources[-1] in placeholder_arguments(cfg, "default_lr"):
             value = describe_default_lr(cfg)
         elif value is None:
-            value = written.get(sources[-1])  # such as ${passes:3}, which is resolved later
+            # Shows a placeholder such as ${passes:3} as it is written, because it is resolved only
+            # later.
+            value = written.get(sources[-1])
         nodes = OmegaConf.to_container(OmegaConf.create([value]))
         text = yaml.safe_dump(nodes, default_flow_style=True, sort_keys=False, width=math.inf)
         comments = {shown(file): table[x] for x in sources for file, table in tables if x in table}
@@ -173,12 +178,15 @@ def describe_keys(
 
 
 def shown(file: Path) -> Path:
-    """A path within the working directory as a relative one."""
+    """Returns a path relative to the working directory if it lies inside, and unchanged if not."""
     return file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
 
 
 def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
-    """Each file that explains keys of `algo` for a class, with its texts; ancestors come first."""
+    """Yields each file that explains settings of an algorithm class, with its texts by key.
+
+    Base classes come first.
+    """
 
     def as_keys(texts: Mapping[str, str], prefix: str = "") -> dict[str, str]:
         return {f"algo.{x.removeprefix(prefix)}": texts[x] for x in texts if x.startswith(prefix)}
@@ -198,7 +206,7 @@ def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
 
 
 def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
-    """The plain defaults in the signature of a user's algorithm, for the keys that nobody sets."""
+    """Returns the scalar defaults in a user's algorithm's signature, for keys that are not set."""
     algorithm = class_with_defaults(node)
     parameters = constructor_signature(algorithm).parameters if algorithm else {}
     return {
@@ -211,7 +219,10 @@ def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
 
 
 def describe_default_lr(cfg: DictConfig) -> float | str:
-    """The default rate, or both if it depends on the model's size, which takes long to find."""
+    """Returns the default learning rate, or a text with both if it depends on the model's size.
+
+    The size is not looked up, because that is slow.
+    """
     declared = declared_lr(cfg, declared_defaults(model_path(cfg)))
     has_lora = cfg.model.get("lora") is not None
     if is_supervised(cfg):
@@ -224,7 +235,10 @@ def describe_default_lr(cfg: DictConfig) -> float | str:
 
 
 def comments_in(file: Path, package: str) -> dict[str, str]:
-    """The comment beside or above each setting in a file with keys of `package`."""
+    """Returns the comment beside or above each setting of a YAML file, by the setting's full key.
+
+    `package` is the prefix of the file's keys.
+    """
 
     def walk(node: yaml.Node | None, prefix: str) -> Iterator[tuple[str, int]]:
         for key, child in node.value if isinstance(node, yaml.MappingNode) else ():
@@ -238,7 +252,11 @@ def comments_in(file: Path, package: str) -> dict[str, str]:
 
 
 def comment_at(lines: Sequence[str], i: int) -> str:
-    """The comment beside a line, with those aligned below it; else the one just above the line."""
+    """Returns the comment that belongs to line `i` of a YAML file.
+
+    That is the comment at the end of the line, continued by the comments aligned below it. Without
+    one, it is the comment on the line above.
+    """
     beside = re.search("(?<= )# ?(.*)", lines[i])
     if beside is None:
         indent = lines[i].removesuffix(lines[i].lstrip())
@@ -250,7 +268,7 @@ def comment_at(lines: Sequence[str], i: int) -> str:
 
 
 def choices(group: str) -> dict[str, str]:
-    """Each choice of a group with the description in its file. Files in folders come last."""
+    """Returns each choice of a config group with its description. Those in subfolders are last."""
     folder = conf_dir() / group
     files = sorted(folder.rglob("*.yaml"), key=lambda file: (len(file.parts), file))
     nested = {path.parent for path in conf_dir().glob(f"{group}/*/*.yaml")}
@@ -263,7 +281,7 @@ def choices(group: str) -> dict[str, str]:
 
 
 def first_comment(file: Path) -> str:
-    """The first sentence of a file's comment, up to the name of a module."""
+    """Returns the first sentence of a YAML file's opening comment, without a module reference."""
     lines = itertools.dropwhile(lambda line: line.startswith("# @"), file.read_text().splitlines())
     comment = " ".join(
         x[2:] for x in itertools.takewhile(lambda line: line.startswith("# "), lines)

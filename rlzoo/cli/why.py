@@ -1,4 +1,4 @@
-"""`rlzoo why RUN [PATTERN]`: what each part of a run's reward teaches."""
+"""`rlzoo why RUN [PATTERN]`: shows which behaviours each part of a run's reward favours."""
 
 import argparse
 import pkgutil
@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 def load_function(name: str) -> "Pattern":
     try:
         function: Pattern = pkgutil.resolve_name(name)
-    except Exception as error:  # the user's module may raise anything
+    except Exception as error:
+        # Importing the user's module may raise any exception.
         raise UserError(
             f"--function {name} cannot be imported: {describe_raised(error)}. Give MODULE.FUNCTION."
         ) from error

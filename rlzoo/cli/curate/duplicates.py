@@ -478,8 +478,7 @@ class EvaluationIndex:
         )  # each has shape [Q]
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """Returns a 0/1 matrix [B, V] for each kind of feature, marking the features of B
-        questions.
+        """Returns a 0/1 matrix [B, V] for each kind of feature of B questions.
 
         The V columns are the features that occur in an evaluation question; all others are left
         out.

@@ -46,9 +46,7 @@ class StageResult(NamedTuple):
 
     @property
     def reasons(self) -> Counter[str]:
-        """The number of removed rows per reason, where a reason is the text before the first
-        colon.
-        """
+        """The number of removed rows per reason (the text before its first colon)."""
         return Counter(
             why.partition(":")[0] for why in self.table[WHY].to_pylist() if why is not None
         )

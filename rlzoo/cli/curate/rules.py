@@ -233,8 +233,7 @@ def mix(
 
 @checked
 class PassRate:
-    """A curation stage that measures how often a model solves each question, and filters on that
-    rate.
+    """A curation stage that filters questions by how often a model solves them.
 
     `rlzoo evaluate` generates and grades the responses in a separate process. It saves them, so it
     can continue after being killed.

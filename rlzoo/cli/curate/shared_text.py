@@ -37,9 +37,7 @@ class Question(NamedTuple):
     rest: list[str]  # sentences of the last message
 
     def without(self, shared: set[int]) -> str:
-        """Returns the text without the `shared` sentences, or the whole text if nothing would
-        remain.
-        """
+        """Returns the text without the `shared` sentences, or all of it if none would remain."""
         sentences = [*self.context, *self.rest]
         own = "".join(x for x in sentences if sentence_hash(x) not in shared)
         return own if own.strip() else "".join(sentences)

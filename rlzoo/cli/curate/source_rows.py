@@ -175,9 +175,7 @@ class SourceRows:
 
 
 def prompt_cells(prompt: Prompt) -> Cells:
-    """Converts a prompt that does not come from a file into a row that `data=file` can read
-    back.
-    """
+    """Converts a prompt from a source other than files into a row that `data=file` can read."""
     row = {
         **prompt.row,
         "prompt_id": prompt.id,

@@ -13,7 +13,7 @@ class MyAlgorithm(PolicyAlgorithm):
     """GRPO without the division by the standard deviation."""
 
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
-        """[N] the reward of each response minus the mean reward of its prompt's responses."""
+        """Returns [N] advantages: each reward minus the mean reward for the same prompt."""
         advantages = torch.zeros(len(rollouts))
         for group in rollouts.group_ids.unique():
             members = rollouts.group_ids == group
@@ -23,11 +23,11 @@ class MyAlgorithm(PolicyAlgorithm):
 
 
 def short(completions: list[Any], **columns: Any) -> list[float]:
-    """0 to 1 for each response: the shorter, the higher.
+    """Returns a reward from 0 to 1 for each response: the shorter the response, the higher.
 
     Args:
-        completions: texts, or lists of messages if the prompts are.
-        columns: of the data, with a value for each response, such as `answer`.
+        completions: the responses as strings, or as lists of messages if the prompts are chats.
+        columns: the columns of the data, such as `answer`, each with one value per response.
     """
     texts = [x if isinstance(x, str) else x[-1]["content"] for x in completions]
     return [max(0.0, 1 - len(text) / 100) for text in texts]

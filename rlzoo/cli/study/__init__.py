@@ -1,4 +1,4 @@
-"""`rlzoo study`: variants of a run over several seeds.
+"""`rlzoo study`: trains several variants of a run, each with several seeds, and compares them.
 
 Begin with the help in `arguments.py`, then `command.py`. `variants.py` reads a study's definition.
 """

@@ -1,4 +1,4 @@
-"""Starts `rlzoo study`, and ends it on a signal."""
+"""The entry point of `rlzoo study`, which also stops the study on SIGTERM or Ctrl-C."""
 
 import signal
 import sys
@@ -22,7 +22,7 @@ def main(argv: Sequence[str]) -> None:
 
 
 def stop_runs(number: int, frame: FrameType | None) -> None:
-    """Handles SIGTERM: passes it to the runs, which save, and ends the study."""
+    """Forwards SIGTERM to the runs, which then save a checkpoint, and ends the study."""
     for process in psutil.Process().children():
         process.terminate()
     raise KeyboardInterrupt

@@ -66,7 +66,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def parse_seeds(text: str) -> list[int]:
-    """`5` means seeds 0 to 4; `100-104` and `0,3,7` are also possible."""
+    """Parses `--seeds`: a count (`5` is seeds 0 to 4), a range (`100-104`) or a list (`0,3,7`)."""
     try:
         if "," in text:
             return [int(part) for part in text.split(",") if part]

@@ -1,4 +1,4 @@
-"""Whether the runs of a study are still those of its variants, data and code."""
+"""Detects stored runs of a study whose settings, data or code have changed since they were made."""
 
 import itertools
 import json
@@ -18,37 +18,42 @@ from rlzoo.errors import UserError, first_line, write_json
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.utils.values import leaves
 
-FINGERPRINT = ".fingerprint.json"  # after the name of a run directory
-OVERRIDES = ".overrides"  # the same, in place of it in studies of rlzoo 0.3.0
-REPLACED = "replaced"  # folder beside the run directories
+# The suffix of the file beside a run directory that records the run's settings, data and code.
+FINGERPRINT = ".fingerprint.json"
+# Studies of rlzoo 0.3.0 wrote a file with this suffix instead of the fingerprint.
+OVERRIDES = ".overrides"
+# `--changed rerun` moves outdated runs into this folder, beside the run directories.
+REPLACED = "replaced"
 
 
 def variant_record(variant: Variant) -> Record:
-    """What the runs of a variant depend on at this moment, besides their seeds.
+    """Records the current settings, data and code of a variant's runs, apart from the seed.
 
     Raises:
-        UserError: its overrides are invalid.
+        UserError: the variant's overrides are invalid.
     """
     settings = {"environment": None} | variant_settings(variant)
     return make_record(settings, Caller.STORED_RESULT, run_dir=RUN_DIR)
 
 
 def record_start(job: Job, run_dir: Path) -> None:
-    """Stores the record of a run that is about to start or to resume."""
+    """Writes the fingerprint file of a run that is about to start or to resume."""
     try:
         record = variant_record(job.variant)
     except UserError:
-        return  # the run fails, and says why
+        # The run itself will fail on these settings and report the error.
+        return
     write_json(Path(f"{run_dir}{FINGERPRINT}"), record.to_dict())
 
 
 def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
-    """What has changed since each run was made; runs without a change are left out.
+    """Describes what has changed since each run was made. Unchanged runs are left out.
 
-    Of an interrupted run only files and code count, since its resume compares the settings.
+    For an interrupted run, only changes of files and code count, because resuming it compares the
+    settings anyway.
 
     Raises:
-        UserError: the overrides of a variant with such runs are invalid.
+        UserError: a variant that has stored runs has invalid overrides.
     """
     current: dict[Variant, Record] = {}
     changes = {}
@@ -65,7 +70,10 @@ def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
 
 
 def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> list[str]:
-    """The changes that make a run stale. Those that only may do so are printed."""
+    """Describes the changes that make a stored run outdated.
+
+    Changes that only might affect the run are printed instead.
+    """
     before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
     differences = [x for x in compare(before, now) if x.is_digest or has_ended(run_dir)]
     differences = [x for x in differences if not is_idle_default(x, before, run_dir)]
@@ -76,10 +84,11 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
 
 
 def is_idle_default(difference: Difference, before: Record, run_dir: Path) -> bool:
-    """Returns whether "auto" has replaced a released default, and means the same for a run."""
+    """Returns whether a setting only changed from an old default to an equivalent "auto"."""
     if difference.new != "auto":
         return False
-    # Only the run's own settings have the precision that it chose for its processor.
+    # The run's config.yaml is preferred, since only it has the precision that the run chose for its
+    # hardware.
     settings = latest_settings(run_dir) if (run_dir / "config.yaml").is_file() else before.settings
     idle = idle_arguments(dict(leaves(settings)))
     return difference.key in idle and difference.old in (None, idle[difference.key])
@@ -98,7 +107,7 @@ def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:
 
 
 def changed_overrides(job: Job, run_dir: Path) -> list[str]:
-    """The changes of a finished run that has no fingerprint."""
+    """Describes how the overrides of a finished run without a fingerprint have changed."""
     file = Path(f"{run_dir}{OVERRIDES}")
     if not has_ended(run_dir) or not file.exists():
         return []
@@ -112,7 +121,7 @@ def changed_overrides(job: Job, run_dir: Path) -> list[str]:
 
 
 def describe_jobs(changes: Mapping[Job, Sequence[str]]) -> str:
-    """A line for the runs that have the same changes."""
+    """Formats the changes, with one line for each set of runs that have the same changes."""
     names: dict[str, list[str]] = {}
     for job, texts in changes.items():
         names.setdefault("; ".join(texts), []).append(job.name)
@@ -120,10 +129,10 @@ def describe_jobs(changes: Mapping[Job, Sequence[str]]) -> str:
 
 
 def handle_changes(jobs: Sequence[Job], runs: Path, action: str) -> dict[Job, list[str]]:
-    """Names the runs whose settings, data or code have changed, and does what `--changed` says.
+    """Lists the runs whose settings, data or code have changed, and applies `--changed` to them.
 
     Returns:
-        Their changes.
+        The changes of each such run.
 
     Raises:
         UserError: there are such runs, and the action is "refuse".
@@ -152,7 +161,7 @@ def handle_changes(jobs: Sequence[Job], runs: Path, action: str) -> dict[Job, li
 
 
 def set_aside(jobs: Sequence[Job], runs: Path) -> Path:
-    """Moves runs, with the files beside them, to a new folder, which it returns."""
+    """Moves runs and the files beside them into a new folder under REPLACED, and returns it."""
     folders = (runs / REPLACED / str(number) for number in itertools.count(1))
     folder = next(folder for folder in folders if not folder.exists())
     folder.mkdir(parents=True)

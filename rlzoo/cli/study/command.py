@@ -37,8 +37,10 @@ from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.logs.machine import available_cores, machine_bytes
 from rlzoo.utils.own_files import require_own, reserve
 
-INTERRUPTED = (128 + signal.SIGINT, -signal.SIGINT)  # exit codes after Ctrl-C
-BYTES_PER_RUN = 3 * 10**9  # of the tiny policy, including its verifiers
+# A run that was stopped by Ctrl-C has one of these exit codes.
+INTERRUPTED = (128 + signal.SIGINT, -signal.SIGINT)
+# The memory of one run of the tiny policy, including its verifier processes.
+BYTES_PER_RUN = 3 * 10**9
 
 
 def run_all(
@@ -53,12 +55,12 @@ def run_all(
     """Runs or resumes all jobs that have not ended.
 
     Args:
-        folder: for the run directories and their output.
-        max_parallel: runs at the same time, which share the GPUs if there are too few.
+        folder: the folder for the run directories and the runs' terminal output.
+        max_parallel: the number of runs at the same time. They share GPUs if there are too few.
         retries: how often a failed run is resumed.
         on_end: called after each successful run, from several threads.
-        prefix: words before each command, such as `srun --gpus=1`.
-        evaluation: follows each run, as a part of its job.
+        prefix: the words to put before each command, such as `srun --gpus=1`.
+        evaluation: the evaluation to do after each run, as part of the same job.
 
     Returns:
         The failed jobs.
@@ -105,7 +107,10 @@ def run_all(
 
 
 def run_with_retries(attempt: Callable[[], int], retries: int, stopped: Event) -> bool:
-    """Whether an attempt returned the exit code 0. One that is interrupted sets `stopped`."""
+    """Calls `attempt` until it returns exit code 0 or no retries remain; returns whether it did.
+
+    An attempt that is interrupted sets `stopped`, which prevents further attempts.
+    """
     for _ in range(1 + retries):
         if stopped.is_set():
             return False
@@ -120,7 +125,7 @@ def run_with_retries(attempt: Callable[[], int], retries: int, stopped: Event) -
 def run_in_threads(
     run_job: Callable[[Job], None], jobs: Sequence[Job], max_parallel: int, stopped: Event
 ) -> None:
-    """Runs all jobs. After Ctrl-C, it sets `stopped` and waits for the current ones."""
+    """Runs the jobs in a thread pool. On Ctrl-C, sets `stopped` and waits for running jobs."""
     with ThreadPoolExecutor(max_parallel) as pool:
         try:
             for future in [pool.submit(run_job, job) for job in jobs]:
@@ -142,10 +147,10 @@ def run(
     prefix: Sequence[str],
     evaluation: Evaluation | None,
 ) -> int:
-    """Runs or resumes one job and evaluates it, as far as that is missing; returns an exit code.
+    """Trains (or resumes) and evaluates one job, skipping what is done. Returns the exit code.
 
     Args:
-        slot: index and number of GPUs, see `slot_gpus`.
+        slot: the index of the parallel slot and the number of GPUs per slot; see `slot_gpus`.
     """
     start = partial(run_module, job, run_dir, slot, prefix)
     overrides = job.variant.overrides
@@ -167,7 +172,7 @@ def run(
 def run_module(
     job: Job, run_dir: Path, slot: tuple[int, int], prefix: Sequence[str], *arguments: str
 ) -> int:
-    """Runs `python -m` on the GPUs of a slot, with the output beside the run directory."""
+    """Runs `python -m ARGUMENTS` on a slot's GPUs, and appends its output to `RUN_DIR.out`."""
     command = [*prefix, sys.executable, "-m", *arguments]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     if not prefix and torch.cuda.device_count():
@@ -177,26 +182,29 @@ def run_module(
 
 
 def slot_gpus(slot: int, slot_size: int, count: int) -> str:
-    """CUDA_VISIBLE_DEVICES for a run with `count` GPUs, from those that this process may use."""
+    """Returns CUDA_VISIBLE_DEVICES for a run that needs `count` GPUs, in the given slot.
+
+    The GPUs are chosen from those that this process may use.
+    """
     all_gpus = ",".join(map(str, range(torch.cuda.device_count())))
     gpus = (os.environ.get("CUDA_VISIBLE_DEVICES") or all_gpus).split(",")
     return ",".join(gpus[(slot * slot_size + i) % len(gpus)] for i in range(min(count, len(gpus))))
 
 
 def max_devices(variants: Iterable[Variant]) -> int:
-    """The most GPUs that a run of these variants has."""
+    """Returns the largest number of GPUs that a run of any of these variants uses."""
     return max(map(variant_devices, set(variants)), default=1)
 
 
 def default_parallel(variants: Sequence[Variant]) -> int:
-    """How many runs this machine has GPUs for, or else memory and CPU cores."""
+    """Returns how many runs fit on this machine at once: by GPUs, or else by memory and cores."""
     if num_gpus := torch.cuda.device_count():
         return max(1, num_gpus // max_devices(variants))
     return max(1, min(available_cores(), machine_bytes() // BYTES_PER_RUN))
 
 
 def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
-    """The jobs of any seed whose runs have ended."""
+    """Returns the jobs that have a finished run in the folder `runs`, whatever their seed."""
     by_folder = {variant.folder: variant for variant in variants}
     jobs = []
     for run_dir in filter(has_ended, sorted(runs.glob("*/"))):
@@ -207,7 +215,7 @@ def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
 
 
 def describe_work(missing: Sequence[Job], num_jobs: int, max_parallel: int) -> str:
-    """Returns the line with which a study begins."""
+    """Returns the message that says at the start of a study which runs are left to do."""
     if not missing:
         return "Nothing is left to run."
     seeds = ", ".join(map(str, sorted({job.seed for job in missing})))
@@ -217,7 +225,7 @@ def describe_work(missing: Sequence[Job], num_jobs: int, max_parallel: int) -> s
 
 
 def run_study(args: argparse.Namespace) -> None:
-    """Runs the missing jobs of the study that the arguments of `rlzoo study` name."""
+    """Runs a study's unfinished jobs and writes its results, given the parsed command line."""
     study = read_study(args.folder)
     if args.against:
         study = study._replace(design=replace(study.design, against=args.against))

@@ -1,4 +1,4 @@
-"""How far the policy of a finished run has moved: its entropy, and its KL to the initial one."""
+"""Measures the drift of a finished run's policy: its entropy, and its KL to the initial policy."""
 
 import json
 from collections.abc import Sequence
@@ -30,13 +30,16 @@ from rlzoo.types import BatchRow, collate
 from rlzoo.utils.rng import response_seed
 from rlzoo.utils.targets import build
 
-NUM_PROMPTS = 256  # for entropy and KL of the final policy
-MAX_TOKENS = 4096  # of a forward pass, with padding; a longer row has one of its own
-SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}  # such a run has no settings
+# The entropy and KL of the final policy are measured on this many validation prompts.
+NUM_PROMPTS = 256
+# The maximum number of tokens in a forward pass, with padding. A longer sequence runs alone.
+MAX_TOKENS = 4096
+# A supervised run has no sampling settings, so its policy is sampled with these.
+SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
 
 
 class TokenScores(NamedTuple):
-    """[N] values of the response tokens of all rows."""
+    """Per-token values for the N response tokens of all rows. Each tensor has shape [N]."""
 
     logprobs: Tensor
     entropy: Tensor
@@ -44,7 +47,7 @@ class TokenScores(NamedTuple):
 
 
 def read_drift(run_dir: Path) -> dict[str, Any]:
-    """The result of `measure_drift`, which is stored in `drift.json` at the first call."""
+    """Returns the result of `measure_drift`, which the first call caches in `drift.json`."""
     path = run_dir / DRIFT
     if not path.exists():
         write_json(path, measure_drift(run_dir))
@@ -54,13 +57,16 @@ def read_drift(run_dir: Path) -> dict[str, Any]:
 
 @torch.no_grad()
 def measure_drift(run_dir: Path) -> dict[str, Any]:
-    """Entropy of a run's policy, and its KL divergence to the initial one, in nats per token:
-    `final`, and `along` by rollout step.
+    """Measures a policy's entropy and its KL to the initial policy, in nats per token.
 
-    Those of the final policy are means over the tokens of a response to each of 256 validation
-    prompts. The KL divergence is the mean log-ratio of the sampled tokens (k1). Those after earlier
-    steps are estimated from the policy's own responses in the next step; their entropy is the mean
-    of -log pi. Steps without a rollout file, as all of a supervised run, have no values.
+    The result has the final policy's values under `final`, and those of earlier rollout steps under
+    `along`.
+
+    The final values are means over the tokens of one response to each of 256 validation prompts.
+    The KL divergence is the mean log-ratio of the sampled tokens (the k1 estimator). The values
+    after an earlier step are estimated from the responses that the policy sampled in the next step,
+    with the mean of -log pi as the entropy. Steps without a rollout file have no values, and a
+    supervised run has no such files at all.
     """
     transformers.utils.logging.disable_progress_bar()
     run = StoredRun.of_directory(run_dir)
@@ -78,10 +84,13 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     along = {}
     for step in read_run(run_dir).history().steps[:-1]:
         file = run_dir / "rollouts" / f"step_{step:06d}.parquet"
-        if not file.exists():  # see `rollouts_every`; a branch lacks those of its trunk
+        # `rollouts_every` may skip a step's file, and a run that branched from another run's
+        # checkpoint lacks the files of the earlier steps.
+        if not file.exists():
             continue
         rows = read_rollouts(file, step, model=config.model.path).without_added().rows()
-        if not rows:  # with partial rollouts, no group may have ended
+        # With partial rollouts, a step may have no finished group.
+        if not rows:
             continue
         before, _, after = score_rows(initial, rows, config)
         along[str(step)] = {"entropy": float(-after.mean()), "kl": float((after - before).mean())}
@@ -89,12 +98,13 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
 
 
 def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
-    """A response of the final policy to each of the first validation prompts."""
+    """Samples one response from the final policy to each of the first validation prompts."""
     path = config.model.path
     sizes = config.datamodule
     tokenizer = load_tokenizer(path, tokenizer_path=OmegaConf.select(config, "tokenizer"))
     source = build(config.data)
-    if is_supervised(config) and hasattr(source, "require"):  # as `SFTDataModule` reads files
+    # Asks for the same columns as `SFTDataModule` does, so that the files are read as in the run.
+    if is_supervised(config) and hasattr(source, "require"):
         source.require(solution=sizes.get("corpus") is None and sizes.get("rollouts") is None)
     apply_on_too_long(source, sizes.on_too_long)
     questions = source.load("val")
@@ -106,7 +116,8 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     images = config.model.get("images", "auto")
     engine = TransformersEngine(
         lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust, images=images),
-        eos_token_ids(str(run_dir / "policy"), tokenizer),  # supervised training may add some
+        # The end tokens are read from the trained policy, since supervised training may add some.
+        eos_token_ids(str(run_dir / "policy"), tokenizer),
         tokenizer.pad_token_id,
         precision=config.trainer.precision,
     )
@@ -133,7 +144,10 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
 def score_rows(
     policy: PreTrainedModel, rows: Sequence[BatchRow], config: DictConfig
 ) -> TokenScores:
-    """Scores responses on the CPU; in bfloat16 if the run has used it, and it is faster."""
+    """Computes the log-prob and entropy of each response token on the CPU.
+
+    Uses bfloat16 if the run did, and if this CPU is faster with it.
+    """
     uses_bfloat16 = str(config.trainer.precision).startswith("bf16") and has_bfloat16_products()
     longest = max(len(row.prompt_ids) + len(row.response_ids) for row in rows)
     size = max(1, MAX_TOKENS // longest)

@@ -1,4 +1,6 @@
-"""`eval:` of a study: the evaluation of each run's final policy on held-out questions."""
+"""Implements a study's `eval:` key, which evaluates each run's final policy on held-out
+questions.
+"""
 
 import json
 import re
@@ -21,33 +23,42 @@ from rlzoo.evaluation.report.comparison.folders import FIGURES
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
 KEEPS_RESPONSES = re.compile(r"(eval|(eval\.\w+\.)?k|trainer\.devices)=")
-REQUEST = "request.txt"  # in the folder of an evaluation
+# This file in an evaluation's folder holds the overrides with which it was last requested.
+REQUEST = "request.txt"
 
 
 class Evaluation(NamedTuple):
-    overrides: tuple[str, ...]  # of `rlzoo evaluate`
-    files: tuple[str, ...]  # a digest of each local file of questions, and of the user's code
-    suites: dict[str, str]  # see `StudyIndex`
-    inherited: tuple[str, ...] = ()  # overrides that make further runs comparable with stored ones
+    overrides: tuple[str, ...]  # the arguments for `rlzoo evaluate`
+    files: tuple[str, ...]  # digests of the local question files and of the user's code
+    # The name to show in the table for a suite, where it differs from the suite's own name.
+    suites: dict[str, str]
+    # Extra overrides that keep the evaluation of new runs comparable with the stored evaluations.
+    inherited: tuple[str, ...] = ()
 
     @property
     def folder(self) -> str:
-        """In a run directory. Other suites or another k add to its responses. Other sampling has
-        another folder, and so have other files or other code, which may change the scores."""
+        """The evaluation's folder, relative to a run directory.
+
+        Other suites or another k reuse the folder and add to its responses. Other sampling
+        settings, question files or code may change the scores, so they get another folder.
+        """
         sampling = [x for x in self.overrides if not KEEPS_RESPONSES.match(x)]
         content = " ".join(sorted([*sampling, *self.files]))
         return f"evaluation/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
-        """This evaluation, with the folders and the length limits that the study began with."""
+        """Returns this evaluation with the folder and length limits of those stored in `runs`."""
         evaluation = self.with_stored_folder(runs)
         if any(map(has_shared_limit, runs.glob(f"*/{evaluation.folder}"))):
             return evaluation._replace(inherited=("shared_limit=true",))
         return evaluation
 
     def with_stored_folder(self, runs: Path) -> "Evaluation":
-        """This evaluation, in the folders of a released version if that has begun it. Their name
-        differs if a setting names local weights, such as those of a reward model."""
+        """Returns this evaluation with an older rlzoo's folder name, if `runs` has that folder.
+
+        The names differ between versions if a setting names local weights, such as those of a
+        reward model.
+        """
         for num_parts in NUM_PARTS:
             released = self._replace(files=tuple(released_part(x, num_parts) for x in self.files))
             if any(runs.glob(f"*/{released.folder}")):
@@ -55,20 +66,25 @@ class Evaluation(NamedTuple):
         return self
 
     def arguments(self, run_dir: Path) -> list[str]:
-        is_exported = (run_dir / "policy").exists()  # else the run stands for its best weights
+        # Without an exported policy, the last checkpoint is named explicitly, since a run directory
+        # would select its best checkpoint.
+        is_exported = (run_dir / "policy").exists()
         model = text(str(run_dir if is_exported else run_dir / "checkpoints" / "last.ckpt"))
         folder = text(str(run_dir / self.folder))
         return [*self.inherited, *self.overrides, f"model={model}", f"run_dir={folder}"]
 
     def is_done(self, run_dir: Path) -> bool:
-        """Whether it has figures, and no response that is yet to be graded."""
+        """Returns whether the run's evaluation has saved its scores and graded every response."""
         file = run_dir / self.folder / FIGURES
         if not file.exists():
             return False
         return not any(suite.get("ungraded") for suite in json.loads(file.read_bytes()).values())
 
     def forget_other_request(self, run_dir: Path) -> None:
-        """Removes the figures of other suites or another k. Their responses stay."""
+        """Deletes the saved scores if they are for other suites or another k.
+
+        The responses are kept.
+        """
         file = run_dir / self.folder / REQUEST
         request = "\n".join([*self.overrides, ""])
         if not file.exists() or file.read_text("utf-8") != request:
@@ -78,10 +94,10 @@ class Evaluation(NamedTuple):
 
 
 def plan_evaluation(items: Sequence[str]) -> Evaluation:
-    """Checks `eval:`, so that a mistake shows before anything trains.
+    """Parses and checks a study's `eval:` key, so that mistakes are reported before training.
 
     Args:
-        items: suites, files, and overrides of `rlzoo evaluate`.
+        items: suite names, file paths and overrides for `rlzoo evaluate`.
     """
     names = [item for item in items if "=" not in item]
     overrides = [item for item in items if "=" in item]

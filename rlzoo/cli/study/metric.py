@@ -16,12 +16,15 @@ from rlzoo.utils.values import leaves
 
 # The classes of these packages log only the metrics of metrics.yaml.
 KNOWN_PACKAGES = ("rlzoo.", "torch.", "transformers.", "lightning.Trainer")
-# In a column `val/NAME/...`, any other name is that of a suite.
+# In a column `val/NAME/...`, NAME is an evaluation suite unless it is one of these words.
 NO_SUITES = ("reward", "task", "source")
 
 
 def check_metric(name: str, study: Study) -> None:
-    """Raises a UserError if no variant can have a metric, or says that their code must log it."""
+    """Raises a UserError if no variant can produce the metric `name`.
+
+    If only the user's own code could log it, a note is printed instead.
+    """
     configs = [*valid_configs(study.variants).values()]
     column = column_of(name)
     if column == DRIFT_KL:
@@ -45,14 +48,14 @@ def check_own_metric(name: str, configs: Sequence[DictConfig]) -> None:
 
 
 def has_other_code(cfg: DictConfig) -> bool:
-    """Tells whether a run has a class or a function that may log metrics of its own."""
+    """Returns whether a run uses a custom class or function, which may log its own metrics."""
     settings = leaves(to_container(cfg, resolve=False))
     targets = [x for key, x in settings if key.endswith(("._target_", "environment.target")) and x]
     return any(not str(target).startswith(KNOWN_PACKAGES) for target in targets)
 
 
 def why_not_validated(column: str, cfg: DictConfig) -> str | None:
-    """Returns why the validations of a run cannot have a column; None if they may."""
+    """Explains why a run's validation cannot log `column`, or returns None if it may."""
     if is_supervised(cfg):
         is_possible = column == "val/loss" or has_other_code(cfg)
         return None if is_possible else "algo=sft validates only val/loss."

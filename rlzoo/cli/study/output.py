@@ -46,18 +46,21 @@ def has_ended(run_dir: Path) -> bool:
 @dataclass
 class StudyOutput:
     study: Study
-    jobs: Sequence[Job]  # finished or not
-    folder: Path  # of variants.yaml
-    runs: Path  # of the run directories
+    jobs: Sequence[Job]  # all jobs of the study, finished or not
+    folder: Path  # the folder that contains variants.yaml
+    runs: Path  # the folder that contains the run directories
     evaluation: Evaluation | None
     figure: FigureOptions
     results: dict[tuple[Labels, int | None], Result] = field(default_factory=dict)
-    lock: Lock = field(default_factory=Lock)  # threads share the settings of transformers
-    printed_warnings: set[str] = field(default_factory=set)  # their keys
+    # Only one thread at a time may add a run, since threads share the global settings of
+    # transformers.
+    lock: Lock = field(default_factory=Lock)
+    # The keys of the warnings that have already been printed.
+    printed_warnings: set[str] = field(default_factory=set)
     has_figure: bool = False
 
     def position(self, key: tuple[Labels, int | None]) -> tuple[int, int]:
-        """Sorts by variant as in variants.yaml, then by seed."""
+        """Returns a sort key that orders runs by variant, as in variants.yaml, then by seed."""
         labels, seed = key
         variants = [*(variant.values for variant in self.study.variants), labels]
         return variants.index(labels), seed or 0
@@ -70,7 +73,10 @@ class StudyOutput:
         return StudyIndex(self.study.design, runs, self.evaluation.folder, self.evaluation.suites)
 
     def read_stored(self, without: Sequence[Job]) -> None:
-        """Takes the results of the CSV files, without benchmarks that were sampled differently."""
+        """Loads earlier results from the study's CSV files, except for the jobs in `without`.
+
+        Benchmark scores are dropped if they come from an evaluation with other settings.
+        """
         stored = read_index(self.folder)
         evaluations = {stored.evaluation if stored else None, self.index().evaluation} - {None}
         for result in read_results(self.folder, self.study.axes):
@@ -82,7 +88,7 @@ class StudyOutput:
             self.results.pop(job.key, None)
 
     def read_runs(self) -> None:
-        """Takes the results of all finished run directories, as `rlzoo report` reads them."""
+        """Loads the results of all finished run directories, as `rlzoo report` reads them."""
         self.index().write(self.runs)
         for job in self.jobs:
             if has_ended(run_dir := self.runs / job.name):
@@ -91,7 +97,7 @@ class StudyOutput:
                 self.results[job.key] = read_result(run_dir, job.variant.values)
 
     def lacks(self, job: Job) -> bool:
-        """Whether the run, its evaluation or its drift is missing."""
+        """Returns whether a job still lacks its run, its evaluation or its drift measurement."""
         run_dir = self.runs / job.name
         if not has_ended(run_dir):
             return job.key not in self.results
@@ -99,19 +105,20 @@ class StudyOutput:
         return lacks_drift or not (self.evaluation is None or self.evaluation.is_done(run_dir))
 
     def add(self, job: Job, run_dir: Path) -> None:
-        """Adds a finished run to the files; may be called from several threads."""
+        """Adds a finished run to the study's output files. Several threads may call it."""
         with self.lock:
             if self.study.drift:
                 with report_may_fail(str(run_dir / DRIFT)):
                     read_drift(run_dir)
             self.results[job.key] = read_result(run_dir, job.variant.values)
             self.write()
-            # After the last run, the table follows at once with all warnings.
+            # After the last run, this is skipped, because the final table follows at once and lists
+            # all warnings.
             if any(map(self.lacks, self.jobs)):
                 self.print_new_warnings([self.results[job.key]])
 
     def print_new_warnings(self, results: Sequence[Result]) -> None:
-        """Prints those warnings of some results that this command has not printed yet."""
+        """Prints the warnings of `results` that have not been printed yet."""
         for key, note in warning_notes(results).items():
             if key not in self.printed_warnings:
                 self.printed_warnings.add(key)
@@ -135,8 +142,9 @@ class StudyOutput:
         return comparison
 
     def finish(self) -> None:
-        """Writes all files and the page, and prints the table."""
-        self.read_runs()  # also those whose evaluation has failed
+        """Writes the tables, the figure and report.html, and prints the final table."""
+        # Reading the runs again also picks up those whose evaluation failed.
+        self.read_runs()
         if not self.results:
             return
         comparison = self.write()

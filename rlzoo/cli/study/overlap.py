@@ -1,4 +1,4 @@
-"""Compares the test questions of a study with the training data of its runs, before they train."""
+"""Checks before a study trains whether its test questions occur in its runs' training data."""
 
 import copy
 import json
@@ -42,7 +42,7 @@ from rlzoo.types import Prompt
 from rlzoo.utils.targets import build, is_node
 from rlzoo.utils.values import value_at
 
-# Runs in which these settings are equal have the same overlap.
+# Runs that agree in these settings have the same overlap of test and training questions.
 DATA_SETTINGS = (
     *("data", "eval", "replay", "reward", "environment", "model.path", "model.images"),
     *("datamodule._target_", "datamodule.corpus", "datamodule.rollouts", "datamodule.on_overlap"),
@@ -50,7 +50,9 @@ DATA_SETTINGS = (
 
 
 class Overlap(NamedTuple):
-    """The warnings that a run and its evaluation will give, and the keys that it will store."""
+    """The overlap warnings of a run and of its evaluation, and the hashes of its training
+    questions.
+    """
 
     of_training: list[LoggedWarning]
     of_evaluation: list[LoggedWarning]
@@ -60,9 +62,10 @@ class Overlap(NamedTuple):
 def compare_with_training_data(
     jobs: Sequence[Job], runs: Path, evaluation: Evaluation | None, outdated: Collection[Job]
 ) -> list[Result]:
-    """Returns a result without scores for each job that will train, with its warnings of overlap.
+    """Returns, for each job that will train, a `Result` that holds only its overlap warnings.
 
-    Finished runs of earlier versions are compared too, and get the right count in their files.
+    Finished runs of earlier rlzoo versions are checked too, and the overlap count in their files is
+    corrected.
 
     Args:
         outdated: jobs whose runs were made with other settings or data.
@@ -91,7 +94,10 @@ def compare_with_training_data(
 
 
 def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
-    """Returns `find_overlap`, or a warning if it fails: the data may exist only where jobs run."""
+    """Calls `find_overlap`, and turns any failure into a warning.
+
+    A failure is not fatal, because the data may exist only on the machines where the jobs run.
+    """
     try:
         return find_overlap(cfg, evaluation)
     except Exception as error:  # The user's own data source may raise anything.
@@ -101,7 +107,9 @@ def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overl
 
 
 def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
-    """Reads the data and the suites as the run and its evaluation will, and compares them."""
+    """Loads training data and test suites as the run would, and finds questions that are in
+    both.
+    """
     check_settings(cfg)
     adapt_to_rewards(cfg)
     model = load_config(cfg.model.path, cfg.model.trust_remote_code)
@@ -118,7 +126,10 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
 
 
 def training_keys(cfg: DictConfig) -> Array | None:
-    """Returns the `training_keys` of a run's data module, without loading a model to build it."""
+    """Returns the hashes of a run's training questions, like its data module's `training_keys`.
+
+    The data module is not built, since that would load a model.
+    """
     for key in ("replay", "datamodule.rollouts"):
         if path := OmegaConf.select(cfg, key):
             return keys_of_rollouts(rollout_files(path, key))
@@ -135,7 +146,7 @@ def training_keys(cfg: DictConfig) -> Array | None:
 
 
 def reads_rows(cfg: DictConfig) -> bool:
-    """Tells whether the run has an environment or an agent that reads the columns of a row."""
+    """Returns whether the run has an environment or agent that reads the columns of a data row."""
     return not is_supervised(cfg) and OmegaConf.select(cfg, "environment.target") is not None
 
 
@@ -148,7 +159,7 @@ def suite_warnings(
 
 
 def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Prompt]:
-    """Reads the questions of a suite for the model of a run with these settings."""
+    """Loads the questions of an evaluation suite, as a run with the settings `cfg` would."""
     if cfg.get("reward") is not None:
         accept_missing_answers(node.data, cfg.reward, OmegaConf.select(cfg, "environment"))
     suite = make_suite(name, node)
@@ -159,8 +170,11 @@ def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Pro
 
 
 def lacks_count(run_dir: Path, evaluation: Evaluation | None) -> bool:
-    """Tells whether a finished run is of a version whose evaluations counted only the questions in
-    its rollout files. Without a fingerprint, it is unknown whether its data is still the same."""
+    """Returns whether a finished run's overlap count comes from an old version and is incomplete.
+
+    Old versions compared test questions only with the questions in the run's rollout files. A run
+    without a fingerprint gives False, since its data may have changed.
+    """
     if evaluation is None or not has_ended(run_dir) or read_fingerprint(run_dir) is None:
         return False
     return not (run_dir / QUESTION_KEYS).exists() or has_only_log(run_dir / evaluation.folder)
@@ -173,7 +187,7 @@ def has_only_log(folder: Path) -> bool:
 def correct_count(
     run_dir: Path, evaluation: Evaluation, keys: Array, warnings: Sequence[LoggedWarning]
 ) -> None:
-    """Gives a run of an earlier version its keys, and its evaluation the count that follows."""
+    """Saves an old run's question hashes, and replaces its evaluation's overlap warnings."""
     write_keys(run_dir, keys)
     folder = run_dir / evaluation.folder
     if (folder / LOG).exists():

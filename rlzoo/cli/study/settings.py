@@ -1,4 +1,4 @@
-"""The settings that the overrides of a variant stand for, and the processes of its runs."""
+"""Composes the settings of a study's variants, and finds how many processes their runs use."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -17,17 +17,18 @@ from rlzoo.run import expand_arguments
 from rlzoo.utils.values import value_at
 
 RUN_DIR = "RUN_DIR"
-composing = Lock()  # Hydra's state is global
+# Only one thread at a time may compose settings, because Hydra's state is global.
+composing = Lock()
 
 
 def variant_settings(variant: Variant, resolve: bool = True) -> dict[str, Any]:
-    """The settings of a variant's runs at this moment, with seed 0 and the directory `RUN_DIR`.
+    """Returns a variant's current settings, with seed 0 and the placeholder directory `RUN_DIR`.
 
     Args:
-        resolve: False keeps references as they are written.
+        resolve: whether to resolve `${...}` interpolations; False keeps them as written.
 
     Raises:
-        UserError: its overrides are invalid.
+        UserError: the variant's overrides are invalid.
     """
     try:
         return to_container(compose_variant(variant), resolve=resolve)
@@ -42,19 +43,25 @@ def compose_variant(variant: Variant) -> DictConfig:
 
 
 def valid_configs(variants: Iterable[Variant]) -> dict[Variant, DictConfig]:
-    """Composes the settings of each variant. Invalid ones are left out: their runs report them."""
+    """Composes the settings of each variant, and skips variants whose settings are invalid.
+
+    The runs of those variants report the errors.
+    """
     configs = {}
     for variant in dict.fromkeys(variants):
         with suppress(UserError, OmegaConfBaseException):
             cfg = compose_variant(variant)
-            # A reference to a missing key shows only when it is resolved.
+            # An interpolation of a missing key raises an error only when it is resolved.
             to_container(cfg, resolve=True)
             configs[variant] = cfg
     return configs
 
 
 def variant_devices(variant: Variant) -> int:
-    """GPUs of each run; 1 if its settings are invalid, which the run reports."""
+    """Returns the number of GPUs that each run of a variant uses.
+
+    Returns 1 if the settings are invalid; the run itself reports that error.
+    """
     try:
         devices = value_at(variant_settings(variant), "trainer.devices")
     except UserError:
@@ -63,7 +70,7 @@ def variant_devices(variant: Variant) -> int:
 
 
 def process_overrides(variant: Variant) -> list[str]:
-    """The overrides that give an evaluation as many processes as the variant's runs have."""
+    """Returns the overrides that give an evaluation as many processes as the variant's runs."""
     try:
         settings = variant_settings(variant)
         written = variant_settings(variant, resolve=False)
@@ -71,7 +78,8 @@ def process_overrides(variant: Variant) -> list[str]:
         return []
     overrides = []
     for key in ("trainer.devices", "trainer.num_nodes"):
-        # The variables of SLURM differ between the study's process and a job step.
+        # A value that reads an environment variable is passed on unresolved, because SLURM's
+        # variables differ between the study's process and a job step.
         reads_environment = "${oc.env:" in str(value_at(written, key))
         value = value_at(written if reads_environment else settings, key, 1)
         if value != 1:

@@ -20,10 +20,11 @@ KEYS = (
 
 
 class Variant(NamedTuple):
-    """A configuration to compare."""
+    """One of the configurations that a study compares."""
 
-    labels: tuple[tuple[str, str], ...]  # column and value: ("sampler", "gvm")
-    overrides: tuple[str, ...]  # including the common ones
+    # A (table column, value) pair for each axis, such as ("sampler", "gvm").
+    labels: tuple[tuple[str, str], ...]
+    overrides: tuple[str, ...]  # includes the overrides in the study's `common` key
 
     @property
     def values(self) -> Labels:
@@ -35,7 +36,7 @@ class Variant(NamedTuple):
 
     @property
     def folder(self) -> str:
-        """The name of its run directories, without the seed."""
+        """The name of the variant's run directories, without the seed suffix."""
         return re.sub(r"[^\w.-]+", "_", self.name)
 
 
@@ -43,11 +44,14 @@ class Study(NamedTuple):
     design: Design
     variants: tuple[Variant, ...]
     drift: bool
-    evaluation: tuple[str, ...]  # the items of `eval`
+    evaluation: tuple[str, ...]  # the items of the `eval` key in variants.yaml
 
     @property
     def axes(self) -> list[str]:
-        """The columns that distinguish variants; the last one within a panel of the figure."""
+        """The table columns that distinguish the variants.
+
+        The last axis distinguishes the variants within one panel of the figure.
+        """
         return self.design.axes
 
     def only(self, patterns: Sequence[str]) -> Self:
@@ -72,7 +76,7 @@ class Job(NamedTuple):
 
     @property
     def key(self) -> tuple[Labels, int]:
-        """Identifies the run in the tables."""
+        """The variant's labels and the seed, which identify the run in the result tables."""
         return self.variant.values, self.seed
 
 
@@ -111,7 +115,7 @@ def read_study(folder: Path) -> Study:
 
 
 def read_axes(path: Path, node: dict[str, Any]) -> dict[str, dict[str, list[str]]]:
-    """The overrides of each choice of each axis."""
+    """Returns the overrides for each choice on each axis. A plain `variants` key is one axis."""
     grid = node["grid"] if "grid" in node else {node.get("label", "variant"): node["variants"]}
     is_mapping = isinstance(grid, dict) and all(isinstance(x, dict) for x in grid.values())
     if not grid or not is_mapping or "seed" in grid:
@@ -139,7 +143,7 @@ def check_overrides(path: Path, key: str, value: Any, example: str = "[algo=grpo
 def combine_axes(
     path: Path, axes: dict[str, dict[str, list[str]]], common: list[str]
 ) -> tuple[Variant, ...]:
-    """A variant for each combination of choices."""
+    """Returns one variant for each combination of a choice from every axis."""
     variants = []
     for names in itertools.product(*axes.values()):
         labels = tuple(zip(axes, names, strict=True))
